@@ -30,6 +30,14 @@ class Metrics:
         self._requests = Counter("exo_requests", "HTTP requests", ["path", "status"], registry=registry)
         self._tokens = Counter("exo_tokens", "Prompt and generated tokens", ["kind"], registry=registry)
         self._cached_tokens = Counter("exo_cached_tokens", "Prompt tokens from the prefix cache", registry=registry)
+        self._call_issues = Counter(
+            "exo_tool_call_issues",
+            "Tool calls that were repaired, named an unknown tool, were malformed or truncated, or had no grammar",
+            ["issue"],
+            registry=registry,
+        )
+        for issue in ("repaired", "unknown_tool", "malformed", "truncated", "unconstrained"):
+            self._call_issues.labels(issue)
         self._cache_bytes = Gauge(
             "exo_kv_cache_bytes", "KV caches of a runner when it was last idle", ["model", "runner"], registry=registry
         )
@@ -63,6 +71,8 @@ class Metrics:
             self._tokens.labels("prompt").inc(usage["prompt_tokens"])
             self._tokens.labels("generated").inc(usage["tokens"])
             self._cached_tokens.inc(usage.get("cached_tokens", 0))
+            for issue, count in usage.get("call_issues", {}).items():
+                self._call_issues.labels(issue).inc(count)
             first_token_seconds = usage["first_token_seconds"]
             if first_token_seconds is not None:
                 self._first_token_seconds.observe(first_token_seconds)

@@ -61,6 +61,8 @@ def check(source):
     streamed = "".join(item.text for item in outputs if getattr(item, "kind", "") == "arguments")
     if len(streamed) < 100 or not calls[1].arguments.startswith(streamed) or calls[0].id != calls[1].id:
         return f"FAIL: streamed {streamed!r} from {output!r}"
+    if parser.call_issues:  # The template's spelling of an ID or a value may be one that the grammar replaces.
+        return f"outside the grammar: {parser.call_issues}"
     return "generic" if tool_format.is_generic else "native"
 
 

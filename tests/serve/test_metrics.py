@@ -5,6 +5,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from exo_cli.api import NotFoundError
 from tests.serve.client import CHAT_PATH, MESSAGES
 from tests.support.fake_rpc_server import (
+    CHAT_RESULT,
     STARTED,
     fail_with,
     make_chunk_events,
@@ -40,6 +41,14 @@ async def test_metrics_count_requests_and_tokens(node, api):
     assert values["exo_tokens_per_second_sum",] == 6
     assert (values["exo_node_up",], values["exo_log_events",], values["exo_term",]) == (1, 41, 3)
     assert not any("secret" in str(key) for key in values)
+
+
+async def test_metrics_count_tool_call_issues(node, api):
+    result = CHAT_RESULT | {"usage": CHAT_RESULT["usage"] | {"call_issues": {"repaired": 2}}}
+    node(chat=reply_with_events(STARTED, outcome={"item": result}), status=reply_with(STATUS), runners=NO_RUNNERS)
+    await api.chat()
+    values = await scrape_metrics(api)
+    assert [values["exo_tool_call_issues_total", issue] for issue in ("repaired", "malformed")] == [2, 0]
 
 
 async def test_cache_gauges_follow_the_runners(node, api):

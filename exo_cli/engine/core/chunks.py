@@ -22,12 +22,17 @@ class RankTime(FrozenModel):
     wait_seconds: float
 
 
+CallIssue = Literal["repaired", "unknown_tool", "malformed", "truncated", "unconstrained"]
+"""What can be amiss with a tool call. A malformed or truncated one does not reach the client as a call."""
+
+
 class Usage(FrozenModel):
     """Token counts and timings of a finished request.
 
     `cached_tokens` counts the prompt tokens that were served from the prefix cache.
     `reasoning_tokens` are part of `tokens`.
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
+    `call_issues` counts the tool calls with each issue.
     """
 
     prompt_tokens: int = 0
@@ -38,6 +43,7 @@ class Usage(FrozenModel):
     reasoning_tokens: int = Field(default=0, exclude_if=lambda value: not value)
     draft_tokens: int = Field(default=0, exclude_if=lambda value: not value)
     accepted_draft_tokens: int = Field(default=0, exclude_if=lambda value: not value)
+    call_issues: dict[CallIssue, int] = Field(default_factory=dict, exclude_if=lambda value: not value)
     # Only for benchmark requests to a split model. None stands for a rank that cannot time its waits.
     ranks: tuple[RankTime | None, ...] = Field(default=(), exclude_if=lambda value: not value)
 

@@ -107,7 +107,9 @@ class ResponseTracker:
         if any(delivered.read(1) for delivered in self._delivered.values()):
             raise _divergence_error()
         totals = {
-            **frame.usage.model_dump(include={"tokens", "reasoning_tokens", "draft_tokens", "accepted_draft_tokens"}),
+            **frame.usage.model_dump(
+                include={"tokens", "reasoning_tokens", "draft_tokens", "accepted_draft_tokens", "call_issues"}
+            ),
             "first_token_seconds": self._first_token_seconds,
             "seconds": now - self._started_at,
         }

@@ -351,7 +351,8 @@ class ScriptedEngine:
             reason = finished.reason
         yield from parser.close(is_complete=reason == "stop")
         reason = "stop" if parser.is_finished else reason
-        yield GenerationResult(reason, interpreter.usage(), interpreter.request.seed, stopped_by=parser.stopped_by)
+        usage = interpreter.usage().model_copy(update={"call_issues": parser.call_issues})
+        yield GenerationResult(reason, usage, interpreter.request.seed, stopped_by=parser.stopped_by)
 
     def _run_phase(
         self, phase: str, cancelled: Cancelled = lambda: False, on_layers: Callable[[int], None] | None = None

@@ -1,43 +1,65 @@
-"""The syntax of tool calls, as data. `inference/text/tool_formats.py` has the parsers that it names."""
+"""The syntax of tool calls, as data. The parsers and grammars in `inference/text/` both derive from it.
+
+In a template, a line break stands for optional whitespace, and `$(` and `$)` enclose what a model may omit.
+"""
 
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-NAME, INDEX = "$name", "$index"
-"""Placeholders for a tool's name and for the number of earlier calls in the conversation."""
+NAME, KEY, TYPE = "$name", "$key", "$type"
+"""Placeholders for a tool's name, an argument's name, and the label of an argument's type."""
+INDEX, POSITION = "$index", "$position"
+"""Placeholders for the number of earlier calls in the conversation, and a call's position in its response from 1."""
 TO_FUNCTIONS = "to=functions."
 """What precedes a tool's name in the header of a Harmony message."""
-XML_FUNCTION_CLOSER = "</parameter></function>"
 
-Parser = Literal[
-    "json",
-    "keyed_json",
-    "header_json",
-    "list_or_header_json",
-    "tagged",
-    "elements",
-    "key_value",
-    "python",
-    "channel",
-    "mlx_lm",
-]
+Parser = Literal["json", "keyed_json", "header_json", "list_or_header_json", "arguments", "elements", "channel"]
+
+
+@dataclass(frozen=True, slots=True)
+class ArgumentSyntax:
+    """The templates of what follows a call's header. A value ends at `value_end`, or else is a literal.
+
+    Attributes:
+        argument: The text before a value.
+        closing: The text after the last argument. If it is empty, the format's end marker follows.
+        opening, separator: The text before the first argument, and between two.
+        quotes: The string delimiters of literals that are not JSON.
+        padding: The text on either side of a value that is not part of it.
+        escape: Delimiters within which `value_end` is text.
+        type_labels: The values of `$type`: first that of a string, then those of other types.
+        json_block: The templates around a JSON object that may replace the arguments.
+    """
+
+    argument: str
+    value_end: str = ""
+    closing: str = ""
+    opening: str = ""
+    separator: str = ""
+    quotes: tuple[str, ...] = ()
+    padding: str = ""
+    escape: tuple[str, str] | None = None
+    type_labels: tuple[str, ...] = ()
+    json_block: tuple[str, str] | None = None
+
+
+JSON_ARGUMENTS = ArgumentSyntax(f'"{KEY}"\n:', closing="}", opening="{", separator=",")
 
 
 @dataclass(frozen=True, slots=True)
 class ToolSyntax:
     """A model's tool call delimiters, and how to parse the text between them.
 
-    An empty `end` means the end of the response. With an empty `start`, a response that begins with "{" is a call.
+    An empty `end` means the end of the response. With an empty `start`, a call can only begin the response.
 
     Attributes:
-        parser_arguments: The patterns that `parser` takes, or the name of a module in `mlx_lm.tool_parsers`.
-        header: The text between `start` and the JSON arguments of a constrained call.
+        parser_arguments: The patterns that `parser` takes.
+        header: The template of the text between `start` and a call's arguments.
         recipient: A message header that may precede `start`.
-        call_start, call_end: The delimiters of each call, if `start` and `end` enclose several.
+        call_start, call_end: The delimiters of each call with JSON arguments, if `start` and `end` enclose several.
         call_id: The ID that the template must be given for a call, if it writes that instead of the name.
-        closers: The texts that can end a call from inside a string argument, if that is not JSON.
     """
 
     start: str
@@ -45,40 +67,48 @@ class ToolSyntax:
     parser: Parser = "json"
     parser_arguments: tuple[str, ...] = ()
     header: str = f'{{"name": "{NAME}", "arguments":'
+    arguments: ArgumentSyntax = JSON_ARGUMENTS
     recipient: str = ""
     call_start: str = ""
     call_end: str = ""
     call_id: str = ""
-    closers: tuple[str, ...] = ()
 
 
-def create_mlx_lm_syntax(module: str, start: str, end: str, closer: str) -> ToolSyntax:
-    """Return a syntax that a module of `mlx_lm.tool_parsers` parses."""
-    return ToolSyntax(start, end, "mlx_lm", (module,), closers=(closer,))
+def create_function_syntax(tag: str, padding: str = "") -> ToolSyntax:
+    """Return a syntax of `function` and `parameter` elements."""
+    arguments = ArgumentSyntax(f"<parameter={KEY}>", "</parameter>\n", "</function>", padding=padding)
+    return ToolSyntax(f"<{tag}>", f"</{tag}>", "arguments", header=f"<function={NAME}>", arguments=arguments)
 
 
-def create_tagged_syntax(tag: str, call: str, argument: str, closer: str) -> ToolSyntax:
-    """Return an XML-like syntax. The pattern `call` captures (name, body), and `argument` captures (key, value)."""
-    return ToolSyntax(f"<{tag}>", f"</{tag}>", "tagged", (call, argument), closers=(closer,))
+def create_key_value_syntax(tag: str, section_header: str = "") -> ToolSyntax:
+    """Return a syntax of `arg_key` and `arg_value` elements, in which every tag name is substituted into `tag`.
+
+    With a `section_header`, a section holds several calls, and that template follows the start tag of each.
+    """
+    section, call, key, value = map(tag.format, ("tool_calls", "tool_call", "arg_key", "arg_value"))
+    closing = f"</{call}>" if section_header else ""
+    arguments = ArgumentSyntax(f"<{key}>{KEY}</{key}>\n<{value}>", f"</{value}>", closing)
+    outer, header = (section, f"<{call}>\n{section_header}") if section_header else (call, NAME)
+    return ToolSyntax(f"<{outer}>", f"</{outer}>", "arguments", header=header, arguments=arguments)
 
 
-def create_key_value_syntax(tag: str) -> ToolSyntax:
-    """Return a syntax of `arg_key` and `arg_value` elements, in which every tag name is substituted into `tag`."""
-    call, key, value = (re.escape(tag.format(name)) for name in ("tool_call", "arg_key", "arg_value"))
-    return create_tagged_syntax(
-        tag.format("tool_calls"),
-        rf"<{call}>\s*([^\s<]+)(.*?)</{call}>",
-        rf"<{key}>(.*?)</{key}>.*?<{value}>(.*?)</{value}>",
-        f"</{tag.format('arg_value')}></{tag.format('tool_call')}>",
-    )
-
-
-def create_invoke_syntax(tag: str, namespace: str = "") -> ToolSyntax:
+def create_invoke_syntax(tag: str, namespace: str = "", *, marks_strings: bool = False) -> ToolSyntax:
     """Return a syntax of `invoke` and `parameter` elements."""
-    name = r"""name=["']?([^"'>]+)"""
-    call = rf"<{namespace}invoke {name}[^>]*>(.*?)</{namespace}invoke>"
-    argument = rf'<{namespace}parameter {name}(?:" string="(true|false)")?[^>]*>(.*?)</{namespace}parameter>'
-    return create_tagged_syntax(namespace + tag, call, argument, f"</{namespace}parameter></{namespace}invoke>")
+    attribute = f'$( string="{TYPE}"$)' if marks_strings else ""
+    arguments = ArgumentSyntax(
+        f'<{namespace}parameter name="{KEY}"{attribute}>',
+        f"</{namespace}parameter>\n",
+        f"</{namespace}invoke>",
+        type_labels=("true", "false") if marks_strings else (),
+    )
+    header = f'<{namespace}invoke name="{NAME}">'
+    return ToolSyntax(f"<{namespace}{tag}>", f"</{namespace}{tag}>", "arguments", header=header, arguments=arguments)
+
+
+def create_brace_syntax(start: str, end: str, quote: str) -> ToolSyntax:
+    """Return a syntax like `call:name{key:value}`, with a token for a quote."""
+    arguments = ArgumentSyntax(f"{KEY}:", closing="}", opening="{", separator=",", quotes=(quote,))
+    return ToolSyntax(start, end, "arguments", header=f"call:{NAME}", arguments=arguments)
 
 
 def create_section_syntax(markers: Sequence[str], name: str = r"(\S+?)", call_id: str = "") -> ToolSyntax:

@@ -20,7 +20,7 @@ ChunkCallback = Callable[[Chunk], bool]
 Payload = dict[str, Any]
 """A request to llama.cpp. Its `prompt` is a list of texts and token IDs, with markers for any `images`.
 
-A `grammar` is in llguidance's Lark syntax.
+A `grammar` is in llguidance's Lark syntax. If the prompt ends with the start of its text, that is `grammar_prefix`.
 """
 CompletionHandler = Callable[[Payload, ChunkCallback], object]
 _MAX_COUNTED_IMAGES = 4096
@@ -84,8 +84,15 @@ class Backend(ABC):
 
         self.client.stream("/completion", self._to_request(payload), on_event)
 
+    @abstractmethod
     def _stream_constrained(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        self._stream(payload, on_chunk)
+        """Stream a completion that has a grammar."""
+
+    def _sample_token(self, payload: Payload) -> Chunk:
+        """Return one token without streaming, which would withhold part of a character."""
+        fields = ["tokens", "completion_probabilities"]
+        options = {"n_predict": 1, "stream": False, "return_tokens": True, "response_fields": fields}
+        return self.client.call("/completion", self._to_request(payload | options))
 
     def _to_request(self, payload: Payload) -> Payload:
         """Put any images into the prompt, which can then hold only text."""

@@ -228,8 +228,12 @@ class LlamaCppEngine:
             if PENALTIES[0] in payload:
                 completion = StepwiseCompletion(backend.complete, payload, on_chunk, self._context_tokens)
                 completion.run(request.segment)
-            else:
+                return
+            try:
                 backend.complete(payload, on_chunk)
+            except (EngineError, ImportError):
+                if not request.drop_constraint():
+                    raise
 
         try:
             try:

@@ -1,4 +1,4 @@
-"""Enforce an llguidance grammar on a server that has no llguidance, by rejection sampling.
+"""Enforce an llguidance grammar by rejection sampling, where the server has no llguidance or the grammar starts midway.
 
 The server generates freely while each token is checked here. At the first invalid one, the stream is cancelled, that
 position is sampled again with the grammar's mask as logit biases, and generation continues from the KV cache. llama.cpp
@@ -67,8 +67,10 @@ class GuidedCompletion:
     ) -> None:
         """`payload` needs a `grammar` and a positive `n_predict`."""
         self._stream, self._sample_token, self._vocabulary, self._on_chunk = stream, sample_token, vocabulary, on_chunk
-        self._payload = {name: value for name, value in payload.items() if name != "grammar"}
+        self._payload = {name: value for name, value in payload.items() if not name.startswith("grammar")}
         self._checker = vocabulary.create_checker(payload["grammar"])
+        if (prefix := payload.get("grammar_prefix")) and not self._checker.accept_text(prefix):
+            raise EngineError("cannot enforce the JSON schema: the vocabulary cannot spell the start of the call")
         self._output: list[int | str] = []
         self._n_requests = self._n_tokens = self._n_tokens_before_stream = 0
         self._draft_counts, self._stream_draft_counts = Counter[str](), Counter[str]()

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError, OperationCancelledError
-from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk, ChunkCallback, Payload
+from exo_cli.engine.inference.llamacpp.backend import Backend, ChunkCallback, Payload
 from exo_cli.engine.inference.llamacpp.guidance import GuidedCompletion, Vocabulary
 from exo_cli.engine.inference.llamacpp.server_log import find_crash_cause, load_error
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings, server_arguments
@@ -89,12 +89,6 @@ class ProgramBackend(Backend):
         if self._process is not None:
             self._process.kill()  # In case the reaper was killed.
             self._process.wait()
-
-    def _sample_token(self, payload: Payload) -> Chunk:
-        """Return one token without streaming, which would withhold part of a character."""
-        fields = ["tokens", "completion_probabilities"]
-        options = {"n_predict": 1, "stream": False, "return_tokens": True, "response_fields": fields}
-        return self.client.call("/completion", self._to_request(payload | options))
 
     def _build_environment(self) -> dict[str, str]:
         environment = {name: value for name, value in os.environ.items() if not name.startswith(_IGNORED_VARIABLES)}

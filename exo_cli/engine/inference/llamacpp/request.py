@@ -47,7 +47,13 @@ from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
 from exo_cli.engine.inference.text.partial_response import attach_tokens, is_visible, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.prompt import prepare_prompt
-from exo_cli.engine.inference.text.structured_output import Grammar, create_byte_grammar, to_llamacpp_grammar
+from exo_cli.engine.inference.text.structured_output import (
+    Constraint,
+    Grammar,
+    Step,
+    create_byte_grammar,
+    to_llamacpp_grammar,
+)
 from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools
 
 PENALTIES = ("presence_penalty", "frequency_penalty")
@@ -130,8 +136,9 @@ _RANDOM_SEED_SENTINEL = 2**32 - 1
 class Request:
     """A generation request. `reserved_tokens` is the most KV cache it can use.
 
-    The server takes one grammar per completion. When the constraint changes, as it does at each stage of a tool call,
-    the completion is stopped and another one resumes from the KV cache. `segment` holds the tokens since that change.
+    The server takes one grammar per completion. When the constraint changes, the completion is stopped and another one
+    resumes from the KV cache. `segment` holds the tokens since that change. The steps of a tool call are only checked
+    here until a token breaks one, so a valid call needs no restart, and keeps its speculation.
 
     A checkpoint is prefilled, but the server cannot start its grammar or random generator midway. A segment that is
     constrained, or sampled with the client's seed, is therefore decoded again and compared. If it differs, it is
@@ -175,7 +182,8 @@ class Request:
         self._logprobs = None if params.top_logprobs is None else LogprobBuffer()
         self._output_bytes: list[int] = []
         self._grammar: Grammar | None = None
-        self._constraint, self._special_token_ids = self._parser.constraint, tokenizer_metadata.special_token_ids
+        self._broken_step: Step | None = None
+        self._constraint, self._special_token_ids = self._needed_constraint, tokenizer_metadata.special_token_ids
         self._output_texts: list[str] = []
         self._resumed_tokens = 0
         self._spell_continuation = tokenizer_metadata.spell_continuation
@@ -198,7 +206,24 @@ class Request:
     @property
     def must_resume(self) -> bool:
         """Whether the current completion is obsolete and the response continues with a new payload."""
-        return not self.is_finished and (self._has_diverged or self._parser.constraint is not self._constraint)
+        return not self.is_finished and (self._has_diverged or self._needed_constraint is not self._constraint)
+
+    @property
+    def _needed_constraint(self) -> Constraint | None:
+        """The constraint that the server has to enforce."""
+        constraint = self._parser.constraint
+        return None if isinstance(constraint, Step) and constraint is not self._broken_step else constraint
+
+    def _enforce_step(self) -> bool:
+        """Have the server enforce the current step of a call. Return False if there is none, or it already does."""
+        if not isinstance(step := self._parser.constraint, Step) or step is self._constraint:
+            return False
+        self._broken_step = step
+        return True
+
+    def drop_constraint(self) -> bool:
+        """Continue without a step that the server failed to enforce. Return False if the request depends on it."""
+        return isinstance(self._constraint, Step) and self._parser.drop_constraint()
 
     @convert_panics()
     def replay(self) -> list[ParsedOutput]:
@@ -225,12 +250,13 @@ class Request:
             if (schema := build_response_schema(self._params)) is not None:
                 to_llamacpp_grammar(schema, {})
             self._segment_prompt = self._prompt
-        elif self._parser.constraint is self._constraint:
+        elif self._needed_constraint is self._constraint:
             return
         else:
             self._segment_prompt = [*self._prompt[:-1], f"{self._prompt[-1]}{''.join(self._output_texts)}"]
-        self._constraint, self._resumed_tokens = self._parser.constraint, self._usage.tokens
-        self._grammar = None if self._constraint is None else create_byte_grammar(self._constraint, self._output_bytes)
+        self._constraint, self._resumed_tokens = self._needed_constraint, self._usage.tokens
+        tracked = None if isinstance(self._constraint, Step) else self._constraint  # The parser tracks a step.
+        self._grammar = None if tracked is None else create_byte_grammar(tracked, self._output_bytes)
         self.segment, self._is_unconstrained = [], False
 
     def _continue_segment(self) -> list[int | str]:
@@ -287,6 +313,8 @@ class Request:
             payload["n_probs"] = max(1, self._params.top_logprobs)
         if self._constraint is not None and not self._is_unconstrained:
             payload["grammar"] = to_llamacpp_grammar(self._constraint, self._special_token_ids)
+            if isinstance(self._constraint, Step):
+                payload["grammar_prefix"] = self._parser.step_text
         elif is_stepwise:
             payload |= {name: getattr(sampling, name) for name in PENALTIES}
         return payload
@@ -341,6 +369,7 @@ class Request:
             update={
                 "seconds": seconds,
                 "reasoning_tokens": self._parser.reasoning_tokens,
+                "call_issues": self._parser.call_issues,
                 "draft_tokens": sum(drafted for drafted, _ in self._draft_counts),
                 "accepted_draft_tokens": sum(accepted for _, accepted in self._draft_counts),
             }
@@ -366,7 +395,7 @@ class Request:
             yield from self._emit_text(
                 text.removesuffix(next(filter(text.endswith, self._special_tokens), "")), (), num_generated
             )
-        if not self.is_finished:
+        if not self.is_finished and (reason == "length" or not self._enforce_step()):
             yield from self._emit_text("", (), num_generated)
             if reason != "length" and self._is_unconstrained and self._grammar and not self._grammar.is_accepting:
                 raise EngineError("cannot enforce the JSON schema: the resumed response ended early")
@@ -376,6 +405,8 @@ class Request:
         self, text: str, token_logprobs: Sequence[SampledTokenLogprob], num_generated: int, token_id: int = -1
     ) -> Iterator[ParsedOutput]:
         """Parse `text` and update usage, logprobs and stop conditions. `num_generated` is cumulative."""
+        if not self._parser.allows(text) and self._enforce_step():
+            return
         tokens = max(0, num_generated - self._usage.tokens)
         first_token_seconds = self._usage.first_token_seconds or time.perf_counter() - self._start_time
         self._usage = self._usage.model_copy(
@@ -395,8 +426,8 @@ class Request:
         self._output_bytes += text.encode()
         is_complete = self._parser.is_finished or (not self.must_resume and self._grammar and self._grammar.is_finished)
         outputs = annotate_last_delta(outputs, tokens=tokens, logprobs=logprobs)
-        # A constrained call enters the checkpoint only once the client sees it. Until then, resuming restarts it.
-        if self._unreported and (self._constraint is None or any(map(is_visible, outputs))):
+        # What a grammar cannot resume enters the checkpoint only once the client sees it. Until then, it is restarted.
+        if self._unreported and (self._grammar is None or any(map(is_visible, outputs))):
             outputs, self._unreported = attach_tokens(outputs, *self._unreported), []
         yield from outputs
         if is_complete:

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING
 
 from exo_cli.engine.inference import Cancelled, EngineError
 from exo_cli.engine.inference.llamacpp import settings as constants
-from exo_cli.engine.inference.llamacpp.backend import Backend
+from exo_cli.engine.inference.llamacpp.backend import Backend, ChunkCallback, Payload
+from exo_cli.engine.inference.llamacpp.guidance import GuidedCompletion, Vocabulary
 from exo_cli.engine.inference.llamacpp.server_log import load_error
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings
+from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.llamacpp.wheel_devices import list_wheel_devices
 from exo_cli.engine.system.installation import install_command
 
@@ -26,6 +28,10 @@ class WheelBackend(Backend):
     """Only starts the server. Its socket serves more than the bindings do, and this build has llguidance."""
 
     _server: "xllamacpp.Server | None" = None
+
+    def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata) -> None:
+        super().__init__(settings, metadata)
+        self._vocabulary = Vocabulary(self.client, metadata)
 
     def start(self, cancelled: Cancelled) -> None:
         try:
@@ -41,6 +47,12 @@ class WheelBackend(Backend):
         except RuntimeError as error:
             lines = log.read_text(errors="replace").splitlines()
             raise load_error(self.settings.model_path.name, lines, str(error)) from error
+
+    def _stream_constrained(self, payload: Payload, on_chunk: ChunkCallback) -> None:
+        if "grammar_prefix" in payload:  # The server cannot start a grammar midway.
+            GuidedCompletion(self._stream, self._sample_token, self._vocabulary, payload, on_chunk).run()
+        else:
+            self._stream(payload, on_chunk)
 
     def close(self) -> None:
         self._server = None

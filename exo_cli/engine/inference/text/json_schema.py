@@ -6,22 +6,29 @@ models invent keys endlessly if they may. Relaxing drops constraints, so it neve
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from exo_cli.engine.core.lib.schema_refs import resolve_ref
 from exo_cli.engine.core.limits import MAX_LLAMACPP_ARRAY_ITEMS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.text.structured_output import check_schema_limits, sum_array_bounds, validate_schema
+from exo_cli.engine.inference.text.structured_output import (
+    TextChecker,
+    check_schema_limits,
+    sum_array_bounds,
+    validate_schema,
+)
 
 Schema = dict[str, Any]
+ANY_OBJECT = '{"type": "object"}'
 _CACHE_SIZE = 512
 _MAP_KEYWORDS = ("$defs", "definitions", "patternProperties", "properties")
 _COMBINATORS = ("allOf", "anyOf", "oneOf")
+_OBJECT_KEYWORDS = ("$ref", "const", "enum", "maxProperties", "minProperties", "patternProperties", *_COMBINATORS)
 _CHILD_KEYWORDS = ("additionalItems", "additionalProperties", "items", "prefixItems", *_COMBINATORS)
 _UNSUPPORTED_KEYWORDS = (
     "contains", "dependencies", "dependentRequired", "dependentSchemas", "else", "if", "maxContains", "minContains",
@@ -58,7 +65,46 @@ def build_argument_schema(tool: Tool) -> str:
     except EngineError as error:
         if tool.strict:
             raise EngineError(f"strict tool {tool.name!a}: {error}", "bad_request") from error
-        return '{"type": "object"}'
+        return ANY_OBJECT
+
+
+def matches_argument_schema(tool: Tool, arguments: object) -> bool:
+    """Whether the grammar of a tool's arguments would allow `arguments`, with its keys in any order."""
+    schema = build_argument_schema(tool)
+    if isinstance(arguments, dict):
+        arguments = {
+            key: arguments[key] for key in json.loads(schema).get("properties", ()) if key in arguments
+        } | arguments
+    checker = TextChecker(schema)
+    return checker.accept(json.dumps(arguments, ensure_ascii=False)) and checker.is_accepting
+
+
+class Properties(NamedTuple):
+    """An object's schema, taken apart so that its keys can come in any order. Each value's schema stands alone."""
+
+    schemas: Mapping[str, Schema]
+    required: frozenset[str]
+
+
+@lru_cache(_CACHE_SIZE)
+def split_properties(text: str) -> Properties | None:
+    """Take apart the result of `build_argument_schema`. Return None unless its properties say all about the object."""
+    root = json.loads(text)
+    references = [str(schema["$ref"]) for schema in _walk(root) if "$ref" in schema]
+    if (
+        root.get("additionalProperties") is not False
+        or root.keys() & _OBJECT_KEYWORDS
+        or not all(reference.startswith(("#/$defs/", "#/definitions/")) for reference in references)
+    ):
+        return None
+    definitions = {key: root[key] for key in ("$defs", "definitions") if key in root}
+    schemas = {
+        key: ({} if schema is True else schema) | definitions
+        for key, schema in root.get("properties", {}).items()
+        if schema is not False
+    }
+    required = frozenset(root.get("required", ()))
+    return Properties(schemas, required) if required <= schemas.keys() else None
 
 
 @lru_cache(_CACHE_SIZE)

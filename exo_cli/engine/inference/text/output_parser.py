@@ -1,20 +1,24 @@
 """Split streamed model output into content, reasoning and tool calls, and apply stop strings.
 
-The parsers work on text, not tokens. Their output does not depend on how the stream is chunked.
+The parsers work on text, not tokens. Their output does not depend on how the stream is chunked. A marker counts only
+where the model's format allows it, and is text everywhere else.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import re
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from exo_cli.engine.core.chunks import SampledTokenLogprob
+from exo_cli.engine.core.chunks import CallIssue, SampledTokenLogprob
 from exo_cli.engine.core.models.tool_syntax import TO_FUNCTIONS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, TextDelta
+from exo_cli.engine.inference.text.call_templates import Partial
+from exo_cli.engine.inference.text.markers import MarkerFinder, QuoteTracker
 from exo_cli.engine.inference.text.structured_output import Choice, Constraint
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, get_harmony_recipient
-from exo_cli.engine.inference.text.tool_grammar import ConstrainedCalls, needs_tool_grammar, requires_tool_grammar
+from exo_cli.engine.inference.text.tool_grammar import GuidedCalls, requires_tool_grammar
 from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, ToolCallParser
 from exo_cli.engine.inference.text.tool_prompt import select_tool_format
 from exo_cli.engine.inference.text.tool_stream import CallStreamer
@@ -32,8 +36,7 @@ class StopFilter:
         self._first_characters = frozenset(stop[:1] for stop in stops)
         self._buffer = ""
         self.stopped = False
-        self.matched_stop = self.remainder = ""
-        """The stop string that matched and the text after it."""
+        self.matched_stop = ""
 
     @property
     def buffered_characters(self) -> int:
@@ -50,7 +53,7 @@ class StopFilter:
         if matches:
             end, start = min(matches)
             self.stopped, self._buffer = True, ""
-            self.matched_stop, self.remainder = pending[start:end], pending[end:]
+            self.matched_stop = pending[start:end]
             return pending[:start]
         buffered = self._partial_match_length(pending)
         self._buffer = pending[len(pending) - buffered :]
@@ -72,12 +75,25 @@ class StopFilter:
 
 @dataclass(frozen=True, slots=True)
 class ReasoningMarkers:
-    """Delimiters of a model's reasoning. `ignored` markers wrap the content, and `content_start` opens it."""
+    """Delimiters of a model's reasoning, which can only begin a message.
+
+    Attributes:
+        content_start: What a prompt ends with to skip the reasoning.
+        openers, closers: The markers that may precede and follow the content.
+        message_start: The marker that begins another message of the same response, after `end` or a closer.
+    """
 
     start: str = "<think>"
     end: str = "</think>"
     content_start: str = ""
-    ignored: tuple[str, ...] = ()
+    openers: tuple[str, ...] = ()
+    closers: tuple[str, ...] = ()
+    message_start: str = ""
+
+    @property
+    def wrappers(self) -> tuple[str, ...]:
+        """The markers that are dropped before the content."""
+        return tuple(filter(None, (*self.openers, *self.closers, self.message_start)))
 
 
 HARMONY_MARKERS = ReasoningMarkers("<|channel|>analysis<|message|>", "<|end|>", "<|channel|>final<|message|>")
@@ -86,7 +102,8 @@ _KIMI3_MARKERS = ReasoningMarkers(
     "<|open|>think<|sep|>",
     "<|close|>think<|sep|>",
     "<|open|>response<|sep|>",
-    ("<|open|>response<|sep|>", "<|close|>response<|sep|>", "<|close|>message<|sep|>"),
+    openers=("<|open|>response<|sep|>",),
+    closers=("<|close|>response<|sep|>", "<|close|>message<|sep|>"),
 )
 _MARKERS_BY_TOKEN = {
     "<|channel|>": HARMONY_MARKERS,
@@ -102,29 +119,37 @@ _MARKERS_BY_TOKEN = {
 _MARKERS_BY_TEMPLATE_TEXT = {
     "[THINK]": ReasoningMarkers("[THINK]", "[/THINK]"),
     "<seed:think>": ReasoningMarkers("<seed:think>", "</seed:think>"),
-    "<mm:think>": ReasoningMarkers("<mm:think>", "</mm:think>", ignored=("</mm:think>",)),
+    "<mm:think>": ReasoningMarkers("<mm:think>", "</mm:think>", openers=("</mm:think>",)),
     "<ifm|think>": ReasoningMarkers("<ifm|think>", "</ifm|think>"),
     "<|inner_prefix|>": ReasoningMarkers("<|inner_prefix|>", "<|inner_suffix|>"),
     "<|START_THINKING|>": ReasoningMarkers(
         "<|START_THINKING|>",
         "<|END_THINKING|>",
-        ignored=("<|START_RESPONSE|>", "<|END_RESPONSE|>", "<|START_TEXT|>", "<|END_TEXT|>"),
+        openers=("<|START_RESPONSE|>", "<|START_TEXT|>"),
+        closers=("<|END_RESPONSE|>", "<|END_TEXT|>"),
     ),
     "[BEGIN FINAL RESPONSE]": ReasoningMarkers(
         "Here are my reasoning steps:",
         "[BEGIN FINAL RESPONSE]",
-        ignored=("[BEGIN FINAL RESPONSE]", "[END FINAL RESPONSE]"),
+        openers=("[BEGIN FINAL RESPONSE]",),
+        closers=("[END FINAL RESPONSE]",),
     ),
     "<|begin|>assistant<|think|>": ReasoningMarkers(
-        "<|think|>", "<|end|>", ignored=("<|begin|>assistant", "<|content|>", "<|end|>")
+        "<|think|>", "<|end|>", openers=("<|content|>",), closers=("<|end|>",), message_start="<|begin|>assistant"
     ),
     "<|content_thinking|>": ReasoningMarkers(
-        "<|content_thinking|>", "<|end_message|>", ignored=("<|message_model|>", "<|content_text|>", "<|end_message|>")
+        "<|content_thinking|>",
+        "<|end_message|>",
+        openers=("<|content_text|>",),
+        closers=("<|end_message|>",),
+        message_start="<|message_model|>",
     ),
     " to=self<|message|>": ReasoningMarkers(
         " to=self<|message|>",
         "<|eom|>",
-        ignored=("<|start|>assistant", " to=user<|message|>", " to=commentary<|message|>", "<|eom|>"),
+        openers=(" to=user<|message|>", " to=commentary<|message|>"),
+        closers=("<|eom|>",),
+        message_start="<|start|>assistant",
     ),
 }
 """These take precedence, because a vocabulary can contain markers that the model does not use."""
@@ -140,12 +165,21 @@ def detect_reasoning_markers(has_token: Callable[[str], bool], template: str) ->
 ParsedOutput = TextDelta | ToolCall
 ParserState = Literal["text", "reasoning", "call"]
 
+_Step = Generator[ParsedOutput, None, bool]
+"""Yields output, and returns False if the parser needs more text."""
+_BLANK_LINES = re.compile(r"(?:[ \t]*\r?\n)*")
+_MAX_CHARACTERS_TO_QUOTE = 4
+"""How much may lie between a quoted end of reasoning and the closing quote, as in the pattern `"</think>\\s*"`."""
+
 
 class OutputParser:
     """Incremental parser for one response. Input is ignored once `is_finished` is set.
 
-    Whitespace after a marker is dropped. Stop strings apply only to content. A truncated or malformed tool call is
+    Blank lines after a marker are dropped. Stop strings apply only to content. A truncated or malformed tool call is
     emitted as content, unless part of it has been streamed.
+
+    Text that looks like a call but lacks its markers, or is inside reasoning or a quotation, is held back. It is a
+    call only if the response ends with it, without closing the reasoning or the quotation.
     """
 
     def __init__(
@@ -155,59 +189,84 @@ class OutputParser:
         tool_parser: ToolCallParser | None = None,
         *,
         initial_state: ParserState = "text",
+        has_reasoned: bool = False,
+        prefill: str = "",
         parallel_tool_calls: bool = True,
         json_schema: str | None = None,
         streams_calls: bool = False,
     ) -> None:
-        """Start in `initial_state`, the section that the prompt left open."""
+        """Start in `initial_state`, the section that the prompt left open, which may already hold `prefill`."""
         self._streamer = CallStreamer(tool_parser) if tool_parser and streams_calls else None
         self.reasoning_tokens = 0
         self._reasoning_budget: int | None = None
         self._end_of_reasoning: Choice | None = None
         self._is_over_budget = False
-        self._reasoning_markers, self._tool_parser = reasoning_markers, tool_parser
+        self._markers, self._tool_parser = reasoning_markers, tool_parser
         self._parallel_tool_calls = parallel_tool_calls
         self._stop_filter = StopFilter(stops)
         self.is_finished = False
-        self._state: ParserState = initial_state
-        self._call_text = tool_parser.call_prefix if tool_parser and initial_state == "call" else ""
-        self._is_after_marker = initial_state == "reasoning"
-        self._has_content = False
+        self._pending = self._call_text = ""
+        self._is_closing = self._is_complete = self._ends_after_calls = False
+        self._may_reason = initial_state == "text" and not has_reasoned
+        self._has_content = bool(prefill)
         self._json_schema = json_schema
-        self._constrains_calls = tool_parser is not None and tool_parser.is_constrained
         self._content_constraint: Constraint | None = json_schema
         if tool_parser and json_schema is not None:
             self._content_constraint = Choice(tool_parser.start_markers, json_schema)
-        self._constrained_calls: ConstrainedCalls | None = None
-        if initial_state == "call" and self._constrains_calls:
-            self._start_constrained_calls().feed("")
-        self._marker_filter = self._create_marker_filter()
+        starts, closers = (
+            tool_parser.start_markers if tool_parser else (),
+            reasoning_markers.closers if reasoning_markers else (),
+        )
+        self._finders = {
+            "text": MarkerFinder([*starts, *closers]),
+            "reasoning": MarkerFinder([*starts, reasoning_markers.end if reasoning_markers else ""]),
+            "call": MarkerFinder([*starts, tool_parser.end if tool_parser else ""]),
+        }
+        self._guide: GuidedCalls | None = None
+        self._enter(initial_state)
+        self._quotes.feed(prefill)
+        self._is_at_start = not prefill and bool(reasoning_markers or tool_parser)
+        self._is_after_marker = initial_state == "reasoning"
+        if tool_parser and initial_state == "call":
+            self._open_call(tool_parser.call_prefix)
+            list(self._parse(""))
 
     def limit_reasoning(self, tokens: int, end_marker: str) -> None:
         """Force the model to emit `end_marker` once it has reasoned for `tokens` tokens."""
         self._reasoning_budget, self._end_of_reasoning, self._is_over_budget = tokens, Choice((end_marker,)), not tokens
 
     @property
-    def uses_grammar(self) -> bool:
-        """Whether any part of the response may have a `constraint`."""
-        return self._constrains_calls or self._json_schema is not None or self._end_of_reasoning is not None
-
-    @property
     def constraint(self) -> Constraint | None:
         """The constraint on the output. Whenever this becomes another object, the engine starts a new grammar."""
         if self._is_over_budget and self._is_reasoning:
             return self._end_of_reasoning
-        return self._constrained_calls.constraint if self._constrained_calls else self._content_constraint
+        return self._guide.constraint if self._guide else self._content_constraint
+
+    @property
+    def step_text(self) -> str:
+        """The output that the constraint covers so far, if that is a step of a call."""
+        return self._guide.step_text if self._guide else ""
+
+    def allows(self, text: str) -> bool:
+        """Whether the current step of a call, if any, allows `text` next."""
+        return self._guide is None or self._guide.allows(text)
+
+    def drop_constraint(self) -> bool:
+        """Continue without a constraint that the engine cannot enforce. Return False if the request depends on it."""
+        if self._guide is None or self._guide.constraint is None or self._calls.requires_grammar:
+            return False
+        self._guide.abandon()
+        return True
+
+    @property
+    def call_issues(self) -> dict[CallIssue, int]:
+        return dict(+self._tool_parser.issues) if self._tool_parser else {}
 
     @property
     def buffered_characters(self) -> int:
         """Number of characters received but not yet emitted."""
-        return (
-            self._marker_filter.buffered_characters
-            + self._stop_filter.buffered_characters
-            + len(self._call_text)
-            + (len(self._constrained_calls.partial_call) if self._constrained_calls else 0)
-        )
+        call = (self._guide.preview or "") if self._guide else self._call_text
+        return len(self._pending) + self._stop_filter.buffered_characters + len(call)
 
     @property
     def stopped_by(self) -> str | None:
@@ -218,6 +277,11 @@ class OutputParser:
     def _is_reasoning(self) -> bool:
         return self._state == "reasoning"
 
+    @property
+    def _calls(self) -> ToolCallParser:
+        assert self._tool_parser is not None, "only a request with tools has calls"
+        return self._tool_parser
+
     def feed(self, text: str, tokens: int = 0) -> Iterator[ParsedOutput]:
         """Consume the text of the next `tokens` tokens."""
         if self._is_reasoning:
@@ -225,26 +289,9 @@ class OutputParser:
             if text and self._reasoning_budget is not None:  # A token without text is part of a character.
                 self._is_over_budget = self.reasoning_tokens >= self._reasoning_budget
         yield from self._parse(text)
-        if self._streamer and self._state == "call" and not self.is_finished:
-            open_call = self._constrained_calls.open_arguments if self._constrained_calls else (self._call_text, None)
-            if open_call:
-                yield from self._limit_calls(self._streamer.update(*open_call))
-
-    def _parse(self, text: str) -> Iterator[ParsedOutput]:
-        while not self.is_finished:
-            if self._constrained_calls:
-                if tool_calls := self._constrained_calls.feed(text):
-                    yield from self._emit_calls(tool_calls)
-                self.is_finished |= self._constrained_calls.is_finished
-                return
-            yield from self._on_text(self._marker_filter.feed(text))
-            if not self._marker_filter.stopped:
-                return
-            marker, text = self._marker_filter.matched_stop, self._marker_filter.remainder
-            # Markers inside JSON strings are data.
-            is_data = self._json_schema is not None and self._has_content
-            yield from self._on_text(marker) if is_data else self._on_marker(marker)
-            self._marker_filter = self._create_marker_filter()
+        is_streaming = self._state == "call" and not self.is_finished
+        if self._streamer and is_streaming and (call := self._guide.preview if self._guide else self._call_text):
+            yield from self._limit_calls(self._streamer.update(call))
 
     def feed_token(self, text: str) -> list[ParsedOutput]:
         """Consume one token's text and count the token on the last delta."""
@@ -252,85 +299,231 @@ class OutputParser:
 
     def close(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
         """Flush buffered text. `is_complete` is false if generation was truncated."""
-        if self.is_finished:
-            return
-        yield from self._on_text(self._marker_filter.flush())
-        if self._constrained_calls:
-            yield from self._abandon_call(self._constrained_calls.partial_call)
-        elif self._state == "call":
-            yield from self._finish_tool_call(is_complete=is_complete)
+        self._is_closing, self._is_complete = True, is_complete
+        yield from self._parse("")
+        if not self.is_finished and self._state == "call":
+            yield from self._finish_call(is_complete=is_complete)
         yield from self._flush_stop_filter()
 
-    def _create_marker_filter(self) -> StopFilter:
-        markers = set[str]()
-        if self._reasoning_markers and self._state != "call":
-            markers.add(self._reasoning_markers.start if self._state == "text" else self._reasoning_markers.end)
-            markers.update(self._reasoning_markers.ignored)
-        # Reasoning that merely mentions the start marker must not force a call.
-        if self._tool_parser and not (self._constrains_calls and self._state == "reasoning"):
-            markers.update([self._tool_parser.end] if self._state == "call" else self._tool_parser.start_markers)
-        return StopFilter(sorted(markers - {""}))
+    def _parse(self, text: str) -> Iterator[ParsedOutput]:
+        self._pending += text
+        while not self.is_finished and (self._pending or self._guide) and (yield from self._advance()):
+            pass
 
-    def _start_constrained_calls(self, tool: Tool | None = None) -> ConstrainedCalls:
-        assert self._tool_parser is not None, "the call state requires a tool parser"
-        self._call_text, self._constrained_calls = "", ConstrainedCalls(self._tool_parser, tool)
-        return self._constrained_calls
+    def _enter(self, state: ParserState) -> None:
+        """Start a section after a marker."""
+        self._state, self._quotes = state, QuoteTracker()
+        self._is_at_start = self._is_after_marker = True
 
-    def _on_marker(self, marker: str) -> Iterator[ParsedOutput]:
+    def _take(self, length: int) -> str:
+        text, self._pending = self._pending[:length], self._pending[length:]
+        return text
+
+    def _advance(self) -> _Step:
+        if self._guide:
+            return (yield from self._advance_guide(self._guide))
+        if self._is_at_start and self._state != "call":
+            return (yield from self._advance_start())
+        # Markers inside JSON strings are data.
+        is_data = self._json_schema is not None and self._state == "text"
+        index, marker = (len(self._pending), "") if is_data else self._finders[self._state].find(self._pending)
+        yield from self._emit(self._take(len(self._pending) if self._is_closing and not marker else index))
+        if not marker or self.is_finished:
+            return False
+        verdict = yield from self._on_marker(marker)
+        if verdict is False:
+            yield from self._emit(self._take(len(marker)))
+        return verdict is not Partial.MATCH
+
+    def _on_marker(self, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
+        """Handle the marker that the pending text starts with. Return whether it is one, unless that is still open."""
         if self._state == "call":
-            self._call_text += marker
-            if self._tool_parser and marker == self._tool_parser.end:
-                yield from self._finish_tool_call(is_complete=True)
-            return
-        yield from self._flush_stop_filter()
-        self._is_after_marker = True
+            if self._calls.ends_in_value(self._call_text):
+                return False
+            self._call_text += self._take(len(marker)) if marker == self._calls.end else ""
+            yield from self._finish_call(is_complete=True)
+            return True
         if self._tool_parser and marker in self._tool_parser.start_markers:
-            self._state, self._call_text = "call", marker
-            if self._constrains_calls:
-                self._start_constrained_calls()
-        elif self._reasoning_markers and marker in self._reasoning_markers.ignored:
-            self._state = "text"
-        else:
-            self._state = "reasoning" if self._state == "text" else "text"
+            return (yield from self._on_call_marker(0, marker))
+        if self._state == "text":
+            return (yield from self._on_closer())
+        if (is_quoted := self._is_quoted(marker)) is not False:
+            return is_quoted is Partial.MATCH and is_quoted
+        self._take(len(marker))
+        self._enter("text")
+        return True
 
-    def _on_text(self, text: str) -> Iterator[ParsedOutput]:
-        """Route marker-free text to the current tool call, reasoning or content."""
+    def _is_quoted(self, marker: str) -> bool | Partial:
+        """Whether a quotation on this line closes right after `marker`. Any other end of reasoning is the real one."""
+        if self._is_over_budget or (quote := self._quotes.inline_quote) is None:
+            return False
+        rest, gap = self._pending[len(marker) :], rf"\S{{0,{_MAX_CHARACTERS_TO_QUOTE}}}"
+        if re.match(gap + quote.delimiter[0], rest):
+            return True
+        return Partial.MATCH if re.fullmatch(gap, rest) and not self._is_closing else False
+
+    def _advance_start(self) -> _Step:
+        """Handle what can only begin a section: blank lines, reasoning, wrappers and calls without markers."""
+        text = self._pending.lstrip()
+        if not text and not self._is_closing:
+            return False
+        if self._state == "text" and text:
+            if (verdict := self._skip_opener(text)) is False and self._tool_parser:
+                verdict = yield from self._on_leading_call(text)
+            if verdict is not False:
+                return verdict is True
+        if self._is_after_marker and (blank := _BLANK_LINES.match(self._pending)):
+            self._take(blank.end() if text else len(self._pending))
+        self._is_at_start = self._may_reason = False
+        return True
+
+    def _skip_opener(self, text: str) -> bool | Partial:
+        if (markers := self._markers) is None:
+            return False
+        candidates = (*markers.wrappers, markers.start) if self._may_reason else markers.wrappers
+        for marker in candidates:
+            if text.startswith(marker.lstrip()):
+                self._pending = text.removeprefix(marker.lstrip())
+                self._may_reason = marker == markers.message_start
+                self._enter("reasoning" if marker == markers.start else "text")
+                return True
+        is_partial = not self._is_closing and any(marker.lstrip().startswith(text) for marker in candidates)
+        return is_partial and Partial.MATCH
+
+    def _on_leading_call(self, text: str) -> Generator[ParsedOutput, None, bool | Partial]:
+        index, marker = self._finders["text"].find(self._pending)
+        if not self._pending[:index].strip():
+            if marker in self._calls.start_markers:
+                return (yield from self._on_call_marker(index, marker))
+            if not self._is_closing:
+                return Partial.MATCH
+        if self._json_schema is not None or (self._has_content and self._calls.start):
+            return False
+        is_call, bare = self._calls.match_unmarked_call(text), self._calls.bare_opener.match(text)
+        if is_call is True:
+            self._pending = text
+            self._open_call("")
+            return True
+        if Partial.MATCH in (is_call, bare) and not self._is_closing:
+            return Partial.MATCH
+        if not isinstance(bare, re.Match):
+            return False
+        if self._calls.start and (name := bare.groupdict().get("name")) and name not in self._calls.tools:
+            return False
+        return (yield from self._on_misplaced_call(text))
+
+    def _on_call_marker(self, index: int, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
+        """Open a call at `index` of the pending text, if it has the start of one after `marker`."""
+        rest, quote = self._pending[index + len(marker) :], self._quotes.quote
+        is_in_place = quote is None and self._state == "text"
+        if quote and (quote.is_empty or self._state == "reasoning"):
+            return False
+        is_on_own_line = is_in_place and not self._quotes.line.strip() and rest.startswith("\n")
+        if self._json_schema is None and not is_on_own_line:
+            if (opener := self._calls.opener.match(rest)) is None:
+                return False
+            if opener is Partial.MATCH:
+                return not self._is_closing and opener
+        if not is_in_place:
+            return (yield from self._on_misplaced_call(self._pending[index:]))
+        yield from self._flush_stop_filter()
+        self._pending = rest
+        self._open_call(marker)
+        return True
+
+    def _on_misplaced_call(self, text: str) -> Generator[ParsedOutput, None, bool | Partial]:
+        """Hold `text`, which ends the pending text, for as long as the response could consist of it."""
+        if self._markers and self._state == "reasoning" and self._markers.end in text:
+            return False
+        wrappers = self._markers.wrappers if self._markers else ()
+        if (sections := self._calls.split_sections(text, wrappers, is_complete=self._is_closing)) is None:
+            return False
+        if not self._is_closing:
+            return Partial.MATCH
+        if not self._is_complete or not (calls := self._calls.parse_misplaced(sections)):
+            return False
+        self._pending = ""
+        yield from self._flush_stop_filter()
+        yield from self._limit_calls(calls)
+        return True
+
+    def _on_closer(self) -> Generator[ParsedOutput, None, bool | Partial]:
+        """Drop the markers that close the content, if a message, a call or the end of the response follows."""
+        assert self._markers is not None, "a closer was found"
+        closers, rest = self._markers.closers, self._pending
+        while closer := next(filter(rest.startswith, closers), None):
+            rest = rest.removeprefix(closer).lstrip()
+        followers = (self._markers.message_start, *(self._tool_parser.start_markers if self._tool_parser else ()))
+        if not self._is_closing and any(marker.startswith(rest) and marker != rest for marker in closers + followers):
+            return Partial.MATCH
+        if rest and not rest.startswith(tuple(filter(None, followers))):
+            return False
+        yield from self._flush_stop_filter()
+        self._pending = rest
+        self._enter("text")
+        return True
+
+    def _open_call(self, marker: str, tool: Tool | None = None, *, is_constrained: bool = True) -> None:
+        self._state, self._content_constraint, self._may_reason = "call", None, False
+        if is_constrained and self._calls.is_constrained:
+            text_markers = (self._markers.start, self._markers.end) if self._markers else ()
+            self._guide = GuidedCalls(self._calls, marker, tool, text_markers)
+        else:
+            self._call_text = marker
+            self._calls.issues["unconstrained"] += 1
+
+    def _advance_guide(self, guide: GuidedCalls) -> _Step:
+        for call in guide.feed(self._take(len(self._pending))):
+            yield from self._emit_calls([call])
+            if self.is_finished:
+                return False
+        if guide.state in ("open", "between") and not self._is_closing:
+            return False
+        self._guide, self._pending = None, "" if guide.state == "between" else guide.text
+        if guide.state in ("open", "abandoned"):
+            self._call_text = guide.marker
+        else:
+            # A model that has not learned the format goes on to invent the result.
+            self._ends_after_calls = (
+                guide.state == "left" or self._calls.requires_grammar or self._calls.format.is_generic
+            )
+            self._enter("text")
+        return True
+
+    def _emit(self, text: str) -> Iterator[ParsedOutput]:
+        """Route text to the current tool call, reasoning or content."""
         if self._state == "call":
             self._call_text += text
-            return
-        if self._is_after_marker:
-            text = text.lstrip()
-            self._is_after_marker = not text
-        if not text:
-            return
-        if self._state == "reasoning":
+        elif text and self._state == "reasoning":
+            self._quotes.feed(text)
             yield TextDelta(text, 0, "reasoning")
-        elif self._tool_parser and not self._tool_parser.start and not self._has_content:
-            text = text.lstrip("\n")
-            if text.startswith("{"):
-                self._state, self._call_text = "call", text
-            elif text:
-                yield from self._emit_content(text)
-        else:
-            yield from self._emit_content(text)
-
-    def _emit_content(self, text: str) -> Iterator[ParsedOutput]:
-        self._has_content = True
-        if content := self._stop_filter.feed(text):
-            yield TextDelta(content, 0)
-        self.is_finished = self._stop_filter.stopped
+        elif text and self._ends_after_calls:
+            self.is_finished = True
+        elif text:
+            self._quotes.feed(text)
+            self._has_content = True
+            if content := self._stop_filter.feed(text):
+                yield TextDelta(content, 0)
+            self.is_finished = self._stop_filter.stopped
 
     def _flush_stop_filter(self) -> Iterator[ParsedOutput]:
         """Emit buffered content, since a stop string cannot span reasoning or a tool call."""
         if buffered := self._stop_filter.flush():
             yield TextDelta(buffered, 0)
 
-    def _finish_tool_call(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
-        text, self._call_text, self._state = self._call_text, "", "text"
-        assert self._tool_parser is not None, "the call state requires a tool parser"
-        tool_calls = self._tool_parser.parse(text) if is_complete else []
-        self._is_after_marker = bool(tool_calls)
-        yield from self._emit_calls(tool_calls) if tool_calls else self._abandon_call(text)
+    def _finish_call(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
+        text, self._call_text = self._call_text, ""
+        self._enter("text")
+        if calls := self._calls.parse(text) if is_complete else []:
+            yield from self._emit_calls(calls)
+            return
+        self._calls.issues["malformed" if is_complete else "truncated"] += 1
+        self._is_at_start = self._ends_after_calls = False
+        if not (self._streamer and self._streamer.has_started):
+            yield from self._emit(text)
+            self._quotes = QuoteTracker()
+        if self._streamer:
+            self._streamer.finish([])
 
     def _emit_calls(self, tool_calls: Sequence[ToolCall]) -> Iterator[ParsedOutput]:
         return self._limit_calls(self._streamer.finish(tool_calls) if self._streamer else tool_calls)
@@ -342,12 +535,6 @@ class OutputParser:
             if isinstance(output, ToolCall) and output.arguments and not self._parallel_tool_calls:
                 self.is_finished = True
                 return
-
-    def _abandon_call(self, text: str) -> Iterator[ParsedOutput]:
-        if not (self._streamer and self._streamer.has_started):
-            yield from self._emit_content(text)
-        if self._streamer:
-            self._streamer.finish([])
 
 
 def annotate_last_delta(
@@ -361,8 +548,9 @@ def annotate_last_delta(
 
 
 _MESSAGE = "<|message|>"
-_HARMONY_TOKENS = ("<|start|>", "<|channel|>", _MESSAGE, "<|end|>", "<|call|>", "<|return|>")
-_RECIPIENT = "to="
+_MESSAGE_ENDS = MarkerFinder(("<|end|>", "<|call|>", "<|return|>"))
+_NEXT_HEADERS = ("<|start|>assistant", "<|channel|>")
+_FIRST_HEADERS = ("<|start|>", "<|channel|>", _MESSAGE, "to=")
 
 
 class HarmonyParser(OutputParser):
@@ -384,61 +572,62 @@ class HarmonyParser(OutputParser):
     ) -> None:
         """Continue the partial `header` that ends the prompt. None means that content comes next."""
         super().__init__(stops, None, tool_parser, **options)
-        self._header, self._content_constraint = header, None
-
-    @property
-    def buffered_characters(self) -> int:
-        """Number of characters not yet emitted, including a partial header."""
-        return super().buffered_characters + len(self._header or "")
+        self._is_in_header, self._pending, self._content_constraint = header is not None, header or "", None
+        self._finders = dict.fromkeys(self._finders, _MESSAGE_ENDS)
 
     @property
     def _is_reasoning(self) -> bool:
-        return self._header is None and self._state == "reasoning"
+        return not self._is_in_header and self._state == "reasoning"
 
-    def close(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
-        """Flush buffered text, including a partial header that is plain text or a truncated tool call."""
-        yield from super().close(is_complete=is_complete)
-        if self._header and not self.is_finished and (self._header[0] != "<" or TO_FUNCTIONS in self._header):
-            text, self._header = self._header, None
-            yield from self._emit_content(text)
-            yield from self._flush_stop_filter()
+    def _advance(self) -> _Step:
+        if not self._is_in_header:
+            return (yield from super()._advance())
+        text = self._pending.lstrip()
+        header, has_message, rest = self._pending.partition(_MESSAGE)
+        is_header = any(text.startswith(start) or start.startswith(text) for start in _FIRST_HEADERS)
+        if is_header and has_message:
+            self._pending = rest
+            self._start_message(header + _MESSAGE)
+        elif is_header and not self._is_closing:
+            return False
+        elif text.startswith("<|") and is_header and TO_FUNCTIONS not in text:
+            self._pending = ""
+        else:  # The model is not using the Harmony format, or was cut off.
+            self._is_in_header = False
+            self._enter("text")
+        return True
 
-    def _create_marker_filter(self) -> StopFilter:
-        return StopFilter(_HARMONY_TOKENS)
+    def _on_leading_call(self, text: str) -> Generator[ParsedOutput, None, bool | Partial]:
+        if self._json_schema is not None or (bare := self._calls.bare_opener.match(text)) is None:
+            return False
+        return not self._is_closing and bare if bare is Partial.MATCH else (yield from self._on_misplaced_call(text))
 
-    def _on_marker(self, marker: str) -> Iterator[ParsedOutput]:
-        if self._header is not None:
-            if marker == _MESSAGE:
-                self._start_message(self._header + marker)
-            else:
-                self._header += marker
-        elif marker != _MESSAGE:
-            if self._state == "call":
-                yield from self._finish_tool_call(is_complete=True)
-            yield from self._flush_stop_filter()
-            self._header = marker
+    def _on_marker(self, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
+        """End the message if another one or the end of the response follows."""
+        rest = self._pending[len(marker) :]
+        if not (rest.startswith(_NEXT_HEADERS) or (self._is_over_budget and self._is_reasoning)):
+            if not any(header.startswith(rest) for header in _NEXT_HEADERS):
+                return False
+            if not self._is_closing:
+                return Partial.MATCH
+        if self._state == "call":
+            if rest and self._calls.ends_in_value(self._call_text):
+                return False
+            yield from self._finish_call(is_complete=True)
+        yield from self._flush_stop_filter()
+        self._pending, self._is_in_header = rest, True
+        return True
 
     def _start_message(self, header: str) -> None:
-        self._header, self._is_after_marker = None, True
+        self._is_in_header = False
         if self._tool_parser and TO_FUNCTIONS in header:
-            self._state, self._call_text = "call", header
-            if self._constrains_calls and (tool := self._tool_parser.tools.get(get_harmony_recipient(header))):
-                self._start_constrained_calls(tool)
+            tool = self._tool_parser.tools.get(get_harmony_recipient(header))
+            self._open_call(header, tool, is_constrained=tool is not None)
         elif "<|channel|>analysis" in header:
-            self._state = "reasoning"
+            self._enter("reasoning")
         else:
-            self._state, self._content_constraint = "text", self._json_schema
-
-    def _on_text(self, text: str) -> Iterator[ParsedOutput]:
-        if self._header is None:
-            yield from super()._on_text(text)
-            return
-        self._header += text
-        stripped = self._header.lstrip()
-        if stripped and stripped[0] != "<" and not stripped.startswith(_RECIPIENT[: len(stripped)]):
-            # The model is not using the Harmony format.
-            text, self._header, self._is_after_marker = self._header, None, True
-            yield from super()._on_text(text)
+            self._enter("text")
+            self._content_constraint = self._json_schema
 
 
 MAX_MARKER_CHARACTERS = 64
@@ -458,10 +647,12 @@ def create_output_parser(
     get_tool_format: Callable[[], ToolCallFormat],
     *,
     supports_grammar: bool = True,
+    prefill: str = "",
 ) -> tuple[str, OutputParser]:
     """Return a suffix to append to the prompt and the parser for the response.
 
-    The suffix starts the response in order to force a tool call or skip reasoning.
+    The suffix starts the response in order to force a tool call or skip reasoning. `prefill` is content that the
+    response continues.
 
     Raises:
         EngineError: The requested tools cannot be used.
@@ -480,9 +671,11 @@ def create_output_parser(
     if tool_parser is not None and params.must_call:
         initial_state, prompt_suffix = "call", prompt_suffix + tool_parser.call_prefix
     markers = None if params.json_schema is not None else reasoning_markers
-    return prompt_suffix, OutputParser(
-        params.stop, markers, tool_parser, initial_state=initial_state, **_get_parser_options(params)
+    has_reasoned = markers is not None and (prompt_end + prompt_suffix).rstrip().endswith(
+        (markers.end, markers.content_start or markers.end)
     )
+    options = _get_parser_options(params) | {"has_reasoned": has_reasoned, "prefill": prefill}
+    return prompt_suffix, OutputParser(params.stop, markers, tool_parser, initial_state=initial_state, **options)
 
 
 def _get_parser_options(params: ChatParams) -> dict[str, Any]:
@@ -503,10 +696,14 @@ def _create_tool_parser(
     if requires_tool_grammar(params) and not supports_grammar:
         raise EngineError("this model's tokenizer does not support strict tools or JSON schemas", "bad_request")
     tool_format = select_tool_format(params, get_tool_format())
-    is_constrained = supports_grammar and needs_tool_grammar(params, tool_format)
     n_calls = sum(len(message.calls) for message in params.messages)
     return ToolCallParser(
-        task_id, tool_format, params.enabled_tools, is_constrained=is_constrained, n_earlier_calls=n_calls
+        task_id,
+        tool_format,
+        params.enabled_tools,
+        is_constrained=supports_grammar,
+        requires_grammar=params.must_call or requires_tool_grammar(params),
+        n_earlier_calls=n_calls,
     )
 
 

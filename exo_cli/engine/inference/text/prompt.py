@@ -89,14 +89,21 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
 
     escaped = formats.control_tokens.escape_request(params, is_output_marker)
     text = render(inline_reasoning(escaped, formats.reasoning_markers, render), prefill=bool(prefill))
-    markers, prompt_end = formats.reasoning_markers, text[-MAX_MARKER_CHARACTERS:]
+    markers, prompt_end, content = formats.reasoning_markers, text[-MAX_MARKER_CHARACTERS:], prefill
     if prefill and markers:
         # The parser starts in the section that the prefill leaves open.
         is_reasoning = prefill.lstrip().startswith(markers.start) and markers.end not in prefill
-        prompt_end = markers.start if is_reasoning else markers.content_start
+        prompt_end = markers.start if is_reasoning else markers.content_start or markers.end
+        content = "" if is_reasoning else prefill.rpartition(markers.end)[2].lstrip()
     request_id = params.checkpoint.request_id if params.checkpoint else task_id
     forced_start, parser = create_output_parser(
-        request_id, params, prompt_end, markers, get_tool_format, supports_grammar=formats.supports_grammar
+        request_id,
+        params,
+        prompt_end,
+        markers,
+        get_tool_format,
+        supports_grammar=formats.supports_grammar,
+        prefill=content,
     )
     if markers and params.reasoning_budget is not None and formats.supports_grammar:
         parser.limit_reasoning(params.reasoning_budget, markers.end)
@@ -107,7 +114,7 @@ def _is_output_marker(
     reasoning: ReasoningMarkers | None, get_tool_format: Callable[[], ToolCallFormat], token: str
 ) -> bool:
     """Whether a token delimits reasoning or a tool call, which clients that parse those themselves send back."""
-    markers = (reasoning.start, reasoning.end, reasoning.content_start, *reasoning.ignored) if reasoning else ()
+    markers = (reasoning.start, reasoning.end, reasoning.content_start, *reasoning.wrappers) if reasoning else ()
     return any(token in marker for marker in markers) or any(token in marker for marker in get_tool_format().markers)
 
 

@@ -18,7 +18,7 @@ def inline_reasoning(
 
     A template that removes reasoning from the content too, or adds an empty section of its own, is left alone.
     """
-    if markers is None or markers.ignored:  # Such a format wraps the content, so reasoning cannot go inside it.
+    if markers is None or markers.wrappers:  # Such a format wraps the content, so reasoning cannot go inside it.
         return params
     messages = list(params.messages)
     start = max((index for index, message in enumerate(messages) if message.role == "user"), default=0)

@@ -196,8 +196,8 @@ class GrammarQueue:
 
 
 _NEG_INF = -float("inf")
-_GRAMMAR_CACHE_SIZE = 48
-"""Three grammars (answer, tool name, arguments) for each request that the engine runs concurrently."""
+_GRAMMAR_CACHE_SIZE = 128
+"""A few grammars (an answer, the steps of a call) for each request that the engine runs concurrently."""
 _VALIDATION_CACHE_SIZE = 512
 _LARK_HEADER = "%llguidance {}"
 # These override a schema's own "x-guidance" options.
@@ -211,25 +211,53 @@ _COMPILE_OPTIONS: "JsonCompileOptions" = {
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One of `literals`, which may contain special tokens, or a value that matches `schema`.
-
-    `before` and `after` are regular expressions for optional text around it.
-    """
+    """One of `literals`, which may contain special tokens, or a value that matches `schema`."""
 
     literals: tuple[str, ...] = ()
     schema: str | None = None
-    before: str = ""
-    after: str = ""
 
 
-Constraint = str | Choice
-"""A JSON schema or a `Choice`."""
+GAP = "\0"
+"""Optional whitespace in a literal of a `Step`."""
+
+
+@dataclass(frozen=True, slots=True)
+class OneOf:
+    """One of several sequences."""
+
+    branches: tuple[tuple["Part", ...], ...]
+
+
+Part = str | Choice | OneOf
+"""In a sequence, a string is a literal."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A sequence followed by any text. The output already has `prefix`, the start of it.
+
+    A step ends within a token, such as `"}}`. Masking those tokens would push the model to continue the value, so
+    their remainder is allowed, and becomes the prefix of the next step. The special tokens of `markers` may also
+    stand for their text, which a model that quotes one in a string would otherwise have to replace.
+    """
+
+    parts: tuple[Part, ...]
+    prefix: str = ""
+    markers: tuple[str, ...] = ()
+
+
+Constraint = str | Choice | Step
+"""A string is a JSON schema."""
 
 
 class Grammar:
     """A logits processor that enforces a constraint. The caller appends to `output_tokens` while decoding."""
 
-    def __init__(self, matcher: "LLMatcher", output_tokens: Sequence[int]) -> None:
+    def __init__(
+        self, matcher: "LLMatcher", output_tokens: Sequence[int], spellings: Mapping[int, list[int]] | None = None
+    ) -> None:
+        """The special tokens in `spellings` are allowed wherever the ordinary tokens of their text are."""
+        self._spellings = spellings or {}
         self._matcher, self._output_tokens, self._num_consumed = matcher, output_tokens, len(output_tokens)
 
     @property
@@ -255,12 +283,21 @@ class Grammar:
         self._consume_new_tokens()
         if not (mask_bytes := _compute_token_mask(self._matcher)):
             raise self._matcher_error()
-        allowed = mx.array(cast("Any", memoryview(mask_bytes)))[: logits.shape[-1]]  # the stub omits buffers
+        mask = bytearray(mask_bytes)
+        for token, spelling in self._spellings.items():
+            mask[token] |= self._matcher.validate_tokens(spelling) == len(spelling)
+        allowed = mx.array(cast("Any", memoryview(mask)))[: logits.shape[-1]]  # the stub omits buffers
         padding = mx.zeros(logits.shape[-1] - allowed.size, allowed.dtype)
         return mx.where(mx.concatenate([allowed, padding])[None] > 0, logits, _NEG_INF)
 
     def _consume_new_tokens(self) -> None:
-        self._matcher.consume_tokens(list(self._output_tokens[self._num_consumed :]))
+        tokens = list(self._output_tokens[self._num_consumed :])
+        if self._spellings.keys().isdisjoint(tokens):
+            self._matcher.consume_tokens(tokens)
+        else:
+            for token in tokens:
+                is_spelled = token in self._spellings and not self._matcher.validate_tokens([token])
+                self._matcher.consume_tokens(self._spellings[token] if is_spelled else [token])
         self._num_consumed = len(self._output_tokens)
         if self._matcher.is_error():
             raise self._matcher_error()
@@ -290,13 +327,31 @@ class GrammarCompiler:
 
     def create_grammar(self, constraint: Constraint, output_tokens: Sequence[int]) -> Grammar:
         """Create a grammar for the tokens appended from now on. Raises EngineError if the schema is rejected."""
-        return Grammar(self.compile(constraint).deep_copy(), output_tokens)
+        spellings = {}
+        for marker in constraint.markers if isinstance(constraint, Step) else ():
+            match self._tokenizer.tokenize_str(marker, parse_special=True):
+                case [token] if self._tokenizer.is_special_token(token) and token not in self._eos_token_ids:
+                    spellings[token] = self._tokenizer.greedy_tokenize(marker)
+                case _:
+                    pass
+        return Grammar(self.create_matcher(constraint), output_tokens, spellings)
+
+    @convert_panics()
+    def create_matcher(self, constraint: Constraint) -> "LLMatcher":
+        """Return a matcher that has consumed the constraint's prefix. Raises like `create_grammar`."""
+        matcher = self.compile(constraint).deep_copy()
+        prefix = constraint.prefix if isinstance(constraint, Step) else ""
+        if prefix and not matcher.consume_tokens(self._tokenizer.greedy_tokenize(prefix)):
+            raise EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(matcher)}")
+        return matcher
 
     @convert_panics()
     def compile(self, constraint: Constraint) -> "LLMatcher":
         """Compile and cache a constraint, from any thread. Raises EngineError if the schema is rejected."""
         if isinstance(constraint, Choice):
             return self._compile_choice_cached(constraint)
+        if isinstance(constraint, Step):
+            return self._compile_choice_cached(Step(constraint.parts))
         return self._compile_cached(constraint)[0]
 
     def get_token_bytes(self, token: int) -> bytes:
@@ -315,8 +370,8 @@ class GrammarCompiler:
         except (EngineError, ValueError, RecursionError):
             return self._build_matcher(_to_json_grammar(schema)), schema
 
-    def _compile_choice(self, choice: Choice) -> "LLMatcher":
-        tokens = set(self._tokenizer.tokenize_str(" ".join(choice.literals), parse_special=True))
+    def _compile_choice(self, choice: Choice | Step) -> "LLMatcher":
+        tokens = set(self._tokenizer.tokenize_str(_join_literals(choice), parse_special=True))
         special_token_ids = {
             self._tokenizer.decode_str([token]): token for token in tokens if self._tokenizer.is_special_token(token)
         }
@@ -402,6 +457,28 @@ def create_byte_grammar(constraint: Constraint, output_tokens: Sequence[int]) ->
     return _get_byte_compiler().create_grammar(constraint, output_tokens)
 
 
+class TextChecker:
+    """Checks text against a constraint, without a model's tokenizer."""
+
+    def __init__(self, constraint: Constraint) -> None:
+        """Raise EngineError if the constraint is rejected."""
+        self._matcher = _get_byte_compiler().create_matcher(constraint)
+
+    @property
+    def is_accepting(self) -> bool:
+        """Whether the text may end here."""
+        return self._matcher.is_accepting()
+
+    def allows(self, text: str) -> bool:
+        """Whether `text` may follow."""
+        data = list(text.encode(errors="replace"))
+        return not data or self._matcher.validate_tokens(data) == len(data)
+
+    def accept(self, text: str) -> bool:
+        """Consume text if all of it is allowed, and return whether it was."""
+        return self.allows(text) and self._matcher.consume_tokens(list(text.encode(errors="replace")))
+
+
 @cache
 def _get_byte_compiler() -> GrammarCompiler:
     return GrammarCompiler(lambda: "byte", ())
@@ -426,6 +503,8 @@ def check_schema_limits(schema: str) -> None:
 
 def to_llamacpp_grammar(constraint: Constraint, special_token_ids: Mapping[str, int]) -> str:
     """Validate a constraint and convert it for llama.cpp, which bundles a different llguidance version."""
+    if isinstance(constraint, Step):  # `GuidedCompletion` enforces it with our own llguidance.
+        return _to_lark(constraint, special_token_ids, _COMPILE_OPTIONS)
     choice = constraint if isinstance(constraint, Choice) else Choice(schema=constraint)
     if choice.schema is not None and sum_array_bounds(_load_schema(choice.schema)) > MAX_LLAMACPP_ARRAY_ITEMS:
         reason = f"minItems and maxItems in the JSON schema add up to more than {MAX_LLAMACPP_ARRAY_ITEMS}"
@@ -451,28 +530,59 @@ def _load_schema(schema: str) -> Any:
     return grammar["json_schema"]
 
 
-def _to_lark(choice: Choice, special_token_ids: Mapping[str, int], options: Mapping[str, object]) -> str:
-    """Write a choice in llguidance's Lark syntax."""
-    text = " ".join(choice.literals)
-    used_token_ids = {token: token_id for token, token_id in special_token_ids.items() if token and token in text}
-    alternatives = [_to_lark_literal(literal, used_token_ids) for literal in choice.literals]
-    if choice.schema is not None:
-        alternatives.append(f"%json {json.dumps({**_load_schema(choice.schema), 'x-guidance': options})}")
-    rules = " | ".join(alternatives)
-    if choice.before or choice.after:
-        before, after = (f"/{pattern}/?" if pattern else "" for pattern in (choice.before, choice.after))
-        rules = f"{before} choice {after}\nchoice: {rules}"
-    return f"{_LARK_HEADER}\nstart: {rules}"
+def _join_literals(part: Part | Step) -> str:
+    match part:
+        case str():
+            return part.replace(GAP, " ")
+        case Choice():
+            return " ".join(part.literals)
+        case OneOf():
+            return " ".join(_join_literals(item) for branch in part.branches for item in branch)
+        case Step():
+            return " ".join(map(_join_literals, part.parts))
 
 
-def _to_lark_literal(literal: str, special_token_ids: Mapping[str, int]) -> str:
-    """Quote a literal. A Lark string never matches a special token, so accept those by ID as well."""
-    pattern = "|".join(map(re.escape, sorted(special_token_ids, key=len, reverse=True)))
-    terms = []
-    for part in filter(None, re.split(f"({pattern})", literal) if pattern else [literal]):
-        quoted = json.dumps(part, ensure_ascii=False)
-        terms.append(f"({quoted} | <[{special_token_ids[part]}]>)" if part in special_token_ids else quoted)
-    return " ".join(terms)
+def _to_lark(constraint: Choice | Step, special_token_ids: Mapping[str, int], options: Mapping[str, object]) -> str:
+    """Write a constraint in llguidance's Lark syntax."""
+    text = _join_literals(constraint)
+    token_ids = {token: token_id for token, token_id in special_token_ids.items() if token and token in text}
+    special = re.compile(f"({'|'.join(map(re.escape, sorted(token_ids, key=len, reverse=True))) or '(?!)'})")
+    terminals = dict[str, str]()
+    if isinstance(constraint, Step):  # Masking the rest of `\u00e9` would force another character.
+        options = {**options, "json_allow_general_unicode_escapes": True}
+
+    def write_text(text: str) -> str:
+        """Make one lexeme of a text and its gaps, since the lexer does not backtrack."""
+        pieces = [json.dumps(piece, ensure_ascii=False) if piece else "" for piece in re.split(f"{GAP}+", text)]
+        if len(pieces) == 1 or not any(pieces):
+            return " WS? ".join(pieces)
+        return terminals.setdefault(" WS? ".join(pieces), f"T{len(terminals)}")
+
+    def write(part: Part) -> str:
+        match part:
+            case str():  # A Lark string never matches a special token, so accept those by ID as well.
+                return (
+                    " ".join(
+                        f"({write_text(text)} | <[{token_ids[text]}]>)" if text in token_ids else write_text(text)
+                        for text in filter(None, special.split(part))
+                    )
+                    or '""'
+                )
+            case Choice():
+                alternatives = list(map(write, part.literals))
+                if part.schema is not None:
+                    alternatives.append(f"%json {json.dumps({**_load_schema(part.schema), 'x-guidance': options})}")
+                return " | ".join(alternatives)
+            case OneOf():
+                return " | ".join(map(write_sequence, part.branches))
+
+    def write_sequence(parts: Sequence[Part]) -> str:
+        return " ".join(write(part) if isinstance(part, str) else f"({write(part)})" for part in parts)
+
+    if isinstance(constraint, Choice):
+        return f"{_LARK_HEADER}\nstart: {write(constraint)}"
+    rules = [f"start: {write_sequence(constraint.parts)} /(?s:.+)/?", r"WS: /[ \t\n]{1,20}/"]
+    return "\n".join([_LARK_HEADER, *rules, *(f"{name}: {body}" for body, name in terminals.items())])
 
 
 def sum_array_bounds(schema: object) -> float:

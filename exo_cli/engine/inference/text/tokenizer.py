@@ -31,8 +31,7 @@ from exo_cli.engine.inference.text.structured_output import (
     export_tiktoken_vocabulary,
     export_vocabulary,
 )
-from exo_cli.engine.inference.text.tool_formats import detect_tool_format
-from exo_cli.engine.inference.text.tool_grammar import needs_tool_grammar, validate_strict_tools
+from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools
 
 _SPECIAL_TOKEN_KEYS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 _REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
@@ -102,12 +101,9 @@ class ModelTokenizer:
         if (schema := build_response_schema(params)) is not None:
             self._require_compiler().compile(schema)
         validate_strict_tools(params.enabled_tools)
-        if (
-            params.enabled_tools
-            and self.supports_grammar
-            and needs_tool_grammar(params, detect_tool_format(self.template))
-        ):
-            self._require_compiler().compile("{}")  # The first grammar is slow because it indexes the vocabulary.
+        if params.enabled_tools:
+            with suppress(EngineError, ImportError):  # A call then goes without its constraint, and is counted.
+                self._require_compiler().compile("{}")  # The first grammar is slow because it indexes the vocabulary.
 
     def _require_compiler(self) -> GrammarCompiler:
         if self.grammar_compiler is None or not self.eos_token_ids:

@@ -4,10 +4,11 @@ Every tag follows a marker token, so a value needs no escaping. The elements of 
 """
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from exo_cli.engine.inference.text.tool_parser import decode_typed_value, list_allowed_types
+from exo_cli.engine.inference.text.tool_values import decode_typed_value, list_allowed_types
 
 _INVOKE = re.compile(r"""invoke name=["']?([^"']+)["']?""")
 
@@ -19,14 +20,13 @@ class _Element:
     children: list["_Element"] = field(default_factory=list)
 
 
-def parse_element_calls(marker: str, text: str, tools: Any) -> list[dict[str, Any]]:
+def parse_element_calls(marker: str, text: str, schemas: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Parse a sequence of `invoke` elements. Raises ValueError or LookupError if it is malformed or incomplete."""
-    schemas = {tool["function"]["name"]: tool["function"]["parameters"] for tool in tools}
     calls = []
     for invoke in _parse_elements(marker, text):
         if (match := _INVOKE.fullmatch(invoke.name)) is None or invoke.text.strip():
             raise ValueError(f"not a call: {invoke.name}")
-        schema = schemas[match[1]]
+        schema = schemas.get(match[1], {})
         calls.append({"name": match[1], "arguments": _decode_object(invoke, schema, schema)})
     return calls
 
@@ -35,7 +35,10 @@ def _parse_elements(marker: str, text: str) -> list[_Element]:
     """Return the top-level elements. The end of a call also closes the elements that are still open within it."""
     root = _Element("")
     open_elements = [root]
-    for part in text.split(f"{marker}<")[1:]:
+    leading, *parts = text.split(f"{marker}<")
+    if leading.strip():
+        raise ValueError("expected an element")
+    for part in parts:
         tag, following = part.split(">", 1)
         if not tag.startswith("/"):
             element = _Element(tag, following)

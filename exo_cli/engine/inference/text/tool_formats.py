@@ -1,92 +1,64 @@
 """The parsers of tool calls, and detection of the format that a chat template uses."""
 
-import ast
 import json
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, replace
+from dataclasses import fields, replace
 from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from exo_cli.engine.core.models.families import FAMILIES
 from exo_cli.engine.core.models.tool_syntax import (
+    KEY,
     NAME,
     TO_FUNCTIONS,
-    XML_FUNCTION_CLOSER,
+    ArgumentSyntax,
     Parser,
     ToolSyntax,
+    create_function_syntax,
     create_key_value_syntax,
-    create_mlx_lm_syntax,
 )
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_isolated
 from exo_cli.engine.inference.text.tool_elements import parse_element_calls
-from exo_cli.engine.inference.text.tool_parser import PYTHON_TAG, ToolCallFormat, ToolCallParser, decode_untyped_value
+from exo_cli.engine.inference.text.tool_parser import (
+    PYTHON_TAG,
+    Schemas,
+    ToolCallFormat,
+    ToolCallParser,
+    decode_json_objects,
+    parse_json_calls,
+)
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.text.chat_template import ChatTemplate
 
 _DECODER = json.JSONDecoder(strict=False)  # Models often leave newlines in strings unescaped.
+_CLOSING_TOKENS = re.compile(r"(?:\s|<[^<>\s]+>)*")
 _ParsedCalls = list[dict[str, Any]]
 
 
-def _parse_json_calls(text: str, _tools: object) -> _ParsedCalls:
-    """Parse a sequence of JSON calls or lists of calls."""
-    calls = []
-    while text := text.lstrip(" \t\r\n,;"):
-        value, end = _DECODER.raw_decode(text)
-        calls += value if isinstance(value, list) else [value]
-        text = text[end:]
-    return [
-        {
-            "id": call.get("id"),
-            "name": call.get("name") or call["tool_name"],
-            "arguments": call.get("arguments") or call.get("parameters") or call.get("args"),
-        }
-        for call in calls
-    ]
-
-
-def _parse_keyed_calls(text: str, _tools: object) -> _ParsedCalls:
+def _parse_keyed_calls(text: str, _schemas: Schemas) -> _ParsedCalls:
     """Parse `[{NAME: ARGUMENTS}]`."""
-    return [{"name": name, "arguments": value} for call in _DECODER.decode(text) for name, value in call.items()]
+    return [{"name": name, "arguments": value} for call in decode_json_objects(text) for name, value in call.items()]
 
 
-def _parse_header_calls(header: str, text: str, _tools: object) -> _ParsedCalls:
+def _parse_header_calls(header: str, text: str, _schemas: Schemas) -> _ParsedCalls:
     """Parse calls whose JSON arguments follow a match of `header`, which captures the tool name."""
     calls, position, pattern = [], 0, re.compile(header + r"\s*", re.DOTALL)
     while match := pattern.match(text, position):
         arguments, position = _DECODER.raw_decode(text, match.end())
         calls.append({"name": match[1], "arguments": arguments})
+    if not _CLOSING_TOKENS.fullmatch(text, position):
+        raise ValueError("expected a call")
     return calls
 
 
-def _parse_tagged_calls(call: str, argument: str, text: str, tools: Any) -> _ParsedCalls:
-    """Parse XML-like calls. The pattern `call` captures (name, body), and `argument` captures (key, value).
-
-    Between those, `argument` may capture whether the value is a string ("true") or JSON ("false").
-
-    Unlike mlx-lm's parsers, this keeps the whitespace around strings, which tools that edit code depend on.
-    """
-    schemas = {tool["function"]["name"]: tool["function"]["parameters"] for tool in tools}
-    return [
-        {
-            "name": name,
-            "arguments": {
-                key: value if flag == ["true"] else decode_untyped_value(value, key, schemas[name], flag == ["false"])
-                for key, *flag, value in re.findall(argument, body, re.DOTALL)
-            },
-        }
-        for name, body in re.findall(call, text, re.DOTALL)
-    ]
-
-
-def _parse_list_or_header_calls(header: str, text: str, tools: object) -> _ParsedCalls:
+def _parse_list_or_header_calls(header: str, text: str, schemas: Schemas) -> _ParsedCalls:
     if text.lstrip().startswith("["):
-        return _parse_json_calls(text, tools)
-    return _parse_header_calls(header, text, tools)
+        return parse_json_calls(text, schemas)
+    return _parse_header_calls(header, text, schemas)
 
 
 def get_harmony_recipient(header: str) -> str:
@@ -94,59 +66,33 @@ def get_harmony_recipient(header: str) -> str:
     return re.split(r"[\s<]", header.rpartition(TO_FUNCTIONS)[2])[0]
 
 
-def _parse_harmony_call(text: str, _tools: object) -> dict[str, Any]:
+def _parse_harmony_call(text: str, _schemas: Schemas) -> _ParsedCalls:
     header, _, arguments = text.partition("<|message|>")
-    return {"name": get_harmony_recipient(header), "arguments": _DECODER.decode(arguments)}
+    return [{"name": get_harmony_recipient(header), "arguments": _DECODER.decode(arguments)}]
 
 
-def _parse_with_mlx_lm(module: str, text: str, tools: object) -> Any:
-    return import_mlx_lm_isolated(f"tool_parsers.{module}").parse_tool_call(text, tools)
-
-
-def _parse_key_value_call(text: str, tools: object) -> Any:
-    """Parse a name followed by `arg_key` and `arg_value` elements."""
-    if "<arg_key>" not in text:
-        return _parse_with_mlx_lm("glm47", text, tools)
-    argument = r"<arg_key>\s*([^<]*?)\s*</arg_key>[^<]*<arg_value>(.*?)</arg_value>"
-    return _parse_tagged_calls(r"([^\s<]+)(.*)", argument, text, tools)
-
-
-def _parse_python_calls(text: str, tools: object) -> Any:
-    """Parse `[name(key=value)]`, in which a name may contain hyphens."""
-    try:
-        calls: Any = ast.parse(text.strip(), mode="eval").body
-        return [
-            {
-                "name": ast.unparse(call).partition("(")[0].replace(" ", ""),
-                "arguments": {item.arg: ast.literal_eval(item.value) for item in getattr(call, "right", call).keywords},
-            }
-            for call in calls.elts
-        ]
-    except (SyntaxError, ValueError, AttributeError):
-        return _parse_with_mlx_lm("pythonic", text, tools)
-
-
-_PARSERS: dict[Parser, Callable[..., Any]] = {
-    "json": _parse_json_calls,
+_PARSERS: dict[Parser, Callable[..., _ParsedCalls]] = {
+    "json": parse_json_calls,
     "keyed_json": _parse_keyed_calls,
     "header_json": _parse_header_calls,
     "list_or_header_json": _parse_list_or_header_calls,
-    "tagged": _parse_tagged_calls,
     "elements": parse_element_calls,
-    "key_value": _parse_key_value_call,
-    "python": _parse_python_calls,
     "channel": _parse_harmony_call,
-    "mlx_lm": _parse_with_mlx_lm,
 }
+_MINICPM_ARGUMENTS = ArgumentSyntax(f'<param name="{KEY}">', "</param>", escape=("<![CDATA[", "]]>"))
 _SHARED_SYNTAXES = {
     "hermes": ToolSyntax("<tool_call>", "</tool_call>"),
-    "qwen3_coder": create_mlx_lm_syntax("qwen3_coder", "<tool_call>", "</tool_call>", XML_FUNCTION_CLOSER),
+    "qwen3_coder": create_function_syntax("tool_call", padding="\n"),
     "apriel": ToolSyntax("<tool_calls>", "</tool_calls>"),
     "functionary": ToolSyntax("<function=", "</function>", "header_json", (r"([^>\s]+)>",), header=f"{NAME}>"),
     "gigachat": ToolSyntax("<|function_call|>", ""),
-    "inkling": ToolSyntax("<|content_invoke_tool_json|>", "<|end_message|>", recipient=NAME),
-    "k2_horizon": create_key_value_syntax("ifm|{}"),
-    "minicpm5": create_mlx_lm_syntax("minicpm5", "<function name=", "</function>", "]]></param>"),
+    "inkling": ToolSyntax(
+        "<|content_invoke_tool_json|>", "<|end_message|>", header=f'{{"name": "{NAME}", "args":', recipient=NAME
+    ),
+    "k2_horizon": create_key_value_syntax("ifm|{}", NAME),
+    "minicpm5": ToolSyntax(
+        "<function name=", "</function>", "arguments", header=f'"{NAME}">', arguments=_MINICPM_ARGUMENTS
+    ),
 }
 """The formats that many families use, or that belong to none with a record. The records hold the others."""
 
@@ -158,13 +104,14 @@ def _collect_formats() -> dict[str, ToolCallFormat]:
     formats = {}
     # A format without a start marker could match the calls of others, so it comes last.
     for name, syntax in sorted(syntaxes.items(), key=lambda item: not item[1].start):
-        parse = partial(_PARSERS[syntax.parser], *syntax.parser_arguments)
-        formats[name] = ToolCallFormat(**asdict(syntax), parse=parse)
+        parse = partial(_PARSERS[syntax.parser], *syntax.parser_arguments) if syntax.parser in _PARSERS else None
+        values = {field.name: getattr(syntax, field.name) for field in fields(syntax)}
+        formats[name] = ToolCallFormat(**values, parse=parse)
     return formats
 
 
 TOOL_FORMATS = _collect_formats()
-"""Detection tries these in order, so a strict parser precedes a lenient one with the same markers."""
+"""Detection tries these in order."""
 GENERIC_FORMAT = replace(TOOL_FORMATS["hermes"], needs_tool_prompt=True, is_generic=True)
 
 _PROBE_TOOL = Tool(
@@ -198,10 +145,11 @@ def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
     generation_prompt = prompt.partition(_PROBE_QUESTION.content)[2]
     render_turn = cache(partial(_render_probe_turn, template))
     for tool_format in TOOL_FORMATS.values():
-        parser = ToolCallParser("probe", tool_format, [_PROBE_TOOL])
         turn = render_turn(tool_format.format_call_id(_PROBE_CALL, 0))
         for text in _find_calls(turn.removeprefix(generation_prompt), tool_format):
-            if [json.loads(parsed.arguments) for parsed in parser.parse(text)] == [_PROBE_ARGUMENTS]:
+            parser = ToolCallParser("probe", tool_format, [_PROBE_TOOL])
+            calls = [(call.name, json.loads(call.arguments)) for call in parser.parse(text + tool_format.end)]
+            if calls == [(_PROBE_TOOL.name, _PROBE_ARGUMENTS)] and not parser.issues["repaired"]:
                 if _PROBE_TOOL.name in prompt:
                     return tool_format
                 return replace(tool_format, needs_tool_prompt=True) if tool_format.call_start else GENERIC_FORMAT

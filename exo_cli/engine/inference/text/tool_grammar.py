@@ -1,27 +1,37 @@
-"""Constrain tool calls in two stages: the tool's name, then its arguments.
+"""Constrain a tool call in its own format, in steps: the tool's name, then one argument at a time.
 
-Only the chosen tool's schema is compiled, so large tool sets are cheap and one bad schema cannot affect other tools.
+Arguments may come in any order, because a grammar that fixes the order drops the optional ones that a model writes
+late. Only the chosen tool's schema is compiled, so large tool sets are cheap and one bad schema cannot affect other
+tools. A string that its format does not escape has no constraint at all.
 """
 
 import json
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
+from typing import Literal, NamedTuple
 
+from exo_cli.engine.core.models.tool_syntax import INDEX, JSON_ARGUMENTS, KEY, NAME, POSITION, TYPE
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
-from exo_cli.engine.inference.text.json_schema import build_argument_schema
-from exo_cli.engine.inference.text.structured_output import Choice
-from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, ToolCallParser
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.call_templates import Partial, PrefixMatcher, to_literal
+from exo_cli.engine.inference.text.json_schema import (
+    ANY_OBJECT,
+    Properties,
+    Schema,
+    build_argument_schema,
+    split_properties,
+)
+from exo_cli.engine.inference.text.structured_output import GAP, Choice, OneOf, Part, Step, TextChecker
+from exo_cli.engine.inference.text.tool_literals import find_literal_end
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser
+from exo_cli.engine.inference.text.tool_values import list_allowed_types
 
-_HEADER_PADDING = " \n["
-_BEFORE_HEADER = r"[ \n\[]"
-_AFTER_ARGUMENTS = r"[}\]\n ,<\/]{1,5}"
-"""Tokens such as `"}}` span the end of the arguments. Masking them would push the model to continue the value."""
-_MAX_SEPARATOR_CHARACTERS = 128
-
-
-def needs_tool_grammar(params: ChatParams, tool_format: ToolCallFormat) -> bool:
-    """Whether to constrain a request's tool calls. Other calls keep the syntax that the model was trained on."""
-    return params.must_call or tool_format.is_generic or requires_tool_grammar(params)
+_MAX_SEPARATOR_CHARACTERS = 256
+_STRING_KEYWORDS = frozenset({"allOf", "const", "enum", "format", "maxLength", "minLength", "pattern"})
+_CONTAINERS = frozenset({"array", "object"})
+_PYTHON_CONSTANTS = {"boolean": ("True", "False"), "null": ("None",)}
+"""Many templates print values with Python's `str`."""
 
 
 def requires_tool_grammar(params: ChatParams) -> bool:
@@ -36,93 +46,288 @@ def validate_strict_tools(tools: Sequence[Tool]) -> None:
             build_argument_schema(tool)
 
 
-class ConstrainedCalls:
-    """Parses a response from its first start marker on, and supplies the constraint for the next token.
+class _Member(NamedTuple):
+    """One way to write an argument: `head` is the text before its value.
 
-    The response is finished once a call is followed by anything but another call.
+    The constraint on a `free` value ends with `value`, which is at most its opening quote. A `quoted` value is a
+    string in JSON, since a pattern or length limit cannot be enforced on text without delimiters.
     """
 
-    def __init__(self, parser: ToolCallParser, tool: Tool | None = None) -> None:
-        """Start at the header of a call, or at the arguments of `tool`."""
-        self._parser = parser
-        self._headers = self._format_headers()
-        self._separators = {"},{": "{", "}{": "{"}
-        """The text between two calls, without whitespace, and the part of it that belongs to the next header."""
-        if parser.start:
-            for closing in ("", "}", "}]"):
-                for end in ("", parser.end):
-                    self._separators["".join(f"{closing}{end}{parser.start}".split())] = ""
-        if call_start := parser.format.call_start:
-            self._separators[parser.format.call_end + call_start] = call_start
-        self._buffer = ""
+    key: str
+    head: str
+    value: tuple[Part, ...] = ()
+    kind: Literal["constrained", "free", "quoted"] = "constrained"
+
+
+class GuidedCalls:
+    """Follows a section of calls, and supplies the constraint for the next token.
+
+    Text can break the grammar only if no engine enforced it, as in the token that opened the call. The guide then
+    gives the call up, or discards that text if the request requires a grammar.
+
+    Attributes:
+        text: The open call, without `marker`.
+        state: Once it is not "open" or "between", the owner continues with `text`: as a call without a constraint
+            if "abandoned", after the end marker if "ended", or after a call that has none if "left".
+    """
+
+    def __init__(self, parser: ToolCallParser, marker: str, tool: Tool | None, text_markers: Sequence[str]) -> None:
+        """Start after `marker`, at a header or at the arguments of `tool`. Strings may quote `text_markers`."""
+        self._markers = tuple(filter(None, (parser.start, parser.end, *text_markers)))
+        self._parser, self._format, self._syntax = parser, parser.format, parser.format.arguments
+        self.marker, self.text = marker, ""
+        self.state: Literal["open", "between", "abandoned", "ended", "left"] = "open"
+        self.constraint: Step | None = None
+        self._checker: TextChecker | None = None
         self._tool = tool
-        self._is_between_calls = self.is_finished = False
-        self.constraint: Choice | None = None
+        self._position = 0
+        self._properties: Properties | None = None
+        self._members: list[_Member] = []
+        self._seen_keys = frozenset[str]()
+        self._free_value: tuple[str, int] | None = None
+        fillers = ("}", "]", ",", ";", f'"id"\n:\n"{INDEX}"', self._format.call_end)
+        self._filler = PrefixMatcher(f"\n{text}" for text in fillers if text)
+        self._end = PrefixMatcher([f"\n{parser.end}"] if parser.end else [])
 
     @property
-    def partial_call(self) -> str:
-        """The text of the incomplete call, if any."""
-        if self._is_between_calls:
-            return ""
-        header = self._parser.format_next_header(self._tool.name) if self._tool else ""
-        return self._parser.start + header + self._buffer
+    def step_text(self) -> str:
+        """The output that `constraint` has covered so far, including its prefix."""
+        return self.text[self._position :]
 
     @property
-    def open_arguments(self) -> tuple[str, Tool] | None:
-        """The JSON so far and the tool, while a call's arguments are incomplete."""
-        return (self._buffer, self._tool) if self._tool else None
+    def preview(self) -> str | None:
+        """The part of the open call that will not change."""
+        if self.state != "open" or any(member.kind == "quoted" for member in self._members if self._checker):
+            return None
+        return self.marker + self.text
 
-    def feed(self, text: str) -> list[ToolCall]:
-        self._buffer += text
-        calls = list[ToolCall]()
-        while self._read_separator() and (tool := self._read_header()) and (call := self._read_arguments(tool, text)):
-            calls.append(call)
-        return calls
+    def allows(self, text: str) -> bool:
+        """Whether `constraint` allows `text` next."""
+        return self._checker is None or self._checker.allows(text)
 
-    def _format_headers(self) -> dict[str, Tool]:
-        tools = self._parser.tools.values()
-        return {self._parser.format_next_header(tool.name).lstrip(_HEADER_PADDING): tool for tool in tools}
+    def abandon(self) -> None:
+        """Give up the constraint on the open call."""
+        self.state, self.constraint, self._checker = "abandoned", None, None
+        self._parser.issues["unconstrained"] += 1
 
-    def _read_separator(self) -> bool:
-        """Skip to the next call. Return whether a call is open."""
-        if not self._is_between_calls:
-            return True
-        compact = ""
-        for length, character in enumerate(self._buffer, 1):
-            compact += character.strip()
-            if compact in self._separators:
-                self._buffer, self._is_between_calls = self._separators[compact] + self._buffer[length:], False
-                return True
-            if length > _MAX_SEPARATOR_CHARACTERS or not any(item.startswith(compact) for item in self._separators):
-                self.is_finished = True
-                break
-        return False
-
-    def _read_header(self) -> Tool | None:
-        if self._tool is not None:
-            return self._tool
-        text = self._buffer.lstrip(_HEADER_PADDING)
-        if header := next(filter(text.startswith, self._headers), None):
-            self._tool, self._buffer, self.constraint = self._headers[header], text.removeprefix(header), None
-        elif self.constraint is None:
-            # The token that completed the start marker may contain more text, which was not constrained.
-            if text and (rests := tuple(item[len(text) :] for item in self._headers if item.startswith(text))):
-                self.constraint = Choice(rests)
+    def feed(self, text: str) -> Iterator[ToolCall]:
+        """Raise EngineError if the grammar of a strict tool cannot be compiled."""
+        self.text += text
+        if self.constraint and self._checker and not self._checker.accept(text):
+            self._reject(self.constraint.parts)
+        while self.state == "open" or (self.state == "between" and self._skip_separator()):
+            if self._free_value:
+                key, start = self._free_value
+                if not (found := self._parser.reader.find_value(self.text, start, key, is_streaming=True)):
+                    return
+                self._position, self._free_value = found[1], None
+            elif self._checker is None:
+                self._start_step()
+            elif not self._checker.is_accepting:
+                return
             else:
-                self._buffer, self.constraint = "", Choice(tuple(self._headers), before=_BEFORE_HEADER)
-        return self._tool
+                self.constraint = self._checker = None
+                yield from self._finish_step()
 
-    def _read_arguments(self, tool: Tool, new_text: str) -> ToolCall | None:
-        if self.constraint is None:
-            self.constraint = Choice(schema=build_argument_schema(tool), before=" ", after=_AFTER_ARGUMENTS)
-        if "}" not in new_text:
-            return None
-        text = self._buffer.lstrip()
+    def _start_step(self) -> None:
         try:
-            arguments, end = json.JSONDecoder().raw_decode(text)
-            call = self._parser.create_call(tool.name, arguments)
-        except (ValueError, RecursionError):
+            parts = self._describe_header() if self._tool is None else self._describe_arguments(self._tool)
+            if parts is None:
+                self.abandon()
+                return
+            self.constraint, self._checker = Step(parts, self.step_text, self._markers), TextChecker(Step(parts))
+        except (EngineError, ImportError):
+            if self._tool and self._tool.strict:
+                raise
+            self.abandon()
+            return
+        if not self._checker.accept(self.step_text):
+            self._reject(parts)
+
+    def _reject(self, parts: tuple[Part, ...]) -> None:
+        if self._parser.requires_grammar:
+            self.text = self.text[: self._position]
+            self.constraint, self._checker = Step(parts, "", self._markers), TextChecker(Step(parts))
+        else:
+            self.abandon()
+
+    def _finish_step(self) -> Iterator[ToolCall]:
+        """Move past the part of the text that the step was for. The rest is the prefix of the next step."""
+        text, reader = self.text, self._parser.reader
+        if self._tool is None:
+            header = reader.header.search(text)
+            tools = {self._parser.escape(name): tool for name, tool in self._parser.tools.items()}
+            if header and header["name"] in tools:
+                self._tool, self._position = tools[header["name"]], header.end()
+            else:
+                self.abandon()
+        elif self._properties is None:
+            yield from self._finish_call(find_literal_end(text, self._position) or len(text))
+        elif closing := reader.closing.match(text, self._position):
+            yield from self._finish_call(closing.end())
+        else:
+            self._finish_member()
+
+    def _finish_member(self) -> None:
+        for member in self._members:
+            pattern = r"\s*".join(map(re.escape, member.head.split(GAP)))
+            if not (head := re.compile(pattern).match(self.text, self._position)):
+                continue
+            self._seen_keys |= {member.key}
+            if member.kind == "free":
+                self._free_value = member.key, head.end()
+                return
+            if found := self._parser.reader.find_value(self.text, head.end(), member.key):
+                value, self._position = found
+                if member.kind == "quoted" and isinstance(decoded := json.loads(value), str):
+                    padding = self._syntax.padding
+                    call = f"{self.text[: head.end()]}{padding}{decoded}{padding}{self._close_value(member.key)}"
+                    self.text, self._position = call + self.text[self._position :], len(call)
+                return
+        self.abandon()
+
+    def _finish_call(self, end: int) -> Iterator[ToolCall]:
+        call, wrapper_end = self.text[:end], "}" if self._format.header.startswith("{") else ""
+        if not (calls := self._parser.parse_guided(self.marker + call + wrapper_end)):
+            self.abandon()
+            return
+        self.state = "between" if self._syntax.closing else "ended"
+        self.text, self._position, self._tool = self.text[end:], 0, None
+        self._seen_keys, self._members = frozenset(), []
+        yield from calls
+
+    def _skip_separator(self) -> bool:
+        """Skip to the next call of the section. Return whether one is open."""
+        while isinstance(filler := self._filler.match(self.text), re.Match):
+            self.text = self.text[filler.end() :]
+        end, opener = self._end.match(self.text), self._parser.opener.match(self.text)
+        if isinstance(end, re.Match):
+            self.state, self.text = "ended", self.text[end.end() :]
+        elif isinstance(opener, re.Match):
+            self.state, self.marker = "open", self._parser.start
+        elif Partial.MATCH not in (filler, end, opener) or len(self.text) > _MAX_SEPARATOR_CHARACTERS:
+            self.state = "left"
+        return self.state == "open"
+
+    def _describe_header(self) -> tuple[Part, ...]:
+        parser = self._parser
+        numbers = {INDEX: str(parser.n_earlier_calls + parser.n_calls), POSITION: str(parser.n_calls + 1)}
+        headers: dict[bool, list[str]] = {False: [], True: []}
+        for tool in parser.tools.values():
+            header = to_literal(self._format.header_template, {NAME: parser.escape(tool.name), **numbers})
+            headers[not tool.parameters.get("required")].append(header)
+        branches = tuple(
+            (Choice(tuple(literals)), self._describe_next(is_first=True, has_more=True, may_close=may_close))
+            for may_close, literals in headers.items()
+            if literals
+        )
+        if self._format.allows_list:
+            return Choice((GAP, f"{GAP}[{GAP}")), OneOf(branches)
+        is_joined = self._format.header_template.startswith(NAME) and self._syntax == JSON_ARGUMENTS
+        return (OneOf(branches),) if is_joined else (GAP, OneOf(branches))
+
+    def _describe_next(self, *, is_first: bool, has_more: bool, may_close: bool) -> Choice:
+        """Describe the start of the next argument, or the end of the call."""
+        argument = to_literal(self._syntax.argument.partition(KEY)[0], {})
+        literals = [(self._lead_in(is_first=is_first) + argument).rstrip(GAP)] if has_more else []
+        return Choice((*literals, self._close_call(is_first=is_first)) if may_close else tuple(literals))
+
+    def _lead_in(self, *, is_first: bool) -> str:
+        return GAP + (self._syntax.opening if is_first else self._syntax.separator) + GAP
+
+    def _close_call(self, *, is_first: bool) -> str:
+        return (self._lead_in(is_first=True) if is_first else GAP) + (self._syntax.closing or self._format.end)
+
+    def _close_value(self, key: str) -> str:
+        return self._syntax.value_end.rstrip("\n").replace(KEY, key)
+
+    def _describe_arguments(self, tool: Tool) -> tuple[Part, ...] | None:
+        """Describe the next argument or the end of the call. Return None if the format cannot express the schema."""
+        schema = build_argument_schema(tool)
+        self._properties = properties = split_properties(schema)
+        if properties is None:
+            if self._syntax != JSON_ARGUMENTS:
+                return None
+            self._parser.issues["unconstrained"] += schema == ANY_OBJECT and bool(tool.parameters.get("properties"))
+            return GAP, Choice(schema=schema)
+        keys = [key for key in properties.schemas if key not in self._seen_keys]
+        missing = properties.required - self._seen_keys
+        self._members = [
+            member
+            for key in keys
+            for member in self._list_members(key, properties.schemas[key], is_strict=bool(tool.strict))
+        ]
+        branches: list[tuple[Part, ...]] = [] if missing else [(self._close_call(is_first=not self._seen_keys),)]
+        for member in self._members:
+            following = self._describe_next(is_first=False, has_more=len(keys) > 1, may_close=missing <= {member.key})
+            branches.append((member.head, *member.value, *(() if member.kind == "free" else (following,))))
+        return (OneOf(tuple(branches)),)
+
+    def _list_members(self, key: str, schema: Schema, *, is_strict: bool) -> Iterator[_Member]:
+        syntax = self._syntax
+
+        def format_head(label: str = "") -> str:
+            argument = to_literal(syntax.argument, {KEY: self._parser.escape(key), TYPE: label})
+            return self._lead_in(is_first=not self._seen_keys) + argument
+
+        if syntax == JSON_ARGUMENTS:
+            yield _Member(key, format_head(), (GAP, Choice(schema=_dump(schema))))
+        elif syntax.value_end:
+            string_label, *other_labels = syntax.type_labels or ("",)
+            string = self._describe_tagged_string(_Member(key, format_head(string_label)), schema, is_strict=is_strict)
+            yield from [string] if string else ()
+            if other_labels or string is None or string.kind == "constrained":
+                for label in other_labels or ("",):
+                    other = self._describe_tagged_json(_Member(key, format_head(label)), schema, is_strict=is_strict)
+                    yield from [other] if other else ()
+        else:
+            yield self._describe_literal(_Member(key, format_head()), schema, is_strict=is_strict)
+
+    def _describe_tagged_string(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
+        types, closer = list_allowed_types(schema, schema), self._close_value(member.key)
+        strings = [subschema for json_type, subschema in types if json_type == "string"]
+        if types and not strings:
             return None
-        self._buffer, self._tool, self.constraint, self._is_between_calls = text[end:], None, None, True
-        self._headers = self._format_headers()
-        return call
+        if strings and all(subschema.keys() & {"const", "enum"} for subschema in strings):
+            values = [
+                value for each in strings for value in each.get("enum") or [each["const"]] if isinstance(value, str)
+            ]
+            paddings = dict.fromkeys((self._syntax.padding, ""))
+            literals = tuple(f"{padding}{value}{padding}{closer}" for value in values for padding in paddings)
+            return member._replace(value=(Choice(literals),))
+        if is_strict and any(subschema.keys() & _STRING_KEYWORDS for subschema in (schema, *strings)):
+            return member._replace(value=(GAP, Choice(schema=_dump(schema)), GAP + closer), kind="quoted")
+        return member._replace(kind="free")
+
+    def _describe_tagged_json(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
+        all_types = {json_type for json_type, _ in list_allowed_types(schema, schema)}
+        if not (types := all_types - {"string"}):
+            return None if all_types or not self._syntax.type_labels else member._replace(kind="free")
+        closer = GAP + self._close_value(member.key)
+        if KEY in self._syntax.value_end and types & _CONTAINERS and "string" not in all_types and not is_strict:
+            return member._replace(kind="free")  # Its items are elements too.
+        if types == {"null"}:
+            return member._replace(value=(Choice((f"{GAP}null{closer}", f"{GAP}None{closer}")),))
+        narrowed = schema | {"allOf": [*schema.get("allOf", ()), {"type": sorted(types)}]}
+        value = Choice(_list_python_constants(schema), _dump(narrowed if "string" in all_types else schema))
+        return member._replace(value=(GAP, value, closer))
+
+    def _describe_literal(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member:
+        """Describe a value in Python's or Gemma's syntax. Their parser also reads JSON."""
+        types = list_allowed_types(schema, schema)
+        names = {json_type for json_type, _ in types}
+        is_plain = not any(subschema.keys() & _STRING_KEYWORDS for _, subschema in types) and "allOf" not in schema
+        if names == {"string"} and (is_plain or not is_strict):
+            return member._replace(value=(GAP, Choice(self._syntax.quotes)), kind="free")
+        if is_strict or (names and names.isdisjoint({"string", *_CONTAINERS})):
+            return member._replace(value=(GAP, Choice(_list_python_constants(schema), _dump(schema))))
+        return member._replace(kind="free")
+
+
+def _list_python_constants(schema: Schema) -> tuple[str, ...]:
+    types = (name for name, each in list_allowed_types(schema, schema) if not each.keys() & {"const", "enum"})
+    return tuple(constant for name in dict.fromkeys(types) for constant in _PYTHON_CONSTANTS.get(name, ()))
+
+
+def _dump(schema: Schema) -> str:
+    return json.dumps(schema, ensure_ascii=False)

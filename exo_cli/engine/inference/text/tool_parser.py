@@ -1,116 +1,44 @@
-"""Parse tool calls in a given format and coerce their arguments to the tool's schema."""
+"""Recognize and parse the tool calls of a response, repairing those that can have only one meaning."""
 
-import ast
 import hashlib
 import json
+import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, NamedTuple
 
-from exo_cli.engine.core.models.tool_syntax import INDEX, NAME, ToolSyntax
+from exo_cli.engine.core.chunks import CallIssue
+from exo_cli.engine.core.models.tool_syntax import INDEX, JSON_ARGUMENTS, KEY, NAME, ToolSyntax
 from exo_cli.engine.core.tools import Tool, ToolCall
-
-_JSON_TYPES: Mapping[str, tuple[type, ...]] = {
-    "array": (list,),
-    "boolean": (bool,),
-    "integer": (int,),
-    "null": (type(None),),
-    "number": (int, float),
-    "object": (dict,),
-    "string": (str,),
-}
-
-
-def coerce_to_schema(value: Any, schema: Any, root_schema: Any) -> Any:
-    """Losslessly coerce `value` to the type in `schema`, such as "5" to 5.
-
-    Values that cannot be coerced are returned unchanged, not rejected. `$ref` is resolved against `root_schema`.
-    """
-    choices = list_allowed_types(schema, root_schema)
-    for json_type, choice in choices:
-        if _has_json_type(value, json_type):
-            return _coerce_children(value, choice, root_schema)
-    for json_type, choice in choices:
-        if _has_json_type(converted := _convert_type(value, json_type), json_type):
-            return _coerce_children(converted, choice, root_schema)
-    return value
-
-
-def _coerce_children(value: Any, schema: Mapping[str, Any], root_schema: Any) -> Any:
-    if isinstance(value, dict) and isinstance(properties := schema.get("properties"), dict):
-        return {name: coerce_to_schema(item, properties.get(name), root_schema) for name, item in value.items()}
-    if isinstance(value, list):
-        return [coerce_to_schema(item, schema.get("items"), root_schema) for item in value]
-    return value
-
-
-def list_allowed_types(schema: Any, root_schema: Any) -> list[tuple[str, Mapping[str, Any]]]:
-    """Return (type, subschema) for each JSON type that `schema` allows, or nothing if it does not say."""
-    return list(_iter_allowed_types(schema, root_schema, set()))
-
-
-def _iter_allowed_types(schema: Any, root_schema: Any, visited: set[int]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield (type, subschema) for each allowed type. `visited` guards against reference cycles."""
-    if not isinstance(schema, dict) or id(schema) in visited:
-        return
-    visited.add(id(schema))
-    json_types = schema.get("type")
-    for json_type in json_types if isinstance(json_types, list) else [json_types]:
-        if isinstance(json_type, str) and json_type in _JSON_TYPES:
-            yield json_type, schema
-    for name in ("anyOf", "oneOf", "allOf"):
-        subschemas = schema.get(name)
-        for item in subschemas if isinstance(subschemas, list) else []:
-            yield from _iter_allowed_types(item, root_schema, visited)
-    if isinstance(path := schema.get("$ref"), str) and path.startswith("#/"):
-        part = root_schema
-        for segment in path.removeprefix("#/").split("/"):
-            part = part.get(segment) if isinstance(part, dict) else None
-        yield from _iter_allowed_types(part, root_schema, visited)
-
-
-def _has_json_type(value: Any, json_type: str) -> bool:
-    return isinstance(value, _JSON_TYPES[json_type]) and (json_type == "boolean" or not isinstance(value, bool))
-
-
-def _convert_type(value: Any, json_type: str) -> Any:
-    """Convert `value` to `json_type` if possible. The caller must check the result's type."""
-    if json_type == "string":
-        return value if value is None else json.dumps(value, ensure_ascii=False)
-    if isinstance(value, str):
-        try:
-            value = json.loads(value.lower() if json_type == "boolean" else value)
-        except (ValueError, RecursionError):
-            return value
-    return int(value) if json_type == "integer" and isinstance(value, float) and value.is_integer() else value
-
-
-def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any], prefers_json: bool = False) -> Any:
-    """Decode the argument `key` from a format that does not quote strings, using the tool's `schema`."""
-    allowed_types = list_allowed_types(schema.get("properties", {}).get(key), schema)
-    return decode_typed_value(text, {json_type for json_type, _ in allowed_types}, prefers_json)
-
-
-def decode_typed_value(text: str, json_types: set[str], prefers_json: bool = False) -> Any:
-    """Decode unquoted text as one of `json_types`, or as any type if there are none.
-
-    If both a string and another type are allowed, the value is a string unless `prefers_json` is set.
-    """
-    is_null = text == "null" and "null" in json_types
-    if is_null or "string" not in json_types or (prefers_json and len(json_types) > 1):
-        with suppress(ValueError):
-            return json.loads(text, strict=False)
-        if json_types:
-            with suppress(ValueError, SyntaxError):  # Some templates print values with Python's `str`.
-                return ast.literal_eval(text.strip())
-    return text
-
+from exo_cli.engine.inference.text.call_templates import NAME_PATTERN, Partial, PrefixMatcher, strip_optional
+from exo_cli.engine.inference.text.json_schema import matches_argument_schema
+from exo_cli.engine.inference.text.tool_arguments import CallReader
+from exo_cli.engine.inference.text.tool_literals import (
+    PYTHON_QUOTES,
+    ends_in_string,
+    find_literal_end,
+    list_json_repairs,
+)
+from exo_cli.engine.inference.text.tool_values import coerce_to_schema
 
 PYTHON_TAG = "<|python_tag|>"
 _MAX_ID_CHARACTERS = 256
+_MAX_OPENER_CHARACTERS = 320
 CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
+_DECODER = json.JSONDecoder(strict=False)  # Models often leave newlines in strings unescaped.
+_NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function", "tool"), ("arguments", "parameters", "args", "input")
+_CALL_KEYS = frozenset({*_NAME_KEYS, *_ARGUMENT_KEYS, "id", "type", "tool_call_id"})
+_JSON_OPENER = "\n$([\n$){"
+_BARE_JSON_OPENERS = tuple(
+    f"{_JSON_OPENER}\n{quote}{key}{quote}" for quote in PYTHON_QUOTES for key in sorted(_CALL_KEYS)
+)
+
+Schemas = Mapping[str, Mapping[str, Any]]
+"""The parameters of each tool, by its name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,19 +46,32 @@ class ToolCallFormat(ToolSyntax):
     """A syntax with its parser, and the way in which a model is prompted for it.
 
     Attributes:
-        parse: Returns the calls in the text between the delimiters, given the tools in OpenAI's format.
+        parse: Returns the calls in the text between the delimiters. None stands for a `CallReader`.
         needs_tool_prompt: Our own prompt describes the tools, instead of the chat template.
-        is_generic: Calls and results are rendered as plain messages, and a grammar always constrains calls.
+        is_generic: Calls and results are rendered as plain messages.
     """
 
-    parse: Callable[[str, Any], Any]
+    parse: Callable[[str, Schemas], list[dict[str, Any]]] | None
     needs_tool_prompt: bool = False
     is_generic: bool = False
 
     @property
     def markers(self) -> tuple[str, ...]:
         """The fixed parts of a call."""
-        return self.start or PYTHON_TAG, self.end, self.header, self.recipient, self.call_start, self.call_end
+        arguments = self.arguments
+        parts = (arguments.argument, arguments.value_end, arguments.closing, *arguments.quotes)
+        return self.start or PYTHON_TAG, self.end, self.header, self.recipient, self.call_start, self.call_end, *parts
+
+    @property
+    def header_template(self) -> str:
+        """The text before a call's arguments, with the whitespace that JSON allows."""
+        header = re.sub(r"(?<=[{:,]) ?", "\n", self.header).rstrip() if self.header.startswith("{") else self.header
+        return self.call_start + header
+
+    @property
+    def allows_list(self) -> bool:
+        """Whether brackets may enclose the calls."""
+        return self.header.startswith("{") or self.arguments.opening == "("
 
     def format_header(self, name: str, index: int = 0) -> str:
         """Return the header of a call to the tool `name`."""
@@ -150,8 +91,32 @@ class ParsedCall(NamedTuple):
     call_id: str | None = None
 
 
+def parse_json_calls(text: str, _schemas: Schemas) -> list[dict[str, Any]]:
+    """Parse a sequence of JSON calls, which may be in lists. Raises ValueError or LookupError for anything else."""
+    calls = []
+    for value in decode_json_objects(text):
+        nested = next((value[key] for key in _NAME_KEYS if isinstance(value.get(key), dict)), {})
+        call = {key: item for key, item in value.items() if item is not nested} | nested
+        [name] = {call[key] for key in _NAME_KEYS if key in call}
+        arguments = [call[key] for key in _ARGUMENT_KEYS if key in call]
+        if len(arguments) > 1 or not call.keys() <= _CALL_KEYS:
+            raise ValueError("the arguments are ambiguous")
+        calls.append({"id": call.get("id"), "name": name, "arguments": arguments[0] if arguments else None})
+    return calls
+
+
+def decode_json_objects(text: str) -> Iterator[dict[str, Any]]:
+    """Yield the objects in a text, ignoring the punctuation of lists around them."""
+    while text := text.lstrip(" \t\r\n,;[]"):
+        value, end = _DECODER.raw_decode(text)
+        if not isinstance(value, dict):
+            raise ValueError("expected an object")
+        yield value
+        text = text[end:]
+
+
 class ToolCallParser:
-    """Parses the tool calls of one response, accepting only the request's tools."""
+    """Parses the tool calls of one response. `issues` counts those that were not as they should be."""
 
     def __init__(
         self,
@@ -160,52 +125,186 @@ class ToolCallParser:
         tools: Sequence[Tool],
         *,
         is_constrained: bool = False,
+        requires_grammar: bool = False,
         n_earlier_calls: int = 0,
     ) -> None:
-        self.format, self.is_constrained = tool_format, is_constrained
+        """Unless the request `requires_grammar`, a call may lose its constraint, and may name an unknown tool."""
+        self.format, self.is_constrained, self.requires_grammar = tool_format, is_constrained, requires_grammar
         self.start, self.end = tool_format.start, tool_format.end
         self.call_prefix = self.start or ("" if is_constrained else "{")
         self.tools = {tool.name: tool for tool in tools}
+        self.schemas: Schemas = {tool.name: tool.parameters for tool in tools}
         recipients = {"", *(tool_format.recipient.replace(NAME, name) for name in self.tools)}
         self.start_markers = tuple(sorted(recipient + (self.start or PYTHON_TAG) for recipient in recipients))
         self.task_id = task_id
-        self._openai_tools = to_openai_tools(tools)
-        self._count, self._n_earlier_calls = 0, n_earlier_calls
+        self.issues = Counter[CallIssue]()
+        self.n_calls, self.n_earlier_calls = 0, n_earlier_calls
 
-    def format_next_header(self, name: str) -> str:
-        """Return the header that the response's next call has if it is to the tool `name`."""
-        return self.format.format_header(name, self._n_earlier_calls + self._count)
+    @cached_property
+    def reader(self) -> CallReader:
+        return CallReader(self.format, self.format.header_template, tuple(map(self.escape, self.tools)))
+
+    def escape(self, name: str) -> str:
+        """Return the name of a tool or an argument as the format writes it."""
+        return json.dumps(name, ensure_ascii=False)[1:-1] if self.format.arguments == JSON_ARGUMENTS else name
+
+    @cached_property
+    def _headers(self) -> list[str]:
+        """The templates of a call's start, up to a point that prose does not reach by chance."""
+        header, syntax = self.format.header_template, self.format.arguments
+        header = ("\n$([\n$)" if self.format.allows_list else "\n") + header
+        if not strip_optional(header).endswith(NAME):
+            return [header]
+        followers = (syntax.argument.partition(KEY)[0], syntax.closing or self.end, "{")
+        return [header + syntax.opening] if syntax.opening else [f"{header}\n{text}" for text in followers]
+
+    @cached_property
+    def _header(self) -> PrefixMatcher:
+        return PrefixMatcher([*self._headers, *(each.replace('"parameters"', '"arguments"') for each in self._headers)])
+
+    @cached_property
+    def opener(self) -> PrefixMatcher:
+        """Matches the text after a start marker if that opens a call. It ends before the name where it can."""
+        lead = self.format.header_template.partition(NAME)[0]
+        if lead.startswith("{"):
+            return PrefixMatcher([_JSON_OPENER])
+        own = [f"\n{lead}"] if len(lead) > 1 else self._headers
+        if INDEX in lead:  # The grammar chooses the ID.
+            own = [*own, "\n" + lead.partition(INDEX)[0].replace("$(", "")]
+        return PrefixMatcher([*own, *_BARE_JSON_OPENERS, f"\n{NAME}[CALL_ID]"])
+
+    @cached_property
+    def bare_opener(self) -> PrefixMatcher:
+        """Matches the start of a response that may be a call without its markers."""
+        return PrefixMatcher([*self._headers, *_BARE_JSON_OPENERS])
+
+    def match_unmarked_call(self, text: str) -> bool | Partial:
+        """Whether a response starts with a call to an offered tool, in a format that has no start marker."""
+        match = None if self.start else self._header.match(text)
+        return match if isinstance(match, Partial) else bool(match and match["name"] in self.tools)
+
+    def ends_in_value(self, text: str) -> bool:
+        """Whether a marker after `text`, a call from its start marker on, would be part of an argument."""
+        body = self.strip_start(text)
+        if body.lstrip("[{ \n").startswith("'"):
+            return ends_in_string(body, PYTHON_QUOTES)
+        if body.lstrip("[ \n").startswith("{"):
+            return ends_in_string(body)
+        return bool(self.reader.header.search(body) or "{" in body) and self.reader.ends_in_value(body)
+
+    def split_sections(self, text: str, fillers: Sequence[str], *, is_complete: bool) -> list[str] | None:
+        """Split text that starts like a call into sections, ignoring whitespace and `fillers` after each.
+
+        Return None if it has anything else, which more text cannot change unless the text `is_complete`.
+        """
+        sections = list[str]()
+        filler = re.compile("|".join([r"[\s,;]", *(re.escape(each) for each in (self.end, *fillers) if each)]))
+        while text:
+            if sections and not text.startswith(self.start_markers) and (match := filler.match(text)):
+                text = text[match.end() :]
+            elif text.startswith(self.start_markers) or isinstance(self.bare_opener.match(text), re.Match):
+                length = self._measure_section(text)
+                sections.append(text[:length])
+                text = text[length:]
+            else:
+                return None if is_complete or len(text) > _MAX_OPENER_CHARACTERS else sections
+        return sections
+
+    def _measure_section(self, text: str) -> int:
+        if not text.startswith(self.start_markers) and text.lstrip("[ \n").startswith("{"):
+            return find_literal_end(text) or len(text)
+        ends = re.finditer(re.escape(self.end), text) if self.end else ()
+        return next((end.end() for end in ends if not self.ends_in_value(text[: end.start()])), len(text))
 
     def parse(self, text: str) -> list[ToolCall]:
         """Parse the calls in `text`, which includes the delimiters. Return [] if any call is invalid."""
-        try:
-            return [self.create_call(*call) for call in self.read_calls(text)]
-        except (ValueError, TypeError, RecursionError):
-            return []
+        calls, is_repaired = self._read(text)
+        return self._accept(calls, is_repaired=is_repaired or not text.endswith(self.end))
+
+    def parse_guided(self, body: str) -> list[ToolCall]:
+        """Parse a call that followed its grammar throughout."""
+        calls, is_exact = self._read(body)[0], self.format.arguments == JSON_ARGUMENTS
+        with suppress(ValueError, RecursionError):
+            return [self.create_call(*call) for call in calls if is_exact or self._is_allowed(call)]
+        return []
+
+    def parse_misplaced(self, sections: Sequence[str]) -> list[ToolCall]:
+        """Parse text that is not where calls belong. Return [] unless all of it is calls to offered tools."""
+        groups = [self._read(section, needs_arguments=True)[0] for section in sections]
+        calls = [call for group in groups for call in group]
+        is_known = all(call.name in self.tools for call in calls)
+        is_native = not self.start and all(isinstance(self._header.match(text), re.Match) for text in sections)
+        return self._accept(calls, is_repaired=not is_native) if all(groups) and (is_known or is_native) else []
 
     def read_calls(self, text: str) -> list[ParsedCall]:
         """Like `parse`, but without counting the calls or serializing their arguments."""
-        body = text.removeprefix(next(filter(text.startswith, self.start_markers), "")).removesuffix(self.end)
-        try:
-            parsed = self.format.parse(body, self._openai_tools)
-            return [self._coerce_call(item) for item in (parsed if isinstance(parsed, list) else [parsed])]
-        except Exception:  # Parsers can raise any exception on malformed model output.
-            return []
+        calls = self._read(text)[0]
+        return calls if all(call.name in self.tools or not self.requires_grammar for call in calls) else []
 
     def create_call(self, name: str, arguments: object, call_id: str | None = None) -> ToolCall:
         """Create the response's next call. Raises ValueError if `arguments` is not a valid JSON object."""
         arguments_json = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
         if not arguments_json.encode().startswith(b"{"):  # Encoding rejects lone surrogates.
             raise ValueError("the arguments are not an object")
-        self._count += 1
+        self.n_calls += 1
         return ToolCall(
-            id=call_id or derive_call_id(f"{self.task_id} {self._count}"), name=name, arguments=arguments_json
+            id=call_id or derive_call_id(f"{self.task_id} {self.n_calls}"), name=name, arguments=arguments_json
         )
+
+    def _accept(self, parsed: Sequence[ParsedCall], *, is_repaired: bool) -> list[ToolCall]:
+        """Create calls that no grammar vouches for, and count their issues."""
+        try:
+            if not all(map(self._is_allowed, parsed)):
+                return []
+            calls = [self.create_call(*call) for call in parsed]
+        except (ValueError, TypeError, RecursionError):
+            return []
+        self.issues["repaired"] += len(calls) * is_repaired
+        self.issues["unknown_tool"] += sum(call.name not in self.tools for call in calls)
+        return calls
+
+    def _is_allowed(self, call: ParsedCall) -> bool:
+        if (tool := self.tools.get(call.name)) is None:
+            return not self.requires_grammar
+        return not tool.strict or matches_argument_schema(tool, call.arguments)
+
+    def strip_start(self, text: str) -> str:
+        return text.removeprefix(max(filter(text.startswith, self.start_markers), key=len, default=""))
+
+    def _read(self, text: str, *, needs_arguments: bool = False) -> tuple[list[ParsedCall], bool]:
+        """Return the calls in `text`, and whether they needed a repair."""
+        body = self.strip_start(text).removesuffix(self.end)
+        is_terminated = bool(self.end) and text.endswith(self.end)
+        for index, (parse, reading) in enumerate(self._list_readings(body, is_terminated=is_terminated)):
+            with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+                calls = parse(reading, self.schemas)
+                if not (needs_arguments and any(call["arguments"] is None for call in calls)):
+                    return list(map(self._coerce_call, calls)), index > 0
+        return [], False
+
+    def _list_readings(
+        self, body: str, *, is_terminated: bool
+    ) -> Iterator[tuple[Callable[[str, Schemas], list[dict[str, Any]]], str]]:
+        """Yield a parser and a text for the call as it is written, and then for each repair."""
+        parse, syntax = self.format.parse or self.reader.parse, self.format.arguments
+        yield parse, body
+        if syntax == JSON_ARGUMENTS or body.lstrip("[ \n").startswith("{"):
+            for repaired in list_json_repairs(body, is_terminated=is_terminated):
+                yield from ((parse, repaired), (parse_json_calls, repaired))
+        elif named := re.fullmatch(rf"\s*({NAME_PATTERN})\s*(\{{.*)", body, re.DOTALL):
+            yield parse_json_calls, f'{{"name": "{named[1]}", "arguments": {named[2]}}}'
+        elif is_terminated and syntax.value_end and syntax.closing and KEY not in syntax.value_end:
+            unclosed, is_closed, rest = body.rpartition(syntax.closing)
+            yield parse, body + syntax.closing
+            if is_closed and not rest.strip():
+                yield parse, unclosed + syntax.value_end + syntax.closing
 
     def _coerce_call(self, parsed: dict[str, Any]) -> ParsedCall:
         name = parsed["name"]
-        schema = self.tools[name].parameters
-        arguments = parsed.get("arguments") or parsed.get("parameters") or {}
+        if name not in self.tools and not re.fullmatch(NAME_PATTERN, name):
+            raise ValueError("not the name of a tool")
+        schema = self.schemas.get(name, {})
+        arguments = parsed["arguments"] or {}
         if isinstance(arguments, str):
             arguments = json.loads(arguments)
         arguments = coerce_to_schema(arguments, {"type": "object", **schema}, schema)

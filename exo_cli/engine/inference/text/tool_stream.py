@@ -5,21 +5,22 @@ call, and the format's own parser reads that. The JSON before the cursor is a pr
 """
 
 import json
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from exo_cli.engine.core.tools import Tool, ToolCall
+from exo_cli.engine.core.models.tool_syntax import KEY
+from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import TextDelta
-from exo_cli.engine.inference.text.tool_parser import ParsedCall, ToolCallParser, coerce_to_schema, derive_call_id
+from exo_cli.engine.inference.text.tool_literals import close_literal
+from exo_cli.engine.inference.text.tool_parser import ParsedCall, ToolCallParser, derive_call_id
+from exo_cli.engine.inference.text.tool_values import coerce_to_schema
 
 _CURSOR = "\ufdd0"  # a Unicode noncharacter
 _HOLD_CHARACTERS = 32
 """The text just before the cursor may still become a closing tag, or a number or boolean."""
 _REPARSE_DIVISOR = 256
 """A call is parsed again once it has grown by this fraction, which keeps the total work linear."""
-_JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|([\[\]{}])', re.DOTALL)
 
 
 class CallStreamer:
@@ -40,14 +41,14 @@ class CallStreamer:
         """Whether part of the open call has been emitted."""
         return self._header is not None
 
-    def update(self, text: str, tool: Tool | None = None) -> Iterator[TextDelta | ToolCall]:
-        """Emit what is new in `text`: an open section of calls, or the JSON arguments of `tool`."""
-        if len(text) < self._next_length or _CURSOR in text:
+    def update(self, text: str) -> Iterator[TextDelta | ToolCall]:
+        """Emit what is new in `text`, an open section of calls."""
+        if len(text) < self._next_length or _CURSOR in text or self._parser.reader.may_have_closed_value(text):
             return
         self._next_length = len(text) + len(text) // _REPARSE_DIVISOR
         try:
-            *earlier, last = self._preview(text.rstrip() + _CURSOR, tool)
-            prefix = _serialize_stable_prefix(last.arguments, self._parser.tools[last.name].parameters)
+            *earlier, last = self._preview(text.rstrip() + _CURSOR)
+            prefix = _serialize_stable_prefix(last.arguments, self._parser.schemas.get(last.name, {}))
             completed = [self._parser.create_call(*call) for call in earlier[self._n_completed :]] if prefix else []
         except (ValueError, RecursionError):
             return
@@ -76,25 +77,23 @@ class CallStreamer:
         is_continued = header.name == call.name and call.arguments.startswith(sent)
         return call.model_copy(update={"id": header.id if is_continued else derive_call_id(header.id)})
 
-    def _preview(self, text: str, tool: Tool | None) -> list[ParsedCall]:
+    def _preview(self, text: str) -> list[ParsedCall]:
         """Parse text that ends with the cursor. Return [] unless the cursor is in a string of the last call."""
-        if tool is not None:
-            return [ParsedCall(tool.name, json.loads(_close_json(text)))]
-        for closed in (*(text + closer for closer in self._parser.format.closers), _close_json(text)):
+        for closed in self._close(text):
             if (calls := self._parser.read_calls(closed)) and _CURSOR in _get_last_string(calls[-1].arguments):
                 return calls
         return []
 
-
-def _close_json(text: str) -> str:
-    """Close the string that `text` ends in, and the arrays and objects around it."""
-    closers = list[str]()
-    for bracket in filter(None, _JSON_TOKEN.findall(text)):
-        if bracket in "[{":
-            closers.append("]" if bracket == "[" else "}")
-        elif closers:
-            closers.pop()
-    return f'{text}"{"".join(reversed(closers))}'
+    def _close(self, text: str) -> Iterator[str]:
+        """Yield the ways to end a call from inside a string."""
+        syntax = self._parser.format.arguments
+        if syntax.value_end:
+            # An element that is named after its key is closed by the end of the call.
+            closer = ("" if KEY in syntax.value_end else syntax.value_end) + syntax.closing
+            yield from (text + closer, text + syntax.escape[1] + closer) if syntax.escape else (text + closer,)
+        body = self._parser.strip_start(text)
+        for quote in syntax.quotes or ('"',):
+            yield close_literal(body, quote, syntax.quotes)
 
 
 def _get_last_string(value: Any) -> str:
@@ -113,7 +112,7 @@ def _serialize_stable_prefix(arguments: Any, schema: Mapping[str, Any]) -> str:
     json_type = value_schema.get("type") if isinstance(value_schema, dict) else None
     if isinstance(value, str) and json_type in ("array", "object"):
         with suppress(ValueError):  # JSON inside a tag
-            nested = coerce_to_schema(json.loads(_close_json(value), strict=False), value_schema, schema)
+            nested = coerce_to_schema(json.loads(close_literal(value), strict=False), value_schema, schema)
             arguments = {**arguments, key: nested}
     text, has_cursor, _ = json.dumps(arguments, ensure_ascii=False, allow_nan=False).partition(_CURSOR)
     end = len(text) - _HOLD_CHARACTERS if has_cursor else 0

@@ -118,6 +118,33 @@ def test_tools_are_rendered_and_calls_are_parsed(generate):
     assert result.reason == "stop"
 
 
+def test_grammar_applies_only_inside_a_call_and_allows_quoted_markers(model_tokenizer):
+    params = ChatParams(messages=(HELLO,), tools=(WEATHER,), sampling=Sampling(temperature=0), think=False)
+    request, calls = Request("t", params, lambda: False, model_tokenizer, 5000), []
+    for text, is_batched in (
+        ("So", True),
+        (' <tool_call>{"name', False),
+        (CALL_BODY[6:].replace("Rome", "<think>"), True),
+    ):
+        for token in model_tokenizer.encode(text):
+            logits = (mx.arange(260) == token)[None].astype(mx.float32)
+            assert request.sampler.sample(logits, 0)[0].tolist() == [token]
+            calls += [output.arguments for output in request.append_token(token) if isinstance(output, ToolCall)]
+        assert (request.sampler.is_pure_greedy, request.has_grammar) == (is_batched, not is_batched)
+    assert calls == ['{"city": "<think>"}']
+
+
+def test_call_continues_without_a_grammar_that_the_vocabulary_cannot_have(generate, model_tokenizer, monkeypatch):
+    def fail(*_):
+        raise EngineError("too complex")
+
+    monkeypatch.setattr(model_tokenizer.grammar_compiler, "create_grammar", fail)
+    _, _, calls, result = generate(f"<tool_call>{CALL_BODY}", tools=(WEATHER,), think=False)
+    assert (calls, result.usage.call_issues) == ([("weather", {"city": "Rome"})], {"unconstrained": 1})
+    with pytest.raises(EngineError, match="too complex"):
+        generate(CALL_BODY, tools=(WEATHER,), tool_choice="required")
+
+
 def test_truncated_tool_call_is_text(generate):
     _, texts, calls, result = generate(f"<tool_call>{CALL_BODY}", tools=(WEATHER,), think=False, max_tokens=20)
     assert (texts, calls, result.reason) == ({"text": f"<tool_call>{CALL_BODY}"[:20]}, [], "length")

@@ -31,6 +31,7 @@ INVOKE = (
     '<@invoke name="weather"><@parameter name="city">Rome</@parameter><@parameter name="days">3</@parameter></@invoke>'
 )
 PARSED_CALL = ("weather", {"city": "Rome", "days": 3})
+UNKNOWN_CALL = ("rm", {"city": "Rome", "days": "3"})
 
 
 def parse_pieces(pieces, *, tool_format="hermes", stops=(), is_complete=True, markers=DEFAULT_MARKERS, **options):
@@ -85,7 +86,7 @@ def parse_all_splits(text, **options):
         (CALL[:40], {}, [("text", CALL[:40])]),
         # Invalid JSON, an unknown tool, and invalid arguments.
         ("<tool_call> {oops} </tool_call> so", {}, [("text", "<tool_call> {oops} </tool_call> so")]),
-        (CALL.replace("weather", "rm"), {}, [("text", CALL.replace("weather", "rm"))]),
+        (CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
         ('<tool_call>{"name":"weather","arguments":[1]}</tool_call>', {}, None),
         ('<tool_call>{"name":"weather","arguments":{"city":"\\ud800"}}</tool_call>', {}, None),
         ("<tool_call>" + "[" * 5000 + "</tool_call>", {}, None),
@@ -261,7 +262,7 @@ HARMONY_CALL = '<|channel|>commentary to=functions.weather <|constrain|>json<|me
         (HARMONY_CALL[:40], {"is_complete": False}, [("text", HARMONY_CALL[:40])]),
         (f"{ANALYSIS}hm<|end|><|start|>assistant<|chan", {"is_complete": False}, [("reasoning", "hm")]),
         # An unknown tool, a request without tools, and output without channels.
-        (HARMONY_CALL.replace("weather", "rm"), {}, [("text", HARMONY_CALL.replace("weather", "rm"))]),
+        (HARMONY_CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
         (HARMONY_CALL, {"tool_format": None}, [("text", '{"city": "Rome", "days": "3"}')]),
         ("to be or not", {}, [("text", "to be or not")]),
         ("4.", {"header": None}, [("text", "4.")]),

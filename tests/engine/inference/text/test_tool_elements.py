@@ -56,7 +56,6 @@ def test_section_holds_several_calls():
         '@<invoke name="edit">@<text>a@</edits>@</invoke>',
         '@<invoke name="edit">@<text>a@</text>lost@</invoke>',
         '@<invoke name="edit">@<order>lost@<item>a@</item>@</order>@</invoke>',
-        '@<invoke name="other">@</invoke>',
         "@<text>a@</text>",
     ],
 )

@@ -57,7 +57,7 @@ def parse(tokens, **params):
         (f"<tool_call>{BODY[:35]}", {}, (f"<tool_call>{BODY[:35]}", [])),
         # Tokens that span the start and end of a constraint.
         (["<tool_call", '>[{"', *BODY[2:-3], '"}}\n'], {}, ("", [PARSED])),
-        (["<tool_call", ">(", *BODY], {}, ("", [PARSED])),
+        (["<tool_call", ">\n(", *BODY], {"tools": (ECHO.model_copy(update={"strict": True}),)}, ("", [PARSED])),
         (CALL, {"json_schema": "{}"}, ("", [PARSED])),
         ('["<tool_call>"] more', {"json_schema": "{}"}, ('["<tool_call>"]', [])),
         (CALL, {"json_schema": "{}", "tool_format": TOOL_FORMATS["llama"]}, ("", [PARSED])),

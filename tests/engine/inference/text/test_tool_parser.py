@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.inference.text.tool_parser import coerce_to_schema
+from exo_cli.engine.inference.text.tool_values import coerce_to_schema
 
 PERSON = {"type": "object", "properties": {"age": {"type": "integer"}, "name": {"type": "string"}}}
 
@@ -23,7 +23,7 @@ PERSON = {"type": "object", "properties": {"age": {"type": "integer"}, "name": {
         ("5", {"anyOf": [{"type": "null"}, {"type": "integer"}]}, 5),
         ({"age": "5", "name": 7, "more": "1"}, PERSON, {"age": 5, "name": "7", "more": "1"}),
         ('{"age": "5"}', {"$ref": "#/$defs/P", "$defs": {"P": PERSON}}, {"age": 5}),
-        ("5", {"enum": [5]}, "5"),
+        ("5", {"enum": [5]}, 5),
         ("5", {"type": {"no": "schema"}, "anyOf": 3, "$ref": "#/a/b"}, "5"),
         ("5", None, "5"),
         ("[" * 5000, {"type": "array"}, "[" * 5000),

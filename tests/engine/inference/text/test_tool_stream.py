@@ -128,7 +128,7 @@ def test_truncated_or_malformed_call_is_never_completed():
     assert arguments is None
     with pytest.raises(json.JSONDecodeError):
         json.loads(prefix)
-    calls = stream("hermes", text.replace('"}}', '",}}') + text)
+    calls = stream("hermes", text.replace('"}}', '" and}}') + text)
     assert [arguments for _, arguments in calls] == [None, {"n": 3, "text": TEXT}]
 
 

@@ -10,9 +10,13 @@ from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Sett
 from exo_cli.engine.core.models.gguf_metadata import SIGMOID_GATING, SOFTMAX_GATING, GgufMetadata
 from exo_cli.engine.core.models.tool_syntax import (
     INDEX,
+    KEY,
     NAME,
+    POSITION,
+    TYPE,
+    ArgumentSyntax,
+    ToolSyntax,
     create_invoke_syntax,
-    create_mlx_lm_syntax,
     create_section_syntax,
 )
 
@@ -85,6 +89,19 @@ _KIMI_MARKERS = [
     f"<|tool_{name}|>"
     for name in ("calls_section_begin", "call_begin", "call_argument_begin", "call_end", "calls_section_end")
 ]
+_KIMI_K3_CALLS = ToolSyntax(
+    "<|open|>tools<|sep|>",
+    "<|close|>tools<|sep|>",
+    "arguments",
+    header=f'<|open|>call tool="{NAME}"$( index="{POSITION}"$)<|sep|>',
+    arguments=ArgumentSyntax(
+        f'<|open|>argument key="{KEY}"$( type="{TYPE}"$)<|sep|>',
+        "<|close|>argument<|sep|>",
+        "<|close|>call<|sep|>",
+        type_labels=("string", "number", "integer", "boolean", "null", "array", "object"),
+        json_block=('<|open|>json$( type="object"$)<|sep|>', "<|close|>json<|sep|>"),
+    ),
+)
 _DSML = "\uff5cDSML\uff5c"
 
 
@@ -134,13 +151,13 @@ FAMILIES = (
         limits=SettingLimits(rules=(DENSE_LAYERS_FIRST,)),
         layout=CacheLayout(mixer="sparse_latent"),
         gguf=(_V32_GGUF,),
-        tool_formats={"deepseek_v32": create_invoke_syntax("function_calls", _DSML)},
+        tool_formats={"deepseek_v32": create_invoke_syntax("function_calls", _DSML, marks_strings=True)},
     ),
     Family(
         "deepseek_v4",
         vlm_reference="mlx-vlm",
         unshrunken_keys=("compress_ratios",),
-        tool_formats={"deepseek_v4": create_invoke_syntax("tool_calls", _DSML)},
+        tool_formats={"deepseek_v4": create_invoke_syntax("tool_calls", _DSML, marks_strings=True)},
     ),
     Family(
         "kimi_linear",
@@ -150,13 +167,6 @@ FAMILIES = (
     ),
     Family(
         "kimi_k3",
-        tool_formats={
-            "kimi_k3": create_mlx_lm_syntax(
-                "kimi_k3",
-                "<|open|>tools<|sep|>",
-                "<|close|>tools<|sep|>",
-                "<|close|>argument<|sep|><|close|>call<|sep|>",
-            )
-        },
+        tool_formats={"kimi_k3": _KIMI_K3_CALLS},
     ),
 )

@@ -21,12 +21,12 @@ from exo_cli.engine.core.models.families.record import (
     SettingLimits,
 )
 from exo_cli.engine.core.models.tool_syntax import (
+    INDEX,
     NAME,
-    XML_FUNCTION_CLOSER,
     ToolSyntax,
+    create_function_syntax,
     create_invoke_syntax,
     create_key_value_syntax,
-    create_tagged_syntax,
 )
 
 
@@ -72,7 +72,13 @@ FAMILIES = (
         config=ConfigRules(layer_interval_key="sliding_window_pattern"),
         limits=SettingLimits(fixed=TIED_HEAD, rules=(DEFAULT_HEAD_DIM,)),
         layout=CacheLayout(window_period=4),
-        tool_formats={"cohere": ToolSyntax("<|START_ACTION|>", "<|END_ACTION|>")},
+        tool_formats={
+            "cohere": ToolSyntax(
+                "<|START_ACTION|>",
+                "<|END_ACTION|>",
+                header=f'{{$("tool_call_id": "{INDEX}", $)"tool_name": "{NAME}", "parameters":',
+            )
+        },
     ),
     Family("ernie4_5", {"ernie4_5": Architecture("ernie4_5", is_baseline=True)}, is_verified=True),
     Family(
@@ -92,7 +98,7 @@ FAMILIES = (
         "hunyuan_v1_dense",
         {"hunyuan_v1_dense": Architecture("hunyuan_v1_dense", is_baseline=True)},
         is_verified=True,
-        tool_formats={"hunyuan": create_key_value_syntax("{}:opensource")},
+        tool_formats={"hunyuan": create_key_value_syntax("{}:opensource", f"{NAME}\n$(<tool_sep:opensource>$)")},
     ),
     Family(
         "internlm3",
@@ -149,14 +155,7 @@ FAMILIES = (
         "seed_oss",
         {"seed_oss": Architecture("seed_oss", is_baseline=True)},
         is_verified=True,
-        tool_formats={
-            "seed": create_tagged_syntax(
-                "seed:tool_call",
-                r"<function=([^>\s]+)>(.*?)</function>\s*(?=<function=|$)",
-                r"<parameter=([^>]+)>(.*?)</parameter>",
-                XML_FUNCTION_CLOSER,
-            )
-        },
+        tool_formats={"seed": create_function_syntax("seed:tool_call")},
     ),
     Family(
         "stablelm",

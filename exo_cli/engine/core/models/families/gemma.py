@@ -28,7 +28,7 @@ from exo_cli.engine.core.models.families.record import (
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Target, Tensors
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata
 from exo_cli.engine.core.models.gguf_vocabulary import SENTENCEPIECE
-from exo_cli.engine.core.models.tool_syntax import create_mlx_lm_syntax
+from exo_cli.engine.core.models.tool_syntax import create_brace_syntax
 
 _FIXED = {"hidden_activation": TANH_GELU, **NO_ATTENTION_BIAS}
 _CAUSAL = {"use_bidirectional_attention": (False,)}
@@ -148,9 +148,7 @@ FAMILIES = (
             missing_keys=("attention.layer_norm_rms_epsilon",),
         ),
         tool_formats={
-            "function_gemma": create_mlx_lm_syntax(
-                "function_gemma", "<start_function_call>", "<end_function_call>", "<escape>}"
-            )
+            "function_gemma": create_brace_syntax("<start_function_call>", "<end_function_call>", "<escape>")
         },
         embeddings={"gemma3_text": EmbeddingModel("gemma3_embedding", has_sliding_windows=True)},
     ),
@@ -176,7 +174,7 @@ FAMILIES = (
         ollama=OllamaVariant(
             ("gemma4",), "unsloth/gemma-4-E4B-it-GGUF", values={"tokenizer.ggml.model": SENTENCEPIECE}
         ),
-        tool_formats={"gemma4": create_mlx_lm_syntax("gemma4", "<|tool_call>", "<tool_call|>", '<|"|>}')},
+        tool_formats={"gemma4": create_brace_syntax("<|tool_call>", "<tool_call|>", '<|"|>')},
     ),
     Family("recurrent_gemma", is_verified=True, limits=SettingLimits(fixed=_FIXED, rules=(DEFAULT_HEAD_DIM,))),
 )

@@ -15,7 +15,7 @@ from exo_cli.engine.core.models.families.record import (
 )
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Tensors
 from exo_cli.engine.core.models.gguf_metadata import SIGMOID_GATING, GgufMetadata
-from exo_cli.engine.core.models.tool_syntax import ToolSyntax
+from exo_cli.engine.core.models.tool_syntax import create_key_value_syntax
 
 _MAX_LAYERS = 10_000
 _GLM4_TENSORS: Tensors = {
@@ -70,7 +70,7 @@ FAMILIES = (
                 has_partial_rope=True,
             ),
         ),
-        tool_formats={"glm": ToolSyntax("<tool_call>", "</tool_call>", "key_value", closers=("</arg_value>",))},
+        tool_formats={"glm": create_key_value_syntax("{}")},
     ),
     Family(
         "glm4_moe_lite",

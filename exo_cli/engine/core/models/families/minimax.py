@@ -2,11 +2,18 @@
 
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.record import Architecture, ConfigRules, Family, Rule, SettingLimits
-from exo_cli.engine.core.models.tool_syntax import ToolSyntax, create_invoke_syntax
+from exo_cli.engine.core.models.tool_syntax import KEY, NAME, ArgumentSyntax, ToolSyntax, create_invoke_syntax
 
 _TAG = "]<]minimax[>["
 """The token that precedes each tag of a tool call."""
-_M3_CALLS = ToolSyntax(f"{_TAG}<tool_call>", f"{_TAG}</tool_call>", "elements", (_TAG,), closers=(f"{_TAG}</invoke>",))
+_M3_CALLS = ToolSyntax(
+    f"{_TAG}<tool_call>",
+    f"{_TAG}</tool_call>",
+    "elements",
+    (_TAG,),
+    header=f'{_TAG}<invoke name="{NAME}">',
+    arguments=ArgumentSyntax(f"{_TAG}<{KEY}>", f"{_TAG}</{KEY}>", f"{_TAG}</invoke>"),
+)
 
 
 def _derive_rotary_dim(fields: Config) -> None:

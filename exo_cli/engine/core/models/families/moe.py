@@ -22,7 +22,7 @@ from exo_cli.engine.core.models.families.record import (
     Rule,
     SettingLimits,
 )
-from exo_cli.engine.core.models.tool_syntax import ToolSyntax, create_mlx_lm_syntax
+from exo_cli.engine.core.models.tool_syntax import INDEX, NAME, ToolSyntax, create_key_value_syntax
 
 
 def _derive_exaone_moe(fields: Config) -> None:
@@ -106,11 +106,7 @@ FAMILIES = (
                 "mla_scale_kv_lora": True,
             }
         ),
-        tool_formats={
-            "longcat": create_mlx_lm_syntax(
-                "longcat", "<longcat_tool_call>", "</longcat_tool_call>", "</longcat_arg_value>"
-            )
-        },
+        tool_formats={"longcat": create_key_value_syntax("longcat_{}")},
     ),
     Family(
         "mellum",
@@ -166,7 +162,12 @@ FAMILIES = (
         config=ConfigRules(implied={"first_k_dense_replace": 0, "intermediate_size": 0, "partial_rotary_factor": 1.0}),
         tool_formats={
             "solar": ToolSyntax(
-                "<|tool_calls|>", "", "header_json", (r".*?<\|tool_call:name\|>([^<]+)<\|tool_call:args\|>",)
+                "<|tool_calls|>",
+                "",
+                "header_json",
+                (r"(?:<\|tool_call:(?:end|begin)\|>|[\w\s-])*<\|tool_call:name\|>([^<]+)<\|tool_call:args\|>",),
+                header=f"$(<|tool_call:begin|>{INDEX}$)<|tool_call:name|>{NAME}<|tool_call:args|>",
+                call_end="<|tool_call:end|>",
             )
         },
     ),

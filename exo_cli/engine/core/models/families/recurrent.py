@@ -14,7 +14,7 @@ from exo_cli.engine.core.models.families.record import (
     Rule,
     SettingLimits,
 )
-from exo_cli.engine.core.models.tool_syntax import ToolSyntax
+from exo_cli.engine.core.models.tool_syntax import KEY, NAME, ArgumentSyntax, ToolSyntax
 
 _NEMOTRON_BLOCKS = {
     "mamba": "M",
@@ -104,7 +104,13 @@ FAMILIES = (
         limits=SettingLimits(fixed=TIED_HEAD),
         ollama=OllamaVariant(("lfm2",), "LiquidAI/LFM2.5-1.2B-Instruct-GGUF", tensors=("output_norm.weight",)),
         tool_formats={
-            "pythonic": ToolSyntax("<|tool_call_start|>", "<|tool_call_end|>", "python", closers=('")]', "')]"))
+            "pythonic": ToolSyntax(
+                "<|tool_call_start|>",
+                "<|tool_call_end|>",
+                "arguments",
+                header=NAME,
+                arguments=ArgumentSyntax(f"{KEY}\n=", closing=")", opening="(", separator=",", quotes=('"', "'")),
+            )
         },
     ),
     Family("lfm2_moe", is_verified=True, limits=SettingLimits(fixed={**TIED_HEAD, "use_expert_bias": (True,)})),

@@ -624,6 +624,7 @@ class Usage(TypedDict):
     """Token counts and timings of a finished request. `cached_tokens` of the prompt came from the prefix cache.
 
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
+    `call_issues` counts the tool calls that were repaired, unknown_tool, malformed, truncated or unconstrained.
     """
 
     prompt_tokens: int
@@ -634,6 +635,7 @@ class Usage(TypedDict):
     reasoning_tokens: NotRequired[int]
     draft_tokens: NotRequired[int]
     accepted_draft_tokens: NotRequired[int]
+    call_issues: NotRequired[dict[str, int]]
     ranks: NotRequired[list[RankTime | None]]
 
 

@@ -19,10 +19,11 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.mlx.generation.prompt_logprobs import PromptScorer
 from exo_cli.engine.inference.mlx.generation.sampler import LogprobCollector, Sampler, make_logits_processors
-from exo_cli.engine.inference.mlx.generation.sampling_ops import to_mlx
+from exo_cli.engine.inference.mlx.generation.sampling_ops import Array, to_mlx
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
 from exo_cli.engine.inference.text.partial_response import attach_tokens, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.prompt import prepare_prompt
+from exo_cli.engine.inference.text.structured_output import Step
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
 if TYPE_CHECKING:
@@ -81,11 +82,9 @@ class Request:
         self._create_grammar, self._vocabulary = tokenizer.create_grammar, tokenizer.grammar_compiler
         self._constraint: Constraint | None = None
         self._grammar: Grammar | None = None
+        self._processors = make_logits_processors(params.sampling, params.logit_bias, self.prompt, self.output_tokens)
         self._update_grammar()
-        processors = make_logits_processors(params.sampling, params.logit_bias, self.prompt, self.output_tokens)
-        if self._parser.uses_grammar:
-            processors.append(lambda logits: logits if self._grammar is None else self._grammar(to_mlx(logits)))
-        self.sampler = Sampler(params.sampling, self._seed, processors, self._logprobs)
+        self.sampler = Sampler(params.sampling, self._seed, self._processors, self._logprobs)
         # Sharing the seed gives a draft model the same Gumbel noise, so that similar logits yield the same token.
         self.draft_sampler = Sampler(params.sampling, self._seed)
         self.draft_tokens = self.accepted_draft_tokens = 0
@@ -174,7 +173,7 @@ class Request:
             check_tokens("the checkpoint", (token.token_id for token in tokens), tokenizer.vocab_size)
         outputs = [output for token in tokens for output in self._process_token(token.token_id, token.logprob)]
         if self.finish_reason is not None:
-            self._grammar = None
+            self._set_grammar(None)
         return merge_replayed(outputs)
 
     def _process_token(self, token: int, logprob: SampledTokenLogprob | None) -> list[ParsedOutput]:
@@ -186,7 +185,8 @@ class Request:
         text = self._detokenizer.add_token(token)
         outputs = self._parser.feed_token(text)
         self._update_grammar()
-        if self._parser.is_finished or (self._grammar is not None and self._grammar.is_finished):
+        is_whole_answer = self._grammar is not None and not isinstance(self._constraint, Step)
+        if self._parser.is_finished or (is_whole_answer and self._grammar and self._grammar.is_finished):
             self.finish_reason = "stop"
         elif self._num_generated == self._max_tokens:
             self.finish_reason = "length"
@@ -205,6 +205,7 @@ class Request:
             cached_tokens=self.cached_tokens,
             tokens=self._num_generated,
             reasoning_tokens=self._parser.reasoning_tokens,
+            call_issues=self._parser.call_issues,
             draft_tokens=self.draft_tokens,
             accepted_draft_tokens=self.accepted_draft_tokens,
             first_token_seconds=self._first_token_seconds,
@@ -219,7 +220,31 @@ class Request:
     def _update_grammar(self) -> None:
         if (constraint := self._parser.constraint) is not self._constraint:
             self._constraint = constraint
-            self._grammar = None if constraint is None else self._create_grammar(constraint, self.output_tokens)
+            try:
+                self._set_grammar(None if constraint is None else self._create_grammar(constraint, self.output_tokens))
+            except (EngineError, ImportError) as error:
+                self._drop_grammar(error)
+
+    def _set_grammar(self, grammar: "Grammar | None") -> None:
+        """Keep the mask among the sampler's processors only while it applies, so that greedy rows are batched."""
+        if self._grammar is not None:
+            self._processors.pop()
+        if grammar is not None:
+            self._processors.append(self._mask_logits)
+        self._grammar = grammar
+
+    def _mask_logits(self, logits: Array) -> Array:
+        try:
+            return logits if self._grammar is None else self._grammar(to_mlx(logits))
+        except EngineError as error:
+            self._drop_grammar(error)
+            return logits
+
+    def _drop_grammar(self, error: Exception) -> None:
+        """Raise `error` unless the request can do without the grammar."""
+        if not self._parser.drop_constraint():
+            raise error
+        self._set_grammar(None)
 
 
 def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_tokens: int) -> None:

@@ -1,0 +1,75 @@
+"""Turn the templates of a `ToolSyntax` into regular expressions, and into literals for a grammar."""
+
+import re
+from collections.abc import Iterable, Mapping
+from enum import Enum
+from functools import cache
+
+from exo_cli.engine.core.models.tool_syntax import INDEX, KEY, NAME, POSITION, TYPE
+from exo_cli.engine.inference.text.structured_output import GAP
+
+NAME_PATTERN = r"[\w.:/-]{1,256}"
+_ATOM = re.compile(r"\$(?:name|key|type|index|position|[()])|.", re.DOTALL)
+_PATTERNS = {
+    NAME: f"{NAME_PATTERN}?",
+    KEY: r"""[^\s<>"'(){}][^<>"\n]{0,255}?""",
+    TYPE: r"\w*",
+    INDEX: r"[\w-]{0,64}",
+    POSITION: r"\d*",
+    "\n": r"\s*+",
+}
+_GROUPS = {"$(": "(?:", "$)": ")?"}
+
+
+def to_regex(template: str, names: Iterable[str] = ()) -> str:
+    """Return a pattern that captures `name`, `key` and `type`. A name is any plausible one, or one of `names`."""
+    unusual = [re.escape(name) for name in names if not re.fullmatch(NAME_PATTERN, name)]
+    patterns = _PATTERNS | {NAME: "|".join([*unusual, _PATTERNS[NAME]])}
+    if template.lstrip().startswith("<"):
+        patterns['"'] = "[\"']?"  # Models vary the quotes of XML attributes.
+    return "".join(
+        f"(?P<{atom[1:]}>{patterns[atom]})"
+        if atom in (NAME, KEY, TYPE)
+        else _GROUPS.get(atom) or patterns.get(atom) or re.escape(atom)
+        for atom in _ATOM.findall(template)
+    )
+
+
+def to_literal(template: str, values: Mapping[str, str]) -> str:
+    """Fill in a template, including its optional parts, with `GAP` for optional whitespace."""
+    replacements = {"$(": "", "$)": "", "\n": GAP, **values}
+    return "".join(replacements.get(atom, atom) for atom in _ATOM.findall(template))
+
+
+def strip_optional(template: str) -> str:
+    """Return a template without its optional parts and trailing whitespace."""
+    return re.sub(r"\$\(.*?\$\)", "", template, flags=re.DOTALL).rstrip()
+
+
+class Partial(Enum):
+    """The text ends where it could still become a match."""
+
+    MATCH = 0
+
+
+class PrefixMatcher:
+    """Matches the start of a growing text with any of several templates."""
+
+    def __init__(self, templates: Iterable[str]) -> None:
+        self._patterns = list(map(_compile, templates))
+
+    def match(self, text: str, position: int = 0) -> re.Match[str] | Partial | None:
+        for complete, _ in self._patterns:
+            if match := complete.match(text, position):
+                return match
+        return Partial.MATCH if any(partial.fullmatch(text, position) for _, partial in self._patterns) else None
+
+
+@cache
+def _compile(template: str) -> tuple[re.Pattern[str], re.Pattern[str]]:
+    """Return the patterns of a template and of its prefixes, in which the text may end instead of any atom."""
+    patterns = _PATTERNS | ({'"': "[\"']?"} if template.lstrip().startswith("<") else {})
+    partial = "".join(
+        _GROUPS.get(atom) or rf"(?:{patterns.get(atom) or re.escape(atom)}|\Z)" for atom in _ATOM.findall(template)
+    )
+    return re.compile(to_regex(template)), re.compile(partial)

@@ -1,0 +1,110 @@
+"""Parse the calls of any format whose `ArgumentSyntax` is not JSON. Strings keep every character."""
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from exo_cli.engine.core.models.tool_syntax import KEY, NAME, ToolSyntax
+from exo_cli.engine.inference.text.call_templates import Partial, PrefixMatcher, strip_optional, to_regex
+from exo_cli.engine.inference.text.tool_literals import decode_literal, ends_in_string, find_literal_end
+from exo_cli.engine.inference.text.tool_values import decode_untyped_value
+
+_BETWEEN_CALLS = re.compile(r"[\s,]*(?:\[(?=\s*\w)|\](?=\s*\Z))?\s*")
+
+
+class CallReader:
+    """The patterns of one syntax. Each matches at a position, and skips whitespace before it."""
+
+    def __init__(self, syntax: ToolSyntax, header: str, names: tuple[str, ...]) -> None:
+        """`header` is the template of a call's header, and `names` are the tools' names as they are written in it."""
+        self._syntax = arguments = syntax.arguments
+        self.is_tagged = bool(arguments.value_end)
+        opening, separator = re.escape(arguments.opening), re.escape(arguments.separator)
+        closing = to_regex(arguments.closing or syntax.end)
+        self._next_tag = rf"\s*(?:{to_regex(arguments.argument.partition(KEY)[0])}|{closing}|\Z)"
+        # A name without a terminator ends where the arguments start.
+        is_open = strip_optional(header).endswith(NAME)
+        lookahead = rf"(?=\s*{opening or self._next_tag})" if is_open else ""
+        self.header = re.compile(r"\s*" + to_regex(header, names) + lookahead)
+        self.argument = re.compile(rf"\s*(?:{opening}|{separator})\s*{to_regex(arguments.argument)}")
+        self.closing = re.compile(rf"\s*(?:{opening}|{separator})?\s*{closing}")
+        next_tags = (arguments.argument.partition(KEY)[0], arguments.closing or syntax.end)
+        self._partial_tag = PrefixMatcher(f"\n{tag}" for tag in next_tags)
+        self._ends_with_section = not arguments.closing
+
+    def find_value(self, text: str, start: int, key: str, *, is_streaming: bool = False) -> tuple[str, int] | None:
+        """Return the text of the value at `start` and the position after it, or None if it has not ended.
+
+        A closing tag is text unless another tag follows. While streaming, the line break before that tag must do, or
+        a grammar could not choose the tag.
+        """
+        syntax = self._syntax
+        if not self.is_tagged:
+            end = find_literal_end(text, start, syntax.quotes)
+            return None if end is None else (text[start:end], end)
+        closer = syntax.value_end.rstrip("\n").replace(KEY, key)
+        if syntax.escape and (body := text[start:].lstrip()).startswith(syntax.escape[0]):
+            value, is_closed, rest = body[len(syntax.escape[0]) :].partition(syntax.escape[1] + closer)
+            return (value, len(text) - len(rest)) if is_closed else None
+        follower = self._next_tag
+        if is_streaming:
+            follower = r"\n|" + follower.replace(r"|\Z", "") if syntax.value_end.endswith("\n") else ""
+        for match in re.compile(f"{re.escape(closer)}(?={follower})").finditer(text, start):
+            value = text[start : match.start()]
+            if KEY not in syntax.value_end or value.count(syntax.argument.replace(KEY, key)) <= value.count(closer):
+                return value.removeprefix(syntax.padding).removesuffix(syntax.padding), match.end()
+        return None
+
+    def may_have_closed_value(self, text: str) -> bool:
+        """Whether `text` ends with a closing tag and part of the tag that would confirm it."""
+        _, closer, rest = text.rpartition(self._syntax.value_end.rstrip("\n")) if self.is_tagged else ("", "", "")
+        return bool(closer) and self._partial_tag.match(rest) is Partial.MATCH
+
+    def ends_in_value(self, text: str) -> bool:
+        """Whether a marker after `text`, which starts at a call's header, would be part of a value."""
+        if not self.is_tagged:
+            return ends_in_string(text, self._syntax.quotes)
+        position = 0
+        while match := self.argument.search(text, position):
+            if (value := self.find_value(text, match.end(), match["key"])) is None:
+                return not match["key"].startswith(("/", "invoke "))
+            position = value[1]
+        return False
+
+    def parse(self, text: str, schemas: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
+        """Parse a sequence of calls. Raises ValueError unless all of the text belongs to them."""
+        calls, position = [], 0
+        while (position := _skip_between_calls(text, position)) < len(text):
+            if (header := self.header.match(text, position)) is None:
+                raise ValueError("expected a call")
+            arguments, position = self._parse_arguments(text, header.end(), schemas.get(header["name"], {}))
+            if closing := self.closing.match(text, position):
+                position = closing.end()
+            elif not self._ends_with_section or text[position:].strip():
+                raise ValueError("expected the end of the call")
+            calls.append({"name": header["name"], "arguments": arguments})
+        return calls
+
+    def _parse_arguments(self, text: str, position: int, schema: Mapping[str, Any]) -> tuple[Any, int]:
+        syntax, arguments = self._syntax, {}
+        if syntax.json_block and (block := re.compile(to_regex(syntax.json_block[0])).match(text, position)):
+            value, end = json.JSONDecoder(strict=False).raw_decode(text, block.end())
+            return value, len(text) - len(text[end:].lstrip().removeprefix(syntax.json_block[1]))
+        while not self.closing.match(text, position) and (match := self.argument.match(text, position)):
+            key, label = match["key"].strip(), match.groupdict().get("type")
+            if (found := self.find_value(text, match.end(), key)) is None:
+                raise ValueError(f"the value of {key} does not end")
+            value, position = found
+            if not self.is_tagged:
+                arguments[key] = decode_literal(value, syntax.quotes)
+            elif label and label == syntax.type_labels[0]:
+                arguments[key] = value
+            else:
+                arguments[key] = decode_untyped_value(value, key, schema, prefers_json=bool(label))
+        return arguments, position
+
+
+def _skip_between_calls(text: str, position: int) -> int:
+    match = _BETWEEN_CALLS.match(text, position)
+    return match.end() if match else position

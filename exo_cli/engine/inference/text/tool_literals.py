@@ -1,0 +1,135 @@
+"""Scan, decode and repair the literals in a tool call: JSON, Python's, and Gemma's with a token for a quote."""
+
+import ast
+import json
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+JSON_QUOTES, PYTHON_QUOTES = ('"',), ('"', "'")
+_ESCAPE = re.compile(r"\\(.)", re.DOTALL)
+_JSON_ESCAPES = frozenset('"\\/bfnrtu')
+_PYTHON_ESCAPES = frozenset("\n\\'\"abfnrtvxuUN01234567")
+_CONSTANTS = {"True": "true", "False": "false", "None": "null"}
+_WINDOWS_PATH = re.compile(r"(?<!\w)[A-Za-z]:\\[^\\]")
+
+
+@cache
+def _compile_tokens(quotes: tuple[str, ...]) -> re.Pattern[str]:
+    """Match a string (the group `open` if it is unterminated), a bracket, a comma or a word."""
+    strings, all_quotes = [], dict.fromkeys((*quotes, *JSON_QUOTES))
+    for quote in map(re.escape, all_quotes):
+        if quote not in PYTHON_QUOTES:
+            strings.append(f"{quote}.*?{quote}")
+            continue
+        if "'" in quotes:
+            strings.append(rf"{quote * 3}(?:[^\\]|\\.)*?{quote * 3}")
+        # An open triple quote is not an empty string.
+        strings.append(rf"(?!{quote * 3}){quote}(?:[^{quote}\\]++|\\.)*+{quote}")
+    any_quote = "|".join(map(re.escape, all_quotes))
+    word = rf"(?:(?!{any_quote})[^\s,:\[\](){{}}])+"
+    return re.compile(
+        rf"(?P<string>{'|'.join(strings)})|(?P<open>(?:{any_quote}).*)|(?P<word>{word})|[,\[\](){{}}]", re.DOTALL
+    )
+
+
+def ends_in_string(text: str, quotes: tuple[str, ...] = JSON_QUOTES) -> bool:
+    """Whether `text` ends inside a string."""
+    return any(token["open"] for token in _compile_tokens(quotes).finditer(text))
+
+
+def find_literal_end(text: str, start: int = 0, quotes: tuple[str, ...] = JSON_QUOTES) -> int | None:
+    """Return where the literal at `start` ends, or None if more text could extend it."""
+    depth = 0
+    for token in _compile_tokens(quotes).finditer(text, start):
+        if token["word"] or token["open"]:
+            continue
+        if token[0] in ("[", "{", "("):
+            depth += 1
+        elif not depth and not token["string"]:
+            return token.start()
+        elif not (depth := depth - (token[0] in ("]", "}", ")"))):
+            may_be_triple_quote = "'" in quotes and token.end() == len(text) and token[0] in ('""', "''")
+            return None if may_be_triple_quote else token.end()
+    return None
+
+
+def close_literal(text: str, quote: str = '"', quotes: tuple[str, ...] = JSON_QUOTES) -> str:
+    """Close the string that `text` ends in with `quote`, and the arrays and objects around it."""
+    closers = list[str]()
+    for token in _compile_tokens(quotes).finditer(text):
+        if token[0] in ("[", "{", "("):
+            closers.append({"[": "]", "{": "}", "(": ")"}[token[0]])
+        elif token[0] in ("]", "}", ")") and closers:
+            closers.pop()
+    return text + quote + "".join(reversed(closers))
+
+
+def to_json(text: str, quotes: tuple[str, ...]) -> str:
+    """Rewrite a literal's strings, bare keys and constants as JSON. Raises ValueError if a string is invalid."""
+
+    def rewrite(token: re.Match[str]) -> str:
+        if token["string"]:
+            return json.dumps(_decode_string(token[0], quotes))
+        if token["word"] and text[token.end() : token.end() + 1] == ":":
+            return json.dumps(token[0])
+        return (_CONSTANTS | {"(": "[", ")": "]"}).get(token[0], token[0])
+
+    return _compile_tokens(quotes).sub(rewrite, text)
+
+
+def decode_literal(text: str, quotes: tuple[str, ...]) -> Any:
+    """Decode a literal. A bare word is a string. Raises ValueError if it is malformed."""
+    try:
+        return json.loads(_remove_trailing_commas(to_json(text, quotes)))
+    except ValueError:
+        if re.fullmatch(r"[\w./-]+", text.strip()):
+            return text.strip()
+        raise
+
+
+def _decode_string(text: str, quotes: tuple[str, ...]) -> str:
+    if text[0] not in PYTHON_QUOTES:
+        return text[len(quotes[0]) : -len(quotes[0])]
+    with suppress(ValueError):
+        return str(json.loads(text, strict=False))
+    # Python keeps an unknown escape, but warns of it. Templates leave line breaks unescaped.
+    text = _ESCAPE.sub(lambda escape: escape[0] if escape[1] in _PYTHON_ESCAPES else f"\\{escape[0]}", text)
+    try:
+        return str(ast.literal_eval(text.replace("\n", "\\n").replace("\r", "\\r")))
+    except SyntaxError as error:
+        raise ValueError("invalid string") from error
+
+
+def list_json_repairs(text: str, *, is_terminated: bool) -> Iterator[str]:
+    """Yield the readings of malformed JSON that leave no doubt about its meaning.
+
+    A brace is added or removed only if the call `is_terminated` by its end marker, so it cannot have been cut off.
+    """
+    is_python = text.lstrip("[{ \n").startswith("'")
+    try:
+        text = to_json(text, PYTHON_QUOTES) if is_python else _compile_tokens(JSON_QUOTES).sub(_repair_token, text)
+    except ValueError:
+        return
+    yield (text := _remove_trailing_commas(text).rstrip())
+    if is_terminated and text.endswith("}"):
+        yield from (f"{text}}}", text[:-1])
+
+
+def _repair_token(token: re.Match[str]) -> str:
+    r"""Translate Python's constants, and keep the backslash of an escape that JSON lacks, such as `\d`."""
+    if not token["string"]:
+        return _CONSTANTS.get(token[0], token[0])
+    escapes = set(_ESCAPE.findall(token[0]))
+    if escapes <= _JSON_ESCAPES:
+        return token[0]
+    # Once one backslash is literal, `\b` may be a word boundary and `\n` may start a folder's name.
+    if escapes & set("'bf") or (_WINDOWS_PATH.search(token[0]) and escapes & set("nrt")):
+        raise ValueError("ambiguous escapes")
+    return _ESCAPE.sub(lambda escape: escape[0] if escape[1] in _JSON_ESCAPES else f"\\{escape[0]}", token[0])
+
+
+def _remove_trailing_commas(text: str) -> str:
+    return re.sub(r'("(?:[^"\\]++|\\.)*+")|,(?=\s*[\]}])', lambda match: match[1] or "", text, flags=re.DOTALL)

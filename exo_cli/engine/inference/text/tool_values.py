@@ -1,0 +1,109 @@
+"""Decode the values of a tool's arguments, and coerce them to the tool's schema."""
+
+import ast
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+_JSON_TYPES: Mapping[str, tuple[type, ...]] = {
+    "array": (list,),
+    "boolean": (bool,),
+    "integer": (int,),
+    "null": (type(None),),
+    "number": (int, float),
+    "object": (dict,),
+    "string": (str,),
+}
+
+
+def coerce_to_schema(value: Any, schema: Any, root_schema: Any) -> Any:
+    """Losslessly coerce `value` to the type in `schema`, such as "5" to 5.
+
+    Values that cannot be coerced are returned unchanged, not rejected. `$ref` is resolved against `root_schema`.
+    """
+    choices = list_allowed_types(schema, root_schema)
+    for json_type, choice in choices:
+        if _has_json_type(value, json_type):
+            return _coerce_children(value, choice, root_schema)
+    for json_type, choice in choices:
+        if _has_json_type(converted := _convert_type(value, json_type), json_type):
+            return _coerce_children(converted, choice, root_schema)
+    return value
+
+
+def _coerce_children(value: Any, schema: Mapping[str, Any], root_schema: Any) -> Any:
+    if isinstance(value, dict) and isinstance(properties := schema.get("properties"), dict):
+        return {name: coerce_to_schema(item, properties.get(name), root_schema) for name, item in value.items()}
+    if isinstance(value, list):
+        return [coerce_to_schema(item, schema.get("items"), root_schema) for item in value]
+    return value
+
+
+def list_allowed_types(schema: Any, root_schema: Any) -> list[tuple[str, Mapping[str, Any]]]:
+    """Return (type, subschema) for each JSON type that `schema` allows, or nothing if it does not say."""
+    return list(_iter_allowed_types(schema, root_schema, set()))
+
+
+def _iter_allowed_types(schema: Any, root_schema: Any, visited: set[int]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield (type, subschema) for each allowed type. `visited` guards against reference cycles."""
+    if not isinstance(schema, dict) or id(schema) in visited:
+        return
+    visited.add(id(schema))
+    json_types = schema.get("type") or _infer_types(schema)
+    for json_type in json_types if isinstance(json_types, list) else [json_types]:
+        if isinstance(json_type, str) and json_type in _JSON_TYPES:
+            yield json_type, schema
+    for name in ("anyOf", "oneOf", "allOf"):
+        subschemas = schema.get(name)
+        for item in subschemas if isinstance(subschemas, list) else []:
+            yield from _iter_allowed_types(item, root_schema, visited)
+    if isinstance(path := schema.get("$ref"), str) and path.startswith("#/"):
+        part = root_schema
+        for segment in path.removeprefix("#/").split("/"):
+            part = part.get(segment) if isinstance(part, dict) else None
+        yield from _iter_allowed_types(part, root_schema, visited)
+
+
+def _infer_types(schema: Mapping[str, Any]) -> list[str]:
+    values = [schema["const"]] if "const" in schema else schema.get("enum")
+    values = values if isinstance(values, list) else []
+    return [json_type for json_type in _JSON_TYPES if any(_has_json_type(value, json_type) for value in values)]
+
+
+def _has_json_type(value: Any, json_type: str) -> bool:
+    return isinstance(value, _JSON_TYPES[json_type]) and (json_type == "boolean" or not isinstance(value, bool))
+
+
+def _convert_type(value: Any, json_type: str) -> Any:
+    """Convert `value` to `json_type` if possible. The caller must check the result's type."""
+    if json_type == "string":
+        return value if value is None else json.dumps(value, ensure_ascii=False)
+    if isinstance(value, str):
+        try:
+            value = json.loads(value.lower() if json_type == "boolean" else value)
+        except (ValueError, RecursionError):
+            return value
+    return int(value) if json_type == "integer" and isinstance(value, float) and value.is_integer() else value
+
+
+def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any], prefers_json: bool = False) -> Any:
+    """Decode the argument `key` from a format that does not quote strings, using the tool's `schema`."""
+    properties = schema.get("properties")
+    allowed_types = list_allowed_types(properties.get(key) if isinstance(properties, dict) else None, schema)
+    return decode_typed_value(text, {json_type for json_type, _ in allowed_types}, prefers_json)
+
+
+def decode_typed_value(text: str, json_types: set[str], prefers_json: bool = False) -> Any:
+    """Decode unquoted text as one of `json_types`, or as any type if there are none.
+
+    If both a string and another type are allowed, the value is a string unless `prefers_json` is set.
+    """
+    is_null = text in ("null", "None") and "null" in json_types
+    if is_null or "string" not in json_types or (prefers_json and len(json_types) > 1):
+        with suppress(ValueError):
+            return json.loads(text, strict=False)
+        if json_types:
+            with suppress(ValueError, SyntaxError):  # Some templates print values with Python's `str`.
+                return ast.literal_eval(text.strip())
+    return text

@@ -1,0 +1,108 @@
+"""Calls that no grammar constrained are repaired only if they can have one meaning, and every issue is counted."""
+
+import pytest
+
+from exo_cli.engine.core.tools import Tool
+from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
+from tests.support.tool_calls import create_parser, render_call, run_parser
+
+WRITE = Tool(name="write", parameters={"properties": {"text": {"type": "string"}, "n": {"type": "integer"}}})
+BODY = '{"name": "write", "arguments": {"text": "a"}}'
+FUNCTION = "<function=write>\n<parameter=text>\na\n</parameter>\n</function>"
+
+
+def parse(text, name="hermes", tools=(WRITE,), *, is_complete=True, **options):
+    results = []
+    for pieces in ([text], text):
+        parser = create_parser(name, tools, ReasoningMarkers(), **options)
+        _, content, calls = run_parser(parser, pieces, is_complete=is_complete)
+        results.append((content, calls, set(parser.call_issues) - {"unconstrained"}))
+    assert results[0] == results[1]
+    return results[0]
+
+
+def wrap(body):
+    return f"<tool_call>\n{body}\n</tool_call>"
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "value"),
+    [
+        ("hermes", wrap(BODY.replace('"a"', r'"\d+\n\\"')), "\\d+\n\\"),
+        ("hermes", wrap(BODY.replace('"a"}', '"a,}",},')), "a,}"),
+        ("hermes", wrap(BODY.replace('"', "'")), "a"),
+        ("hermes", wrap(BODY[:-1]), "a"),
+        ("hermes", wrap(BODY + "}"), "a"),
+        ("hermes", f"<tool_call>{BODY}", "a"),
+        ("hermes", BODY, "a"),
+        ("hermes", f"<think>So.</think>\n\n[{BODY}]\n", "a"),
+        ("hermes", f"{BODY}\n</tool_call>", "a"),
+        ("hermes", f'{{"type": "function", "function": {BODY}}}', "a"),
+        ("mistral", '[TOOL_CALLS]write[ARGS]{"text": "a",}', "a"),
+        ("harmony", render_call("harmony", "write", {"text": "d"}).replace('"d', r'"\d'), r"\d"),
+        ("qwen3_coder", wrap(BODY), "a"),
+        ("qwen3_coder", f"{FUNCTION}\n</tool_call>", "a"),
+        ("qwen3_coder", wrap(FUNCTION.replace("</function>", "")), "a"),
+        ("qwen3_coder", wrap(FUNCTION.replace("</parameter>\n", "")), "a"),
+        ("glm", '<tool_call>write\n{"text": "a"}</tool_call>', "a"),
+        ("pythonic", '[write(text="a")]', "a"),
+    ],
+)
+def test_call_with_one_meaning_is_repaired(name, text, value):
+    assert parse(text, name) == ("", [("write", {"text": value})], {"repaired"})
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        BODY.replace('"a"', r'"\bword\d"'),
+        BODY.replace('"a"', r'"C:\dir\new"'),
+        BODY.replace('"a"', '"say "hi""'),
+        BODY.replace('"a"}}', '"a'),
+        BODY.replace('"a"}}', '"a", "n": 1'),
+        '{"name": "write", "text": "a"}',
+        '{"name": "two words", "arguments": {}}',
+    ],
+)
+def test_ambiguous_call_stays_text(body):
+    assert parse(wrap(body)) == (wrap(body), [], {"malformed"})
+
+
+@pytest.mark.parametrize("is_constrained", [False, True])
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"{BODY} is what I would send.",
+        f"I would send {BODY}",
+        f"```json\n{BODY}\n```",
+        BODY.replace("write", "other"),
+        BODY[:-1],
+        '{"name": "write"}',
+        '{"name": "write", "description": "A tool", "parameters": {}}',
+    ],
+)
+def test_answer_that_is_more_or_less_than_a_call_stays_text(text, is_constrained):
+    assert parse(text, is_constrained=is_constrained) == (text, [], set())
+
+
+@pytest.mark.parametrize("name", TOOL_FORMATS)
+def test_unknown_tool_is_passed_on(name):
+    text = render_call(name, "Write", {"text": "a"})
+    assert parse(text, name) == ("", [("Write", {"text": "a"})], {"unknown_tool"})
+    assert parse(text, name, requires_grammar=True)[1] == []
+
+
+@pytest.mark.parametrize("is_constrained", [False, True])
+@pytest.mark.parametrize("name", TOOL_FORMATS)
+def test_truncated_call_is_text(name, is_constrained):
+    text = render_call(name, "write", {"text": "long story"}).partition(" story")[0]
+    assert parse(text, name, is_complete=False, is_constrained=is_constrained) == (text, [], {"truncated"})
+    assert parse(text, name, is_constrained=is_constrained) == (text, [], {"malformed"})
+
+
+def test_bare_call_must_be_complete_and_satisfy_a_strict_tool():
+    assert parse(BODY, is_complete=False)[:2] == (BODY, [])
+    strict = (WRITE.model_copy(update={"strict": True}),)
+    assert parse(BODY.replace('{"text', '{"n": 1, "text'), tools=strict)[1] == [("write", {"n": 1, "text": "a"})]
+    assert parse(BODY.replace("text", "n"), tools=strict)[1] == []
