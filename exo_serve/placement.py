@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Protocol
 
-from exo_cli.api import ExoError, JsonObject, NotFoundError, rpc
+from exo_cli.api import ExoError, JsonObject, NotFoundError, UsageError, rpc
 from exo_serve.apis.ollama_models import parse_keep_alive
 from exo_serve.context import GenerationBody, ServerContext
 from exo_serve.generation import CLIENT_NAME, NodeRequest
@@ -51,7 +51,7 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
         yield request
         return
     instances = await find_instances(context, body.model)
-    context_tokens = body.num_ctx and await _clamp_context(context, body.model, body.num_ctx)
+    context_tokens = body.num_ctx and await _clamp_context(context, body.model, instances, body.num_ctx)
     smaller = [item for item in instances if item["context_tokens"] < (context_tokens or 0)]
     adequate = [item for item in instances if item not in smaller]
     replaces = bool(smaller) and not any(item["status"] == "ready" for item in adequate)
@@ -69,9 +69,11 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
             await _release(context, body.model, context_tokens if replaces else None, unloads=seconds == 0)
 
 
-async def _clamp_context(context: ServerContext, name: str, context_tokens: int) -> int:
-    with suppress(NotFoundError):
-        info = (await context.node.call(rpc.model_info(model=context.aliases.get(name, name), brief=True)))["item"]
+async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:
+    """Limit a context to the model's maximum. For a path or a missing model, the node does that when it places it."""
+    target = (instances[0].get("placement_id") if instances else None) or context.aliases.get(name, name)
+    with suppress(NotFoundError, UsageError):
+        info = (await context.node.call(rpc.model_info(model=target, brief=True)))["item"]
         return min(context_tokens, info["context_length"])
     return context_tokens
 

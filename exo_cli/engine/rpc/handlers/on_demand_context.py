@@ -13,6 +13,7 @@ def select_shared_context(state: State, command: PlaceInstance, min_tokens: int)
 
     Otherwise, go as far toward the next power of two as fits, so that a growing conversation seldom loads it again.
     """
+    min_tokens = min(min_tokens, command.model_card.context_length)
     plan = plan_with_evictions(state, command)[1]
     if isinstance(plan, Plan) and (default_tokens := default_context_plan(plan).context_tokens) >= min_tokens:
         return default_tokens

@@ -190,7 +190,13 @@ class RequestRouter:
                     awaited_id, placement_id = placement["instance_id"], ""
                     self._require_capability(awaited_id, request.capability)
                     placed_context = auto_place.get("context_tokens") if auto_place else None
-                    requirements = requirements if preset else (placement["model"], placed_context)
+                    if placed_context:  # A minimum may exceed the model's maximum.
+                        placed_context = min(placed_context, placement["context_tokens"])
+                    requirements = (
+                        (requirements[0], placed_context or requirements[1])
+                        if preset
+                        else (placement["model"], placed_context)
+                    )
                     continue
                 text = placement
             if text != last_message:

@@ -16,6 +16,7 @@ from tests.support.builders import make_node_facts, make_place_command, make_sta
         (33_000, 33_000, 33_000),
         (20_000, 33_000, 33_000),
         (100_000, 70_000, 100_000),
+        (100_000, 10**6, 100_000),
     ],
 )
 def test_context_is_at_least_the_default_and_leaves_room_to_grow(fitting_tokens, min_tokens, expected):
