@@ -21,9 +21,9 @@ from pathlib import Path
 import jsonschema_rs
 
 from bench.llama_server import start_baseline
-from bench.servers import EXO
+from bench.servers import EXO, llamacpp_server
 from bench.tool_use_cases import CASES, TOOLS, Case
-from tests.engine.inference.llamacpp_env import find_program
+from tests.engine.inference.llamacpp_env import LLAMACPP_DIR, find_program
 from tests.models.nodes import Node
 
 CONTEXT_TOKENS = 4096
@@ -63,14 +63,22 @@ def grade(case: Case, message: dict) -> str:
 @contextmanager
 def start_server(server: str, options: argparse.Namespace) -> Iterator[tuple[str, str]]:
     """Yield a server's URL and its name for the model."""
-    program = find_program("llama-server")
+    program = "wheel" if options.wheel else find_program("llama-server")
     assert program, "needs make llama-server, or llama-server on PATH"
+    if server == "llama-server" and options.wheel:
+        with llamacpp_server(options.model, CONTEXT_TOKENS) as baseline:  # It uses Jinja by default.
+            yield baseline.url, baseline.model
+        return
     if server == "llama-server":
         command = [program, "-m", options.model, "--jinja", "-c", str(CONTEXT_TOKENS), "-np", "1", "--host", ""]
         with start_baseline([*map(str, command), "--log-disable"], dict(os.environ)) as url:
             yield url, options.model.name
         return
-    with tempfile.TemporaryDirectory() as home, Node(EXO, Path(home), {}, options=("--llama-server", program)) as node:
+    environment = {"PYTHONPATH": str(LLAMACPP_DIR)}
+    with (
+        tempfile.TemporaryDirectory() as home,
+        Node(EXO, Path(home), environment, options=("--llama-server", program)) as node,
+    ):
         place = ("--engine", options.engine, "--context", CONTEXT_TOKENS, "--timeout", "30m")
         name = node.exo("place", options.model.absolute(), *place)["model"]
         with node.serve() as url:
@@ -98,6 +106,7 @@ def main() -> int:
     parser.add_argument("model", type=Path, help="GGUF file")
     parser.add_argument("--server", choices=SERVERS, help="query only this server")
     parser.add_argument("--engine", choices=("llamacpp", "mlx"), default="llamacpp", help="exo's engine")
+    parser.add_argument("--wheel", action="store_true", help="use the xllamacpp wheel's AVX2 server on both sides")
     parser.add_argument("--limit", type=int, default=len(CASES), metavar="N", help="use the first N requests")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--think", action="store_true", help="leave reasoning on, for up to 1,024 tokens")
@@ -109,6 +118,7 @@ def main() -> int:
     cases, messages = CASES[: options.limit], {}
     for server in SERVERS:
         label = f"exo {options.engine}" if server == "exo" else server
+        label += " (wheel)" * options.wheel
         run = {"model": options.model.name, "server": label, "seed": options.seed, "think": options.think}
         messages[server] = {row["prompt"]: row["message"] for row in rows if row["run"] == run}
         remaining = [case for case in cases if case.prompt not in messages[server]]
@@ -118,7 +128,7 @@ def main() -> int:
             for case in remaining:
                 messages[server][case.prompt] = message = ask(url, model, case, options)
                 print(json.dumps({"run": run, "prompt": case.prompt, "message": message}), file=results, flush=True)
-                print(f"{label:13} {grade(case, message):8} {case.prompt}", flush=True)
+                print(f"{label:21} {grade(case, message):8} {case.prompt}", flush=True)
     answered = [server for server in SERVERS if messages[server]]
     shared = [case for case in cases if all(case.prompt in messages[server] for server in answered)]
     n_calls = sum(case.tool is not None for case in shared)

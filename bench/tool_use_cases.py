@@ -46,7 +46,7 @@ _CALLS = [
         "edit_file",
         {"path": r"parse\.py", "old": "<think>", "new": "<reason>"},
     ),
-    Case("Search my files for TODO, ignoring case.", "search", {"pattern": "TODO", "ignore_case": True}),
+    Case("Search my files for timeout, ignoring case.", "search", {"pattern": "timeout", "ignore_case": True}),
     Case('Run this command: echo "hello world"', "run", {"command": "echo [\"']hello world[\"']"}),
     Case("Label issue 7 as docs.", "add_labels", {"issue": 7, "labels": ["docs"]}),
     Case("Is it raining in São Paulo right now?", "get_weather", {"city": "S[aã]o Paulo.*"}),

@@ -2,11 +2,15 @@
 
 import json
 
+import pytest
+
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, HarmonyParser, OutputParser
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 
+_COMMON = ("hermes", "qwen3_coder")
+EVERY_FORMAT = [name if name in _COMMON else pytest.param(name, marks=pytest.mark.long) for name in TOOL_FORMATS]
 _JSON_CALL = '{"name": "$name", "arguments": $json}'
 _PAIR = "<@arg_key#>$key</@arg_key#>\n<@arg_value#>$value</@arg_value#>\n"
 _INVOKE = '\n<@invoke name="$name">\n$members</@invoke>\n', '<@parameter name="$key"#>$value</@parameter>\n'

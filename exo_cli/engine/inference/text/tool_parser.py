@@ -95,7 +95,7 @@ def parse_json_calls(text: str, _schemas: Schemas) -> list[dict[str, Any]]:
     """Parse a sequence of JSON calls, which may be in lists. Raises ValueError or LookupError for anything else."""
     calls = []
     for value in decode_json_objects(text):
-        nested = next((value[key] for key in _NAME_KEYS if isinstance(value.get(key), dict)), {})
+        nested: dict[str, Any] = next((value[key] for key in _NAME_KEYS if isinstance(value.get(key), dict)), {})
         call = {key: item for key, item in value.items() if item is not nested} | nested
         [name] = {call[key] for key in _NAME_KEYS if key in call}
         arguments = [call[key] for key in _ARGUMENT_KEYS if key in call]

@@ -16,7 +16,7 @@ from exo_cli.engine.inference.text.tokenizer import StreamingDetokenizer
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 from tests.engine.inference.tiny_models import write_tokenizer
-from tests.support.tool_calls import create_parser, render_call, run_parser
+from tests.support.tool_calls import EVERY_FORMAT, create_parser, render_call, run_parser
 
 PROPERTIES = {
     "path": {"type": "string"},
@@ -30,8 +30,6 @@ EDIT_SCHEMA = {"type": "object", "properties": {"old": {"type": "string"}}}
 EDIT = Tool(name="edit", parameters={"properties": PROPERTIES, "required": ["path"], "$defs": {"Edit": EDIT_SCHEMA}})
 TOOLS = (EDIT, Tool(name="edit-all"))
 ARGUMENTS = {"edits": [{"old": "}"}], "note": None, "mode": "1", "force": True, "line": -3, "path": " 12\n"}
-COMMON_FORMATS = ("hermes", "qwen3_coder", "glm", "gemma4")
-EVERY_FORMAT = [name if name in COMMON_FORMATS else pytest.param(name, marks=pytest.mark.long) for name in TOOL_FORMATS]
 
 
 def find_forbidden(name, text):

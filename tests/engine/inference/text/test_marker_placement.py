@@ -8,7 +8,7 @@ from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference.text import output_parser
 from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, OutputParser, ReasoningMarkers
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
-from tests.support.tool_calls import create_parser, render_call, run_parser
+from tests.support.tool_calls import EVERY_FORMAT, create_parser, render_call, run_parser
 
 WRITE = Tool(name="write", parameters={"properties": {"text": {"type": "string"}, "n": {"type": "integer"}}})
 THINK = ReasoningMarkers()
@@ -54,7 +54,7 @@ def can_be_argument(format_name, text):
 
 
 @pytest.mark.parametrize("rounds", ROUNDS)
-@pytest.mark.parametrize("name", TOOL_FORMATS)
+@pytest.mark.parametrize("name", EVERY_FORMAT)
 def test_any_text_survives_as_a_string_argument(name, rounds):
     rng, markers = random.Random(name), list_markers(THINK, name)
     for index in range(rounds):

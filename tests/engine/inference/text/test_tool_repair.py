@@ -4,8 +4,7 @@ import pytest
 
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
-from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
-from tests.support.tool_calls import create_parser, render_call, run_parser
+from tests.support.tool_calls import EVERY_FORMAT, create_parser, render_call, run_parser
 
 WRITE = Tool(name="write", parameters={"properties": {"text": {"type": "string"}, "n": {"type": "integer"}}})
 BODY = '{"name": "write", "arguments": {"text": "a"}}'
@@ -86,7 +85,7 @@ def test_answer_that_is_more_or_less_than_a_call_stays_text(text, is_constrained
     assert parse(text, is_constrained=is_constrained) == (text, [], set())
 
 
-@pytest.mark.parametrize("name", TOOL_FORMATS)
+@pytest.mark.parametrize("name", EVERY_FORMAT)
 def test_unknown_tool_is_passed_on(name):
     text = render_call(name, "Write", {"text": "a"})
     assert parse(text, name) == ("", [("Write", {"text": "a"})], {"unknown_tool"})
@@ -94,7 +93,7 @@ def test_unknown_tool_is_passed_on(name):
 
 
 @pytest.mark.parametrize("is_constrained", [False, True])
-@pytest.mark.parametrize("name", TOOL_FORMATS)
+@pytest.mark.parametrize("name", EVERY_FORMAT)
 def test_truncated_call_is_text(name, is_constrained):
     text = render_call(name, "write", {"text": "long story"}).partition(" story")[0]
     assert parse(text, name, is_complete=False, is_constrained=is_constrained) == (text, [], {"truncated"})
