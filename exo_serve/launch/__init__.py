@@ -23,7 +23,7 @@ from exo_cli.api import (
 )
 from exo_serve import DEFAULT_LISTEN, require_server_packages
 from exo_serve.launch.agents import AGENTS
-from exo_serve.launch.placement import ModelRequest, find_instances, no_model_error, prepare_instance
+from exo_serve.launch.placement import ModelRequest, find_instances, get_kv_bits, no_model_error, prepare_instance
 from exo_serve.launch.script import format_script
 from exo_serve.launch.settings import Agent, Backend
 
@@ -98,7 +98,7 @@ def _run_session(host: Host, request: ModelRequest, arguments: Sequence[str]) ->
         is_preset = model == item.get("preset") or model in item.get("presets", ())
         name, context_tokens = model if is_preset else item["model"], item["context_tokens"]
         backend = _describe_backend(host, name, context_tokens, _fetch_model_info(client, model, item))
-        placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": item.get("kv_bits")}
+        placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(item)}
         server = SessionContext(host.async_client(), aliases={name: model}, model=name, placement=placement)
         return run_agent(
             host, server, program, lambda url, folder: agent.configure(replace(backend, url=url), arguments, folder)

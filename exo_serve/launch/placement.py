@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import cast
 
-from exo_cli.api import Client, ExoError, Host, InfeasibleError, UsageError, rpc
+from exo_cli.api import Client, ExoError, Host, InfeasibleError, JsonObject, UsageError, rpc
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.settings import Agent
 
@@ -40,7 +40,7 @@ class ModelRequest:
         usable = (
             item
             for item in instances
-            if item["context_tokens"] >= min_tokens and self.kv_bits in (None, item.get("kv_bits"))
+            if item["context_tokens"] >= min_tokens and self.kv_bits in (None, get_kv_bits(item))
         )
         return max(usable, key=lambda item: item["context_tokens"], default=None)
 
@@ -49,6 +49,11 @@ class ModelRequest:
         if self.context_tokens and self.context_tokens < self.agent.min_context_tokens:
             hint = ModelRequest(self.agent, self.model, self.agent.min_context_tokens, self.kv_bits).format_command()
             raise UsageError(f"--context: {_describe_minimum(self.agent)}, got {self.context_tokens}", hint)
+
+
+def get_kv_bits(item: rpc.Instance) -> int | None:
+    """Return an instance's `--kv-bits`. Its type does not list the placement options."""
+    return cast("JsonObject", item).get("kv_bits")
 
 
 def no_model_error(agent: Agent) -> UsageError:

@@ -17,17 +17,18 @@ from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.script import format_script
 from exo_serve.launch.settings import Backend
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.llamacpp_env import find_program
+from tests.engine.inference.llamacpp_env import require_llama_server_env
 from tests.support.coding_agents import create_agent_machine, format_unattended_arguments
 
 PROMPT = "add(2, 3) in calc.py returns -1, but should return 5. Fix the bug."
 SECONDS = 3 * 3600
+_ENVIRONMENT = dict(os.environ)  # Tests run without exo's variables.
 
 pytestmark = pytest.mark.timeout(SECONDS + 600)
 
 
 def require_path(variable):
-    if not (path := os.environ.get(variable)):
+    if not (path := _ENVIRONMENT.get(variable)):
         pytest.skip(f"set {variable}")
     return os.path.abspath(path)  # noqa: PTH100
 
@@ -38,10 +39,13 @@ def run_on_exo(machine, agent, arguments):
 
 def run_on_llama_server(machine, agent, arguments):
     """Give the agent the same settings, except for a context that takes less memory."""
+    program = require_llama_server_env()["EXO_LLAMA_SERVER"]
     backend = Backend("http://127.0.0.1:8000", "SmolLM3-3B", 24_576, n_parameters=3 * 10**9)
     options = ("--model", require_path("EXO_TEST_AGENT_GGUF"), "--jinja", "--port", 8000, "-c", backend.context_tokens)
-    server = machine.spawn_shell(shlex.join(map(str, ("exec", find_program("llama-server"), *options))))
-    wait_until(lambda: "listening on" in server.out + server.err, "llama-server", 600)
+    server = machine.spawn_shell(shlex.join(map(str, ("exec", program, *options))))
+    health = f"{sys.executable} -c 'import urllib.request as r; r.urlopen(\"{backend.url}/health\")'"
+    wait_until(lambda: server.process.poll() is not None or machine.shell(health).code == 0, "llama-server", 600)
+    assert server.process.poll() is None, server.err
     return machine.shell("\n".join(format_script(AGENTS[agent], backend, arguments)), SECONDS)
 
 

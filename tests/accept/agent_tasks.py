@@ -4,12 +4,17 @@ The scripted engine supplies the answers. tests/support/coding_agents.py says wh
 """
 
 import json
+import re
 import sys
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+from PIL import Image
 
+from exo_serve.launch.agents import AGENTS
+from exo_serve.launch.script import format_script
+from exo_serve.launch.settings import Backend
 from tests.e2e.cluster import wait_until
 from tests.support.coding_agents import (
     BUGGY,
@@ -22,7 +27,6 @@ from tests.support.coding_agents import (
 
 pytestmark = pytest.mark.timeout(1500)
 
-AGENTS = ("claude", "codex", "opencode", "aider")
 PROMPT, ANSWER = "Fix calc.py and check it.", "All done."
 COMMAND = "python3 -B -c 'import calc; print(calc.add(2, 3))' > sum.txt"
 OLD, NEW = "    return a - b", "    return a + b"
@@ -32,13 +36,13 @@ OTHER_SERVER = """\
 import http.server
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
-        print("request", self.path, flush=True)
+        print(self.rfile.read(int(self.headers["content-length"])).decode(errors="replace"), flush=True)
         self.send_error(400)
 server = http.server.ThreadingHTTPServer(("127.0.0.1", 9002), Handler)
 print("listening", flush=True)
 server.serve_forever()
 """
-"""Stands for the provider in a user's saved settings."""
+"""Prints and refuses every request."""
 
 
 def token(text):
@@ -73,8 +77,8 @@ def write_script(agent, project, edit_format="whole"):
 
 
 @pytest.fixture
-def machine(request, homes_root, script, agent):
-    with create_agent_machine(homes_root / request.node.name.translate({91: "-", 93: ""})[5:], agent) as machine:
+def machine(request, tmp_path_factory, script, agent):
+    with create_agent_machine(tmp_path_factory.mktemp(agent), agent) as machine:
         edit_format = "diff" if "printed" in request.node.name else "whole"
         start_scripted_node(machine, script(*write_script(agent, machine.working_dir, edit_format)))
         yield machine
@@ -209,12 +213,28 @@ SAVED_SETTINGS = {
 }
 
 
+def start_other_server(machine):
+    (source := machine.path.parent / "other.py").write_text(OTHER_SERVER)
+    server = machine.spawn_shell(f"exec {sys.executable} {source}")
+    server.wait_for_output("listening")
+    return server
+
+
+@pytest.mark.parametrize(("agent", "flag"), [("codex", "--image"), ("opencode", "--file"), ("aider", "--read")])
+def test_image_reaches_a_model_with_vision(tmp_path_factory, agent, flag):
+    with create_agent_machine(tmp_path_factory.mktemp(agent), agent) as machine:
+        Image.new("RGB", (32, 32), "red").save(machine.working_dir / "red.png")
+        server, backend = start_other_server(machine), Backend(OTHER_URL, "coder", 32_768, has_vision=True)
+        arguments = (*format_unattended_arguments(agent, PROMPT, "calc.py"), flag, "red.png")
+        result = machine.shell("\n".join(format_script(AGENTS[agent], backend, arguments)), 900)
+        assert "data:image/png;base64," in server.out, result
+        assert agent == "codex" or re.search(r'"max_tokens": ?8192', server.out)
+
+
 @pytest.mark.parametrize("agent", AGENTS)
 def test_saved_server(machine, agent):
     save_settings(machine, SAVED_SETTINGS[agent])
-    (source := machine.path.parent / "other.py").write_text(OTHER_SERVER)
-    other = machine.spawn_shell(f"exec {sys.executable} {source}")
-    other.wait_for_output("listening")
+    other = start_other_server(machine)
     try:
         run_unattended(machine, agent)
     finally:
