@@ -68,11 +68,11 @@ def test_any_text_survives_as_a_string_argument(name, rounds):
 
 
 def is_content(markers, name, text):
-    """Content cannot begin with a blank line or a wrapper, nor open a call or end with a closer."""
+    """Content cannot begin with a blank line, a wrapper or a bare call, nor open a call or end with a closer."""
     tool_format, bare = TOOL_FORMATS[name], text.lstrip()
     return bool(
         text.partition("\n")[0].strip()
-        and not bare.startswith(tuple(marker.lstrip() for marker in markers.wrappers))
+        and not bare.startswith(("write", *(marker.lstrip() for marker in markers.wrappers)))
         and not any(rest.lstrip()[:1] in "<] " for closer in markers.closers for rest in text.split(closer)[1:])
         and all(rest[:1] in tuple("`\\,)é😀") for rest in text.split(tool_format.start or "<|python_tag|>")[1:])
         and not (markers == HARMONY_MARKERS and any(rest[:1] in ("", "<") for rest in text.split(markers.end)[1:]))
