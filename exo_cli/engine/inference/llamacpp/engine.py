@@ -9,7 +9,7 @@ import queue
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from exo_cli.engine.core.errors import UsageError
@@ -28,7 +28,8 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     Progress,
 )
-from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk
+from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk, CompletionHandler
+from exo_cli.engine.inference.llamacpp.prefill_gate import PrefillGate
 from exo_cli.engine.inference.llamacpp.program import ProgramBackend
 from exo_cli.engine.inference.llamacpp.request import PENALTIES, Request, StepwiseCompletion
 from exo_cli.engine.inference.llamacpp.settings import default_plan, plan_settings
@@ -58,6 +59,7 @@ class LlamaCppEngine:
         self._context_tokens = setting.instance.context_tokens
         self._plan = setting.shard.offload or default_plan(setting.instance, setting.shard, has_gpu=False)
         self._backend: Backend | None = None
+        self._prefill_gate = PrefillGate()
         self._outputs: queue.SimpleQueue[tuple[str, EngineOutput]] = queue.SimpleQueue()
         self._running: dict[str, Request] = {}
         self._poll_seconds = _POLL_SECONDS_RANGE[0]
@@ -183,7 +185,10 @@ class LlamaCppEngine:
             task_id, params, cancelled, self._context_tokens, backend.metadata, has_projector=has_projector
         )
         self._running[task_id], self._poll_seconds = request, _POLL_SECONDS_RANGE[0]
-        threading.Thread(target=self._run_request, args=(backend, task_id, request), daemon=True).start()
+        gated = self._prefill_gate.open_request(
+            params.client_id, backend.complete, cancelled, backend.settings.logical_batch_tokens
+        )
+        threading.Thread(target=self._run_request, args=(backend, task_id, request, gated), daemon=True).start()
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Drain the output queue, waiting briefly if it is empty."""
@@ -213,7 +218,9 @@ class LlamaCppEngine:
             self._backend = None
             backend.close()
 
-    def _run_request(self, backend: Backend, task_id: str, request: Request) -> None:
+    def _run_request(
+        self, backend: Backend, task_id: str, request: Request, gated: AbstractContextManager[CompletionHandler]
+    ) -> None:
 
         def on_chunk(chunk: Chunk) -> bool:
             try:
@@ -223,14 +230,14 @@ class LlamaCppEngine:
                 request.failure = error
             return request.is_finished or request.must_resume
 
-        def complete() -> None:
+        def complete(handler: CompletionHandler) -> None:
             payload = request.build_payload()
             if PENALTIES[0] in payload:
-                completion = StepwiseCompletion(backend.complete, payload, on_chunk, self._context_tokens)
+                completion = StepwiseCompletion(handler, payload, on_chunk, self._context_tokens)
                 completion.run(request.segment)
                 return
             try:
-                backend.complete(payload, on_chunk)
+                handler(payload, on_chunk)
             except (EngineError, ImportError):
                 if not request.drop_constraint():
                     raise
@@ -241,10 +248,11 @@ class LlamaCppEngine:
                     request.count_prompt(backend.count_tokens)
                 for replayed in request.replay():
                     self._outputs.put((task_id, replayed))
-                if not request.is_finished:
-                    complete()
-                while request.must_resume:
-                    complete()
+                with gated as handler:
+                    if not request.is_finished:
+                        complete(handler)
+                    while request.must_resume:
+                        complete(handler)
             except ConnectionError as error:
                 raise backend.explain(error) from error
             for output in request.finish():

@@ -49,8 +49,11 @@ class ServerSettings:
 
     @property
     def logical_batch_tokens(self) -> int:
-        """Several batches per step keep GPUs busy, but llama.cpp aborts if it must split a bidirectional image."""
-        if self.gpu_layers == {} or self.projector_path:
+        """The prompt tokens per step, for which streams wait.
+
+        Only several GPUs gain from several batches, and llama.cpp aborts if it must split a bidirectional image.
+        """
+        if len(self.gpu_layers or ()) < 2 or self.projector_path:
             return self.plan.batch_tokens
         return max(self.plan.batch_tokens, _GPU_LOGICAL_BATCH_TOKENS)
 

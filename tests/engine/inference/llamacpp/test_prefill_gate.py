@@ -1,0 +1,93 @@
+"""Pauses of a long prefill, on a fake server and a fake clock."""
+
+from contextlib import ExitStack
+
+from exo_cli.engine.inference.llamacpp.prefill_gate import PrefillGate
+
+A, B = ("a", "1"), ("b", "1")
+BATCH_TOKENS, PROMPT_TOKENS = 100, 5000
+TOKEN = {"choices": [{"text": "x"}]}
+
+
+class FakeServer:
+    """Prefills a batch per second. As llama.cpp does, it runs two more after it is told to stop."""
+
+    def __init__(self, *, keeps_cache=True):
+        self.now, self.busy_until, self.cache, self.keeps_cache = 0.0, 0.0, 0, keeps_cache
+        self.n_requests, self.chunks, self.is_cancelled, self.on_sleep = 0, [], False, lambda: None
+        self.gate = PrefillGate(lambda: self.now, self.sleep)
+
+    def sleep(self, _seconds):
+        self.now += 0.25
+        self.on_sleep()
+
+    def complete(self, _payload, on_chunk):
+        self.n_requests, self.now = self.n_requests + 1, max(self.now, self.busy_until)
+        cached = self.cache = self.cache if self.keeps_cache else 0
+        while self.cache < PROMPT_TOKENS:
+            if on_chunk({"prompt_progress": {"cache": cached, "processed": self.cache, "total": PROMPT_TOKENS}}):
+                self.cache, self.now, self.busy_until = self.cache + 2 * BATCH_TOKENS, self.now + 1, self.now + 2
+                return
+            self.cache, self.now = self.cache + BATCH_TOKENS, self.now + 1
+        on_chunk(TOKEN)
+
+    def open_other(self, stack, client, *, is_stream):
+        gated = self.gate.open_request(client, lambda _, on_chunk: on_chunk(TOKEN), lambda: False, BATCH_TOKENS)
+        complete = stack.enter_context(gated)
+        if is_stream:
+            complete({}, lambda _: False)
+
+    def prefill(self, **payload):
+        """Return the share of the time in which the server prefilled."""
+        with self.gate.open_request(A, self.complete, lambda: self.is_cancelled, BATCH_TOKENS) as complete:
+            complete(payload, lambda chunk: self.chunks.append(chunk) or self.is_cancelled)
+        return PROMPT_TOKENS / BATCH_TOKENS / self.now
+
+
+def test_another_clients_stream_gets_a_third_of_the_time():
+    server = FakeServer()
+    with ExitStack() as stack:
+        server.open_other(stack, B, is_stream=True)
+        assert 0.65 < server.prefill() < 0.72
+    assert {chunk["prompt_progress"]["cache"] for chunk in server.chunks[:-1]} == {0}
+    assert server.chunks[-1] == TOKEN
+
+
+def test_lone_client_and_uncached_prompt_never_pause():
+    for client, payload in ((A, {}), (B, {"cache_prompt": False})):
+        server = FakeServer()
+        with ExitStack() as stack:
+            server.open_other(stack, client, is_stream=True)
+            assert (server.prefill(**payload), server.n_requests) == (1, 1)
+
+
+def test_pause_for_a_short_prompt_ends_with_it():
+    server = FakeServer()
+    with ExitStack() as stack:
+        server.open_other(stack, B, is_stream=False)
+        server.on_sleep = stack.close
+        assert (server.prefill(), server.n_requests) == (1, 2)
+
+
+def test_endless_prompts_do_not_starve_a_prefill():
+    server = FakeServer()
+    with ExitStack() as stack:
+        server.open_other(stack, B, is_stream=False)
+        assert 0.3 < server.prefill() < 0.4
+
+
+def test_prefill_that_lost_its_cache_does_not_pause_again():
+    server = FakeServer(keeps_cache=False)
+    with ExitStack() as stack:
+        server.open_other(stack, B, is_stream=True)
+        server.prefill()
+    assert (server.n_requests, server.chunks[-1]) == (2, TOKEN)
+
+
+def test_paused_request_can_be_cancelled():
+    server = FakeServer()
+    server.on_sleep = lambda: setattr(server, "is_cancelled", True)
+    with ExitStack() as stack:
+        server.open_other(stack, B, is_stream=True)
+        server.prefill()
+    assert (server.n_requests, server.chunks[-1]) == (1, {})
