@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -56,9 +56,9 @@ class Server:
     processes: list[psutil.Process]
     nodes: Sequence[Node] = ()
 
-    def complete(self, prompt: str, tokens: int, temperature: float = 0.8) -> Completion:
+    def complete(self, prompt: str, tokens: int, temperature: float = 0.8, user: str = "bench") -> Completion:
         """Stream exactly `tokens` tokens, by suppressing SmolLM2's end-of-sequence tokens."""
-        body = {"model": self.model, "prompt": prompt, "max_tokens": tokens, "temperature": temperature}
+        body = {"model": self.model, "prompt": prompt, "max_tokens": tokens, "temperature": temperature, "user": user}
         body |= {"logit_bias": {"0": -100, "2": -100}, "stream": True, "stream_options": {"include_usage": True}}
         request = urllib.request.Request(
             f"{self.url}/v1/completions", json.dumps(body).encode(), {"Content-Type": "application/json"}
@@ -85,6 +85,7 @@ def exo_server(
     pinned_nodes: int = 0,
     context: int = CONTEXT_TOKENS,
     node_options: Sequence[str] = (),
+    env: Mapping[str, str] | None = None,
 ) -> Iterator[Server]:
     """Place a model with `options` on one node with all cores, or on `pinned_nodes` nodes with one core each."""
     with ExitStack() as stack:
@@ -94,7 +95,7 @@ def exo_server(
             home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             write_secret(home / "exo" / "data" / "secret", secret)
             with pin_to_core(core) if pinned_nodes else nullcontext():
-                nodes.append(stack.enter_context(Node(EXO, home, {}, *nodes[:1], options=node_options)))
+                nodes.append(stack.enter_context(Node(EXO, home, dict(env or {}), *nodes[:1], options=node_options)))
             nodes[0].exo("wait", f"node/{nodes[-1].name}")
         nodes[0].exo("place", model, "--engine", "mlx", "--context", context, "--min-nodes", len(nodes), *options)
         others = set(psutil.Process().children())
