@@ -21,7 +21,7 @@ from bench.throughput import PLAIN, make_prompt
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.models.model_cache import ModelCache
 
-PROMPT_WORDS, BASELINE_SECONDS = 5000, 3.0
+PROMPT_WORDS = 5000
 LETTER_TOKENS = range(81, 107)
 """SmolLM2's a to z. A stream of only these has one token per character, however the server groups them."""
 
@@ -54,21 +54,22 @@ def measure(label: str, server: Server) -> Iterator[Measurement]:
     server.complete(make_prompt(rng, 600), 4)
     alone = server.complete(make_prompt(rng, PROMPT_WORDS), 1)
     alone_seconds = alone.end - alone.start
+    baseline_seconds = alone_seconds / 5
     with ThreadPoolExecutor() as pool:
         reading = pool.submit(stream.read, server)
         try:
             assert stream.started.wait(300), reading.exception(0)
-            time.sleep(1 + BASELINE_SECONDS)
+            time.sleep(1 + baseline_seconds)
             prefilling = pool.submit(server.complete, make_prompt(rng, PROMPT_WORDS), 1)
             time.sleep(alone_seconds / 2)
             short = server.complete(make_prompt(rng, 8), 1, user="short")
             shared = prefilling.result()
-            time.sleep(BASELINE_SECONDS)
+            time.sleep(baseline_seconds)
         finally:
             stream.stop.set()
         reading.result()
     # The stream slows as it grows, so its own rate is the mean of before and after.
-    windows = (shared.start - BASELINE_SECONDS, shared.start), (shared.end, shared.end + BASELINE_SECONDS)
+    windows = (shared.start - baseline_seconds, shared.start), (shared.end, shared.end + baseline_seconds)
     own_rate = sum(stream.measure_rate(*window) for window in windows) / 2
     yield Measurement(f"{label}: stream / alone", stream.measure_rate(shared.start, shared.end) / own_rate, 0.25)
     yield Measurement("  alone", own_rate, unit="tok/s")

@@ -3,6 +3,7 @@
 import base64
 import io
 import json
+import random
 import re
 import shlex
 import signal
@@ -36,8 +37,8 @@ def model(tmp_path_factory):
     return write_model(tmp_path_factory.mktemp("model") / "m.gguf", context=4 * CONTEXT)
 
 
-def send_load(runner, model, *, layers=2, plan=PLAN, gpu_layers=(), paths=None, **options):
-    instance = make_instance("llamacpp", layers=layers, context=CONTEXT, **options)
+def send_load(runner, model, *, layers=2, plan=PLAN, gpu_layers=(), paths=None, context=CONTEXT, **options):
+    instance = make_instance("llamacpp", layers=layers, context=context, **options)
     devices = tuple(
         DeviceReservation(device_id=name, memory_bytes=0, n_layers=count, llamacpp_name=name)
         for name, count in dict(gpu_layers).items()
@@ -125,6 +126,29 @@ def test_plan_without_devices_touches_no_gpu_and_keeps_experts_mapped(tmp_path):
     assert set(re.findall(r"(\w+) +model buffer size", log)) == {"CPU_Mapped"}
     assert set(re.findall(r"(\w+) +\w+ buffer size", log)) == {"CPU_Mapped", "CPU"}
     assert re.findall(r"CLIP using (\w+) backend", log) == ["CPU"]
+
+
+@pytest.mark.accept
+@both_backends
+def test_prefill_pauses_for_another_clients_stream_and_keeps_its_result(backend, tmp_path):
+    context, n_batches, results = 16384, 180, []
+    model = write_model(tmp_path / "m.gguf", layers=4, context=context, is_ascii=True)
+    plan = OffloadPlan(cache_tokens=2 * context, n_slots=4, batch_tokens=64, prompt_cache_bytes=64 << 20)
+    text = "".join(random.Random(0).choices("cdefgh", k=64 * n_batches))
+    stream = ChatParams(messages=(ChatMessage(role="user", content="x"),), logit_bias=((ord("x"), 100),))
+    for is_shared in (False, True):
+        with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+            start(runner, model, layers=4, plan=plan, context=context, draft="none")
+            if is_shared:
+                runner.send(Generate(task_id="stream", params=stream))
+                runner.wait_for_tokens(1, 300)
+            done, _, logprobs = generate(runner, text, top_logprobs=0, client_id=("a", "1"))
+            results.append((done.usage, [entry.logprob for entry in logprobs]))
+    (alone, expected), (shared, actual) = results
+    # Without pauses, the stream would get one token per batch.
+    assert len(runner.generated_text("stream")) > 3 * n_batches
+    assert (shared.prompt_tokens, shared.cached_tokens) == (alone.prompt_tokens, pytest.approx(0, abs=16))
+    assert (len(actual), actual) == (4, pytest.approx(expected, abs=0.02))
 
 
 @both_backends
