@@ -51,19 +51,20 @@ class Stream:
 
 def measure(label: str, server: Server) -> Iterator[Measurement]:
     rng, stream = random.Random(label), Stream()
-    server.complete(make_prompt(rng, 600), 4)
-    alone = server.complete(make_prompt(rng, PROMPT_WORDS), 1)
-    alone_seconds = alone.end - alone.start
-    baseline_seconds = alone_seconds / 5
+    warmup = server.complete(make_prompt(rng, PROMPT_WORDS // 8), 4)
     with ThreadPoolExecutor() as pool:
+        # The short prompt adds a few tokens to the baseline. Beside the stream, llama.cpp would have no seat for it.
+        prefilling = pool.submit(server.complete, make_prompt(rng, PROMPT_WORDS), 1)
+        time.sleep(warmup.first_token - warmup.start)
+        short, alone = server.complete(make_prompt(rng, 8), 1, user="short"), prefilling.result()
+        alone_seconds = alone.end - alone.start
+        wait_ratio, baseline_seconds = (short.end - short.start) / alone_seconds, alone_seconds / 5
+        yield Measurement(f"{label}: short prompt / long prefill", wait_ratio, 0.25, at_least=False)
         reading = pool.submit(stream.read, server)
         try:
             assert stream.started.wait(300), reading.exception(0)
             time.sleep(1 + baseline_seconds)
-            prefilling = pool.submit(server.complete, make_prompt(rng, PROMPT_WORDS), 1)
-            time.sleep(alone_seconds / 2)
-            short = server.complete(make_prompt(rng, 8), 1, user="short")
-            shared = prefilling.result()
+            shared = server.complete(make_prompt(rng, PROMPT_WORDS), 1)
             time.sleep(baseline_seconds)
         finally:
             stream.stop.set()
@@ -75,8 +76,6 @@ def measure(label: str, server: Server) -> Iterator[Measurement]:
     yield Measurement("  alone", own_rate, unit="tok/s")
     yield Measurement(f"{label}: prefill / alone", alone_seconds / (shared.end - shared.start), 0.5)
     yield Measurement("  alone", alone.prompt_tokens / alone_seconds, unit="tok/s")
-    wait_ratio = (short.end - short.start) / alone_seconds
-    yield Measurement(f"{label}: short prompt / long prefill", wait_ratio, 0.25, at_least=False)
 
 
 def start_server(cache: ModelCache, label: str) -> AbstractContextManager[Server]:
