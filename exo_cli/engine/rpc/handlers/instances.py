@@ -356,7 +356,7 @@ class InstanceHandlers:
         )
         requested = await self._check_models(requested, client_retries=bool(params.get("retry_hashing")))
         unmeasured = await self._measure_nodes(requested, params)
-        notes: rpc.PlacementNotes = {**warning}
+        notes: rpc.PlacementNotes = {"warning": warning["warning"]} if warning else {}
         if note:
             notes["format_note"] = note
         if unmeasured:
