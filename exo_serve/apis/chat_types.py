@@ -273,7 +273,8 @@ def build_tool_params(
         raise field_error("tool_choice", "does not match any tool (hosted tools such as web search are not supported)")
     if mode == "required" and allowed and len(allowed) == 1 and allowed[0] not in get_args(ToolChoiceMode):
         return chat_params(tools=tools, tool_choice=allowed[0])
-    return chat_params(tools=enabled or None, tool_choice=mode)
+    has_excluded = 0 < len(enabled) < len(tools) and mode != "required"
+    return chat_params(tools=enabled or None, tool_choice=mode, only_offered_tools=has_excluded or None)
 
 
 def convert_tool_params(tools: Sequence[AnyTool], choice: ToolChoice | None) -> JsonObject:

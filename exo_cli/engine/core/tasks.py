@@ -268,6 +268,7 @@ class ChatParams(ToolParams):
         stream_calls: Precede a long tool call with its header and a prefix of its arguments, as they are generated.
         benchmark: Set by `exo bench`. Ignore end-of-sequence tokens, do not speculate or cache, and time the ranks.
             `speculative` allows drafts.
+        only_offered_tools: Return a call to any other tool as text, because the client may run one that it excluded.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
         client_id: Set by that node too. Seats, queue places and time are divided among clients.
     """
@@ -294,6 +295,7 @@ class ChatParams(ToolParams):
     prompt_logprobs: int | None = Field(default=None, ge=0, le=20, exclude_if=_is_none)
     report_prompt: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     stream_calls: Literal[True] | None = Field(default=None, exclude_if=_is_none)
+    only_offered_tools: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
     tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=_is_none)
     benchmark: Literal[True, "speculative"] | None = Field(default=None, exclude_if=_is_none)

@@ -107,6 +107,12 @@ def test_hints_are_ignored(api, fields):
             "tools",
             [{"name": "f"}],
         ),
+        (
+            "chat",
+            {"tools": FUNCTIONS, "tool_choice": {"type": "allowed_tools", "allowed_tools": {"tools": FUNCTIONS[:1]}}},
+            "only_offered_tools",
+            True,
+        ),
         ("responses", {"input": [{"role": "assistant"}]}, "template_kwargs", {"add_generation_prompt": True}),
         ("completions", {"prompt": [1, 2]}, "prompt_token_ids", [1, 2]),
         ("completions", {"prompt": [[1, 2]]}, "prompt_token_ids", [1, 2]),

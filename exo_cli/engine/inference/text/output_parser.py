@@ -703,6 +703,7 @@ def _create_tool_parser(
         params.enabled_tools,
         is_constrained=supports_grammar,
         requires_grammar=params.must_call or requires_tool_grammar(params),
+        only_offered_tools=bool(params.only_offered_tools),
         n_earlier_calls=n_calls,
     )
 

@@ -126,9 +126,14 @@ class ToolCallParser:
         *,
         is_constrained: bool = False,
         requires_grammar: bool = False,
+        only_offered_tools: bool = False,
         n_earlier_calls: int = 0,
     ) -> None:
-        """Unless the request `requires_grammar`, a call may lose its constraint, and may name an unknown tool."""
+        """Unless the request `requires_grammar`, a call may lose its constraint, and may name an unknown tool.
+
+        `only_offered_tools` forbids the latter alone.
+        """
+        self._allows_unknown_tools = not (requires_grammar or only_offered_tools)
         self.format, self.is_constrained, self.requires_grammar = tool_format, is_constrained, requires_grammar
         self.start, self.end = tool_format.start, tool_format.end
         self.call_prefix = self.start or ("" if is_constrained else "{")
@@ -239,7 +244,7 @@ class ToolCallParser:
     def read_calls(self, text: str) -> list[ParsedCall]:
         """Like `parse`, but without counting the calls or serializing their arguments."""
         calls = self._read(text)[0]
-        return calls if all(call.name in self.tools or not self.requires_grammar for call in calls) else []
+        return calls if all(call.name in self.tools or self._allows_unknown_tools for call in calls) else []
 
     def create_call(self, name: str, arguments: object, call_id: str | None = None) -> ToolCall:
         """Create the response's next call. Raises ValueError if `arguments` is not a valid JSON object."""
@@ -265,7 +270,7 @@ class ToolCallParser:
 
     def _is_allowed(self, call: ParsedCall) -> bool:
         if (tool := self.tools.get(call.name)) is None:
-            return not self.requires_grammar
+            return self._allows_unknown_tools
         return not tool.strict or matches_argument_schema(tool, call.arguments)
 
     def strip_start(self, text: str) -> str:

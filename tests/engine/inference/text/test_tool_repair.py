@@ -2,8 +2,10 @@
 
 import pytest
 
-from exo_cli.engine.core.tools import Tool
-from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tools import Tool, ToolCall
+from exo_cli.engine.inference.text.output_parser import ReasoningMarkers, create_output_parser
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from tests.support.tool_calls import EVERY_FORMAT, create_parser, render_call, run_parser
 
 WRITE = Tool(name="write", parameters={"properties": {"text": {"type": "string"}, "n": {"type": "integer"}}})
@@ -90,6 +92,16 @@ def test_unknown_tool_is_passed_on(name):
     text = render_call(name, "Write", {"text": "a"})
     assert parse(text, name) == ("", [("Write", {"text": "a"})], {"unknown_tool"})
     assert parse(text, name, requires_grammar=True)[1] == []
+
+
+@pytest.mark.parametrize("name", ["glm", "mistral", "llama"])
+def test_excluded_tool_is_neither_called_nor_streamed(name):
+    messages, text = (ChatMessage(role="user", content="a"),), render_call(name, "delete", {"text": "a" * 99})
+    params = ChatParams(messages=messages, tools=(WRITE,), only_offered_tools=True, stream_calls=True)
+    _, parser = create_output_parser("t", params, "", None, lambda: TOOL_FORMATS[name])
+    outputs = [*(output for character in text for output in parser.feed(character)), *parser.close(is_complete=True)]
+    assert not any(isinstance(output, ToolCall) for output in outputs)
+    assert "".join(output.text for output in outputs) == text
 
 
 @pytest.mark.parametrize("is_constrained", [False, True])

@@ -385,6 +385,7 @@ class ChatRequest(RoutingParams, total=False):
     tool_choice: str | None
     several_calls: bool | None
     stream_calls: bool | None
+    only_offered_tools: bool | None
 
 
 class ImageRequest(RoutingParams, total=False):
