@@ -7,7 +7,7 @@ from typing import NamedTuple
 _FENCE = re.compile(r"\s*(`{3,}(?=[^`]*$)|~{3,})(.*)")
 _INLINE_QUOTE = re.compile(
     r"""(?P<ticks>`++).*?(?<!`)(?P=ticks)(?!`)|(?P<open_ticks>`+)"""
-    r"""|(?<!\w)[rbfRBF]{0,2}(?:(?P<quote>["'])(?:[^\\]|\\.)*?(?P=quote)|(?P<open_quote>["']))"""
+    r"""|(?<![\w`)\]])[rbfRBF]{0,2}(?:(?P<quote>["'])(?:[^\\]|\\.)*?(?P=quote)|(?P<open_quote>["']))"""
 )
 
 
@@ -45,6 +45,7 @@ class QuoteTracker:
     def __init__(self) -> None:
         self.line = ""
         self._fence: Quote | None = None
+        self._n_nested_fences = 0
 
     def feed(self, text: str) -> None:
         if "\n" not in text:
@@ -55,9 +56,14 @@ class QuoteTracker:
             fence = _FENCE.fullmatch(line)
             if self._fence is None:
                 self._fence = Quote(fence[1], is_empty=True) if fence else None
-            elif fence and fence[1].startswith(self._fence.delimiter) and not fence[2].strip():
-                self._fence = None
-            elif line.strip():
+                continue
+            if fence and fence[1].startswith(self._fence.delimiter):
+                if not fence[2].strip() and not self._n_nested_fences:
+                    self._fence = None
+                    continue
+                # Models nest fences of one length, which Markdown does not allow. An inner one names its language.
+                self._n_nested_fences += 1 if fence[2].strip() else -1
+            if line.strip():
                 self._fence = self._fence._replace(is_empty=False)
 
     @property

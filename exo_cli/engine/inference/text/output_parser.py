@@ -358,9 +358,10 @@ class OutputParser:
         if self._is_over_budget or (quote := self._quotes.inline_quote) is None:
             return False
         rest, gap = self._pending[len(marker) :], rf"\S{{0,{_MAX_CHARACTERS_TO_QUOTE}}}"
-        if re.match(gap + quote.delimiter[0], rest):
+        # Before a letter, the mark belongs to the answer, as in "I'll".
+        if re.match(gap + quote.delimiter[0] + (r"(?!\w)" if self._is_closing else r"\W"), rest):
             return True
-        return Partial.MATCH if re.fullmatch(gap, rest) and not self._is_closing else False
+        return Partial.MATCH if re.fullmatch(f"{gap}{quote.delimiter[0]}?", rest) and not self._is_closing else False
 
     def _advance_start(self) -> _Step:
         """Handle what can only begin a section: blank lines, reasoning, wrappers and calls without markers."""

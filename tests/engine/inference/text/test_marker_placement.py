@@ -103,6 +103,7 @@ def test_any_text_survives_as_reasoning_and_content(markers, rounds):
             assert run_parser(parser, split_randomly(rng, output)) == (reasoning, content, []), (name, output)
 
 
+NESTED = "```markdown\n```sh\nls\n```\n"
 RENAME = 'text = re.sub(r"<think>.*?</think>\\s*", "", text)'
 
 
@@ -116,6 +117,11 @@ RENAME = 'text = re.sub(r"<think>.*?</think>\\s*", "", text)'
         ("\n<think>a\n</think>\n\n    indented", ("a\n", "    indented", [])),
         (f"<think>Write {RENAME}\nor `</think>`.</think>So", (f"Write {RENAME}\nor `</think>`.", "So", [])),
         ('<think>It is 5" or "five.</think>He said "hi"', ('It is 5" or "five.', 'He said "hi"', [])),
+        ("<think>Read `f`'s callers.</think>I'll do it", ("Read `f`'s callers.", "I'll do it", [])),
+        ("<think>The '90s.</think>Here's why", ("The '90s.", "Here's why", [])),
+        ("<think>See f()'s doc.</think>A' is B", ("See f()'s doc.", "A' is B", [])),
+        (f"{NESTED}```\n{CALL}", ("", f"{NESTED}```\n", [PARSED])),
+        (f"{NESTED}{CALL}\n```", None),
         (f"<think>Use <tool_call> now.</think>{CALL}", ("Use <tool_call> now.", "", [PARSED])),
         (f"<think>{CALL}? No.</think>Hi", (f"{CALL}? No.", "Hi", [])),
         (f"<think>{CALL}</think>", (CALL, "", [])),
