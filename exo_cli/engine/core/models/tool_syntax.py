@@ -31,6 +31,7 @@ class ArgumentSyntax:
         escape: Delimiters within which `value_end` is text.
         type_labels: The values of `$type`: first that of a string, then those of other types.
         json_block: The templates around a JSON object that may replace the arguments.
+        has_python_values: Lists and objects are written as Python prints them, not as JSON.
     """
 
     argument: str
@@ -43,6 +44,7 @@ class ArgumentSyntax:
     escape: tuple[str, str] | None = None
     type_labels: tuple[str, ...] = ()
     json_block: tuple[str, str] | None = None
+    has_python_values: bool = False
 
 
 JSON_ARGUMENTS = ArgumentSyntax(f'"{KEY}"\n:', closing="}", opening="{", separator=",")
@@ -74,9 +76,11 @@ class ToolSyntax:
     call_id: str = ""
 
 
-def create_function_syntax(tag: str, padding: str = "") -> ToolSyntax:
+def create_function_syntax(tag: str, padding: str = "", *, has_python_values: bool = False) -> ToolSyntax:
     """Return a syntax of `function` and `parameter` elements."""
-    arguments = ArgumentSyntax(f"<parameter={KEY}>", "</parameter>\n", "</function>", padding=padding)
+    arguments = ArgumentSyntax(
+        f"<parameter={KEY}>", "</parameter>\n", "</function>", padding=padding, has_python_values=has_python_values
+    )
     return ToolSyntax(f"<{tag}>", f"</{tag}>", "arguments", header=f"<function={NAME}>", arguments=arguments)
 
 

@@ -79,7 +79,9 @@ _PARSERS: dict[Parser, Callable[..., _ParsedCalls]] = {
     "elements": parse_element_calls,
     "channel": _parse_harmony_call,
 }
-_MINICPM_ARGUMENTS = ArgumentSyntax(f'<param name="{KEY}">', "</param>", escape=("<![CDATA[", "]]>"))
+_MINICPM_ARGUMENTS = ArgumentSyntax(
+    f'<param name="{KEY}">', "</param>", escape=("<![CDATA[", "]]>"), has_python_values=True
+)
 _SHARED_SYNTAXES = {
     "hermes": ToolSyntax("<tool_call>", "</tool_call>"),
     "qwen3_coder": create_function_syntax("tool_call", padding="\n"),

@@ -304,8 +304,10 @@ class GuidedCalls:
         if not (types := all_types - {"string"}):
             return None if all_types or not self._syntax.type_labels else member._replace(kind="free")
         closer = GAP + self._close_value(member.key)
-        if KEY in self._syntax.value_end and types & _CONTAINERS and "string" not in all_types and not is_strict:
-            return member._replace(kind="free")  # Its items are elements too.
+        # Where the tag is the key, a container's items are elements too.
+        nests_json = KEY not in self._syntax.value_end and not self._syntax.has_python_values
+        if not nests_json and types & _CONTAINERS and "string" not in all_types and not is_strict:
+            return member._replace(kind="free")
         if types == {"null"}:
             return member._replace(value=(Choice((f"{GAP}null{closer}", f"{GAP}None{closer}")),))
         narrowed = schema | {"allOf": [*schema.get("allOf", ()), {"type": sorted(types)}]}

@@ -81,6 +81,22 @@ def test_parallel_calls_keep_their_constraint(name, text):
     assert (run_parser(parser, text), parser.call_issues) == (("", "", [("edit", {"path": "a"})] * 2), {})
 
 
+@pytest.mark.parametrize(
+    ("name", "written", "trained"),
+    [
+        ("seed", '[{"old": "a"}]', "[{'old': 'a'}]"),
+        ("minicpm5", '[{"old": "a"}]', "[{'old': 'a'}]"),
+        ("mistral", "[ARGS]", "[CALL_ID]abc123XYZ[ARGS]"),
+    ],
+)
+def test_default_grammar_allows_the_spelling_of_the_template(name, written, trained):
+    arguments = {"edits": [{"old": "a"}], "path": "a"}
+    text = render_call(name, "edit", arguments).replace(written, trained)
+    assert trained in text
+    assert find_forbidden(name, text) is None
+    assert run_parser(create_parser(name, TOOLS, is_constrained=True), text) == ("", "", [("edit", arguments)])
+
+
 def test_json_strings_may_use_unicode_escapes():
     assert (
         find_forbidden("hermes", render_call("hermes", "edit", {"path": "@"}).replace("@", r"\u00e9\ud83d\ude00"))

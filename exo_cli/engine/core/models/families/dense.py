@@ -155,7 +155,7 @@ FAMILIES = (
         "seed_oss",
         {"seed_oss": Architecture("seed_oss", is_baseline=True)},
         is_verified=True,
-        tool_formats={"seed": create_function_syntax("seed:tool_call")},
+        tool_formats={"seed": create_function_syntax("seed:tool_call", has_python_values=True)},
     ),
     Family(
         "stablelm",
