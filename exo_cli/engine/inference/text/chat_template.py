@@ -4,9 +4,11 @@ Templates are untrusted, so they run in Jinja's sandbox.
 """
 
 import json
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any, ClassVar, NoReturn
 
 import jinja2
@@ -28,6 +30,7 @@ from exo_cli.engine.inference.text.tool_parser import CALL_ID_LENGTH, derive_cal
 THINKING_VARIABLES = ("enable_thinking", "thinking")
 """The variable that switches reasoning has different names in different templates."""
 _MAX_RESULT_SIZE = 1 << 20
+_LIST_EDIT = re.compile(r"\.(?:append|pop)\(")
 _PREFILL_END = "EXO_END_OF_PREFILL"
 _PROBE_TEXT = "exo probe"
 _RESERVED_KWARGS = frozenset({
@@ -110,7 +113,7 @@ class ChatTemplate:
 
     def _get_compiled(self, source: str) -> RenderFunction:
         if source not in self._compiled:
-            self._compiled[source] = _adapt_inputs(_compile(source).render, self._variables)
+            self._compiled[source] = _adapt_inputs(_compile(source), self._variables)
         return self._compiled[source]
 
 
@@ -130,8 +133,9 @@ def is_valid_template(source: str) -> bool:
     return bool(source)
 
 
-def _create_environment() -> jinja2.Environment:
-    environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols, _GenerationTag])
+def _create_environment(*, edits_lists: bool = False) -> jinja2.Environment:
+    sandbox = _ListEditingSandbox if edits_lists else _Sandbox
+    environment = sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols, _GenerationTag])
     environment.filters["tojson"] = _tojson
     environment.globals.update(raise_exception=_raise_template_error, strftime_now=time.strftime, documents=None)
     return environment
@@ -163,15 +167,17 @@ def _adapt_inputs(render: RenderFunction, defaults: Mapping[str, object]) -> Ren
     return render
 
 
-def _compile(source: str) -> jinja2.Template:
+def _compile(source: str) -> RenderFunction:
     if not source:
         raise EngineError("the model has no chat template, so it supports only text completion", "bad_template")
+    edits_lists = bool(_LIST_EDIT.search(source))
     try:
-        return _create_environment().from_string(source)
+        template = _create_environment(edits_lists=edits_lists).from_string(source)
     except jinja2.TemplateSyntaxError as error:
         raise EngineError(f"invalid chat template: line {error.lineno}: {error.message}", "bad_template") from error
     except (SyntaxError, RecursionError, ValueError) as error:  # from the Python code that Jinja generates
         raise EngineError(f"invalid chat template: {error}", "bad_template") from error
+    return lambda variables: template.render(deepcopy(variables) if edits_lists else variables)
 
 
 def _truncate_after_prefill(text: str) -> str:
@@ -191,6 +197,13 @@ class _Sandbox(ImmutableSandboxedEnvironment):
         if _estimate_result_size(operator, left, right) > _MAX_RESULT_SIZE:
             raise SecurityError(f"the result of {operator} is too large")
         return super().call_binop(context, operator, left, right)
+
+
+class _ListEditingSandbox(_Sandbox):
+    """For templates written for llama.cpp, which allows `append` and `pop`. They must get a copy of their variables."""
+
+    def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
+        return (isinstance(obj, list) and attr in ("append", "pop")) or super().is_safe_attribute(obj, attr, value)
 
 
 def _estimate_result_size(operator: str, left: Any, right: Any) -> int:

@@ -98,6 +98,15 @@ def test_kimi_history_names_the_tool_in_each_id(tmp_path):
         assert f"[tool]functions.weather:{index} {result}" in prompt
 
 
+def test_template_for_llamacpp_may_edit_copies_of_lists(tmp_path):
+    edits = "{% set ids = [] %}{% set _ = ids.append(1) %}"
+    edits += "{% set _ = tools[0].function.parameters.required.pop() if tools %}"
+    tool = TOOL.model_copy(update={"parameters": TOOL.parameters | {"required": ["city"]}})
+    prompt, _ = prepare(load(tmp_path, chat_template=edits + KIMI_TEMPLATE), "uct", (tool,))
+    assert "<|tool_call_begin|>functions.weather:0" in prompt
+    assert tool.parameters["required"] == ["city"]
+
+
 def test_deepseek_v31_gets_the_definitions_that_its_template_omits(tmp_path):
     prompt, _ = prepare(load(tmp_path, chat_template=V31_TEMPLATE), "suct")
     system, _, rest = prompt.partition("[user]")
