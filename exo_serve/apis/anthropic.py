@@ -310,7 +310,7 @@ class MessageSerializer(ResponseSerializer):
         if output["type"] in {"call_start", "arguments", "call"}:
             if self._last_call is None or not self._last_call.is_continued_by(output):
                 self._last_call = StreamedCall(output)
-                if not self._includes_thinking and any(self._hidden_reasoning):
+                if self._needs_carrier_block:
                     start_events = self._start_block("reasoning")
                 start_events += self._start_block("call", output["id"], output["name"])
             # SDKs accept incomplete JSON, so only a complete call may set the stop reason that makes them run it.
@@ -350,7 +350,7 @@ class MessageSerializer(ResponseSerializer):
                 if self._includes_thinking:
                     blocks.append(self._format_thinking(output["text"] if self._displays_thinking else ""))
                 continue
-            if output["type"] == "call" and self._hidden_reasoning:
+            if output["type"] == "call" and self._needs_carrier_block:
                 blocks.append(self._format_thinking(""))
             blocks.append(_format_block(output))
         blocks = blocks or [_format_block({"type": "chunk", "text": ""})]
@@ -371,6 +371,11 @@ class MessageSerializer(ResponseSerializer):
             delta = {"type": "signature_delta", "signature": self._pop_signature()}
             signature = _encode_event("content_block_delta", index=self._block_index, delta=delta)
         return signature + _encode_event("content_block_stop", index=self._block_index) if was_open else b""
+
+    @property
+    def _needs_carrier_block(self) -> bool:
+        """Whether a call has reasoning before it that no thinking block has carried."""
+        return not self._includes_thinking and any(text.strip() for text in self._hidden_reasoning)
 
     def _format_thinking(self, text: str) -> JsonObject:
         return {"type": "thinking", "thinking": text, "signature": self._pop_signature()}

@@ -170,6 +170,16 @@ async def test_anthropic_reasoning_survives_a_tool_call(node, api, thinking, exp
     assert fake.requests[-1]["params"]["messages"][1]["reasoning"] == "so"
 
 
+async def test_anthropic_call_without_reasoning_is_the_first_block(node, api):
+    blank = {"type": "reasoning", "sequence": 0, "text": " \n"}
+    node(chat=reply_with_events(STARTED, blank, TOOL_CALL_EVENT, outcome={"item": CHAT_RESULT}))
+    body = {"model": "m", "max_tokens": 9, "messages": MESSAGES}
+    blocks = (await api.request("POST", "/v1/messages", body)).body["content"]
+    events = await stream(api, "/v1/messages", body | {"stream": True})
+    blocks += [event["content_block"] for event in events if "content_block" in event]
+    assert [block["type"] for block in blocks] == ["tool_use"] * 2
+
+
 async def test_responses_reasoning_survives_as_encrypted_content_alone(node, api):
     fake = node(chat=reply_with_events(STARTED, *TOOL_USE_EVENTS, outcome={"item": CHAT_RESULT}))
     events = await stream(api, "/v1/responses", CODEX)
