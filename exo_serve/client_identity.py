@@ -24,8 +24,9 @@ def identify_client(request: Request, body: object) -> rpc.RoutingParams:
 
 def _find_user(body: object) -> object:
     """Return OpenAI's `user` or `safety_identifier`, or Anthropic's `metadata.user_id`."""
-    metadata = getattr(body, "metadata", None) or {}
-    return getattr(body, "user", None) or getattr(body, "safety_identifier", None) or metadata.get("user_id")
+    metadata = getattr(body, "metadata", None)  # Where it is an unknown field, it can have any type.
+    user_id = metadata.get("user_id") if isinstance(metadata, dict) else None
+    return getattr(body, "user", None) or getattr(body, "safety_identifier", None) or user_id
 
 
 def _digest(value: object) -> str:

@@ -55,6 +55,10 @@ async def test_user_divides_an_account_in_every_api(identify):
     assert (len(set(accounts)), len(set(users))) == (1, 4)
 
 
+async def test_unknown_metadata_field_is_ignored(identify):
+    assert await identify("/api/chat", {"metadata": "run 1"}) == await identify("/api/chat")
+
+
 async def test_address_tells_anonymous_clients_apart(identify, monkeypatch):
     first = await identify("/api/chat")
     monkeypatch.setattr(trio, "open_tcp_stream", partial(trio.open_tcp_stream, local_address="127.0.0.2"))
