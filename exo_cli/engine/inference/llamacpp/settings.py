@@ -51,9 +51,10 @@ class ServerSettings:
     def logical_batch_tokens(self) -> int:
         """The prompt tokens per step, for which streams wait.
 
-        Only several GPUs gain from several batches, and llama.cpp aborts if it must split a bidirectional image.
+        One device runs the same batches either way, and the server does not wait for it between them. Several overlap
+        the batches of a step. llama.cpp aborts if it must split a bidirectional image.
         """
-        if len(self.gpu_layers or ()) < 2 or self.projector_path:
+        if (self.gpu_layers is not None and len(self.gpu_layers) < 2) or self.projector_path:
             return self.plan.batch_tokens
         return max(self.plan.batch_tokens, _GPU_LOGICAL_BATCH_TOKENS)
 
