@@ -7,7 +7,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import islice, zip_longest
+from itertools import islice
 from typing import Annotated, Any, Literal, Unpack, cast
 
 from pydantic import Field, PrivateAttr, field_validator
@@ -83,7 +83,7 @@ class EmbeddingRequest(EmbeddingBody):
     dimensions: Count | None = None
     prompt_name: Text | None = None
     user: str | None = None
-    _decoded_texts: list[str | None] = PrivateAttr(default_factory=list)
+    _node_inputs: list[JsonObject] = PrivateAttr(default_factory=list)
 
     @field_validator("input", mode="before")
     @classmethod
@@ -102,16 +102,14 @@ class EmbeddingRequest(EmbeddingBody):
 
     async def prepare(self) -> None:
         if self.token_inputs:
-            self._decoded_texts = await decode_openai_tokens(self.token_inputs)
+            self._node_inputs = await decode_openai_tokens(self.token_inputs)
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         options = embedding_params(model=model, dimensions=self.dimensions, prompt_name=self.prompt_name)
         if not self.token_inputs:
             return self._build_tasks(cast("str | list[str]", self.input), **options)
         options |= embedding_params(truncate=self.truncate)
-        inputs = (
-            drop_none(token_ids=ids, text=text) for ids, text in zip_longest(self.token_inputs, self._decoded_texts)
-        )
+        inputs = iter(self._node_inputs)
         groups = [list(islice(inputs, len(group))) for group in split_inputs(map(str, self.token_inputs))]
         return NodeRequest(rpc.embed, [options | embedding_params(inputs=group) for group in groups])
 

@@ -2,18 +2,31 @@
 
 import logging
 import math
+import os
+import tempfile
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
+
+from exo_cli.api import JsonObject
+from exo_serve.validation import drop_none
 
 if TYPE_CHECKING:
     from tiktoken import Encoding
 
 _DOWNLOAD_TIMEOUT_SECONDS, _RETRY_SECONDS = 30.0, 300.0
 _EDGE_TOKENS, _MIN_CUT_TOKENS = 4, 64
+_OFFLINE_VARIABLES, _TRUE_VALUES = ("EXO_OFFLINE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"), ("1", "true", "yes", "on")
+_CACHE_FILE = "9b5ad71b2ce5302211f9c61530b329a4922fc6a4"
+"""The SHA-1 of the vocabulary's URL."""
 _LOG = logging.getLogger(__name__)
+
+
+class _UnavailableError(Exception):
+    """Says why the vocabulary is unavailable."""
 
 
 class _Vocabulary:
@@ -21,29 +34,48 @@ class _Vocabulary:
 
     def __init__(self) -> None:
         self._encoding: Encoding | None = None
-        self._retry_at = -math.inf
+        self._retry_at, self._failure = -math.inf, ""
 
-    async def load(self) -> "Encoding | None":
+    async def load(self) -> "Encoding":
+        """Raise _UnavailableError if it is not on disk, and cannot or may not be downloaded."""
+        if self._encoding is None and (variable := _find_offline_variable()) and not _is_cached():
+            raise _UnavailableError(f"it is not in tiktoken's cache, and {variable} forbids downloading it")
         if self._encoding is None and time.monotonic() >= self._retry_at:
             try:
                 with trio.fail_after(_DOWNLOAD_TIMEOUT_SECONDS):
                     self._encoding = await trio.to_thread.run_sync(_get_encoding, abandon_on_cancel=True)
             except (OSError, ValueError, trio.TooSlowError) as error:
-                self._retry_at = time.monotonic() + _RETRY_SECONDS
-                _LOG.warning(
-                    "warning: cannot download cl100k_base, so its token IDs are refused: %s", type(error).__name__
-                )
+                # The error's message may have a proxy's credentials.
+                self._retry_at, self._failure = time.monotonic() + _RETRY_SECONDS, type(error).__name__
+                _LOG.warning("warning: cannot download cl100k_base, so its token IDs are refused: %s", self._failure)
+        if self._encoding is None:
+            raise _UnavailableError(f"its download failed with {self._failure}")
         return self._encoding
 
 
 _vocabulary = _Vocabulary()
 
 
-async def decode_openai_tokens(inputs: Sequence[list[int]]) -> list[str | None]:
-    """Return the text that encodes to each input, or None if there is none or the vocabulary is unavailable."""
-    if (encoding := await _vocabulary.load()) is None:
-        return [None] * len(inputs)
-    return await trio.to_thread.run_sync(lambda: [_decode(encoding, token_ids) for token_ids in inputs])
+async def decode_openai_tokens(inputs: Sequence[list[int]]) -> list[JsonObject]:
+    """Return the node's inputs: the IDs, with any text that encodes to them, or the reason why that is unknown."""
+    try:
+        encoding = await _vocabulary.load()
+    except _UnavailableError as error:
+        return [{"token_ids": ids, "decode_error": str(error)} for ids in inputs]
+    return await trio.to_thread.run_sync(
+        lambda: [drop_none(token_ids=ids, text=_decode(encoding, ids)) for ids in inputs]
+    )
+
+
+def _find_offline_variable() -> str | None:
+    return next((name for name in _OFFLINE_VARIABLES if os.environ.get(name, "").strip().lower() in _TRUE_VALUES), None)
+
+
+def _is_cached() -> bool:
+    """Look where tiktoken would, because it has no offline mode."""
+    default = os.environ.get("DATA_GYM_CACHE_DIR", Path(tempfile.gettempdir(), "data-gym-cache"))
+    directory = os.environ.get("TIKTOKEN_CACHE_DIR", default)
+    return bool(directory) and os.access(Path(directory, _CACHE_FILE), os.R_OK)
 
 
 def _get_encoding() -> "Encoding":

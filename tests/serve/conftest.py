@@ -23,6 +23,8 @@ def openai_vocabulary(monkeypatch: pytest.MonkeyPatch) -> None:
         ranks = {bytes([byte]): byte for byte in range(256)} | {b"00": 256}
         return tiktoken.Encoding("bytes", pat_str=r"\S+|\s+", mergeable_ranks=ranks, special_tokens={})
 
+    for name in openai_tokens._OFFLINE_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(openai_tokens, "_get_encoding", get_encoding)
     monkeypatch.setattr(openai_tokens, "_vocabulary", openai_tokens._Vocabulary())
 

@@ -344,11 +344,13 @@ class ImageParams(FrozenModel):
 class TokenInput(FrozenModel):
     """An embedding input of token IDs, which clients take from either the model's tokenizer or OpenAI's.
 
-    `text` is set if OpenAI's tokenizer encodes it to exactly these IDs. The engine decides which is meant.
+    `text` is set if OpenAI's tokenizer encodes it to exactly these IDs, and `decode_error` if that tokenizer was
+    unavailable. The engine decides which is meant.
     """
 
     token_ids: tuple[Annotated[int, Field(ge=0, lt=2**31)], ...] = Field(min_length=1)
     text: str | None = None
+    decode_error: str | None = Field(default=None, max_length=256)
 
     def __len__(self) -> int:
         """Return the number of values and characters, as a measure of its size."""

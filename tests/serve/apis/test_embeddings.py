@@ -71,5 +71,17 @@ async def test_token_ids_are_forwarded_without_openai_vocabulary(api, fake, monk
     monkeypatch.setattr(openai_tokens, "_get_encoding", Path("/nonexistent").read_text)
     for _ in range(2):
         await api.request("POST", "/v1/embeddings", {"model": "m", "input": [49]})
-    assert [request["params"]["inputs"] for request in fake.requests] == [[{"token_ids": [49]}]] * 2
+    expected = [{"token_ids": [49], "decode_error": "its download failed with FileNotFoundError"}]
+    assert [request["params"]["inputs"] for request in fake.requests] == [expected] * 2
     assert caplog.text.count("cannot download cl100k_base") == 1
+
+
+async def test_offline_server_uses_only_a_cached_vocabulary(api, fake, monkeypatch, tmp_path):
+    monkeypatch.setenv("EXO_OFFLINE", "1")
+    monkeypatch.setenv("TIKTOKEN_CACHE_DIR", str(tmp_path))
+    for _ in range(2):
+        await api.request("POST", "/v1/embeddings", {"model": "m", "input": [49]})
+        (tmp_path / openai_tokens._CACHE_FILE).touch()
+    [missing], [cached] = (request["params"]["inputs"] for request in fake.requests)
+    assert "EXO_OFFLINE forbids" in missing["decode_error"]
+    assert cached == {"token_ids": [49], "text": "1"}

@@ -68,8 +68,8 @@ def test_prompts_and_length_limit():
 
 
 def test_token_ids_are_the_models_only_between_its_special_tokens(tmp_path):
-    def encode(folder, token_ids, text=None, **options):
-        params = EmbeddingParams(inputs=(TokenInput(token_ids=token_ids, text=text),), **options)
+    def encode(folder, token_ids, text=None, error=None, **options):
+        params = EmbeddingParams(inputs=(TokenInput(token_ids=token_ids, text=text, decode_error=error),), **options)
         [item] = InputTokenizer(folder, 8).encode(params)
         return item.token_ids, item.is_truncated, item.is_decoded
 
@@ -86,6 +86,10 @@ def test_token_ids_are_the_models_only_between_its_special_tokens(tmp_path):
     assert encode(tmp_path, (6,)) == ([6], False, False)
     with pytest.raises(EngineError, match="may be the model's or OpenAI's"):
         encode(tmp_path, (6,), "a")
+    assert encode(bert, (0, 6, 2), error="it is gone") == ([0, 6, 2], False, False)
+    for folder in (bert, tmp_path):
+        with pytest.raises(EngineError, match="cl100k_base, but it is gone; send text"):
+            encode(folder, (6,), error="it is gone")
 
 
 def run_scheduler(lengths_by_task, *, cancelled=(), dimensions=None):

@@ -77,6 +77,9 @@ class InputTokenizer:
             is_own = self._tokenizer.encode(self._tokenizer.decode(head, skip_special_tokens=False)).ids == head
             reason = "the model's"
         hint = "send text (in LangChain: check_embedding_ctx_length=False)"
+        if item.decode_error and not (is_own and (first or last)):
+            message = f"the token IDs may be from OpenAI's cl100k_base, but {item.decode_error}"
+            raise EngineError(f"input: {message}; {hint}", "bad_request")
         if not is_own and item.text is None:
             message = f"the token IDs are not {reason}, and could not be decoded with OpenAI's cl100k_base"
             raise EngineError(f"input: {message}; {hint}", "bad_request")
