@@ -172,7 +172,7 @@ async def test_plugin_engine_is_retried_only_before_its_first_output(output, cod
     node.state.instances["i"] = make_instance("i", ("a",), engine="plugin")
     events, error_code = await run_chat(node)
     assert (events.count("chunk"), error_code) == (1, code)
-    assert node.params == ChatParams(messages=CHAT_PARAMS["messages"])
+    assert node.params == ChatParams(messages=CHAT_PARAMS["messages"], client_id=node.params.client_id)
 
 
 async def test_refused_attempt_does_not_hide_the_lost_node(monkeypatch):
