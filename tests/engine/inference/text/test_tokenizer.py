@@ -73,7 +73,7 @@ def test_trailing_partial_character_flushes_as_replacement_character():
     [
         ("{% for %}", "invalid chat template"),
         ("{{ raise_exception('roles must alternate') }}", "roles must alternate"),
-        ("{{ messages.pop() }}", "rejected the messages"),
+        ("{{ messages.clear() }}", "rejected the messages"),
         ("{{ ''.__class__.__mro__ }}", "rejected the messages"),
         ("{{ {}['x'] + 1 / 0 }}", "rejected the messages"),
         ("{% if false %}{{ 9 ** (9 ** 9) }}{% endif %}{{ 9 ** (9 ** 9) }}", "too large"),
