@@ -261,8 +261,7 @@ def format_anthropic_error(status: int, error: ExoError) -> JsonObject:
 class MessageSerializer(ResponseSerializer):
     """Serializes a generation as an Anthropic message with text, thinking and tool use blocks.
 
-    Reasoning that is not displayed travels in a signature. If the client did not enable thinking, it gets such a block
-    only before a tool call, because the model needs its reasoning to go on.
+    Reasoning that is not displayed travels in a signature. Clients that do not enable thinking get no such block.
     """
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
@@ -310,9 +309,7 @@ class MessageSerializer(ResponseSerializer):
         if output["type"] in {"call_start", "arguments", "call"}:
             if self._last_call is None or not self._last_call.is_continued_by(output):
                 self._last_call = StreamedCall(output)
-                if self._needs_carrier_block:
-                    start_events = self._start_block("reasoning")
-                start_events += self._start_block("call", output["id"], output["name"])
+                start_events = self._start_block("call", output["id"], output["name"])
             # SDKs accept incomplete JSON, so only a complete call may set the stop reason that makes them run it.
             self._has_tool_calls |= output["type"] == "call"
             delta: JsonObject = {"type": "input_json_delta", "partial_json": self._last_call.add_event(output)}
@@ -345,14 +342,11 @@ class MessageSerializer(ResponseSerializer):
         [end] = ends
         outputs, blocks = merge_content_blocks(pieces), list[JsonObject]()
         for output in outputs:
-            if output["type"] == "reasoning":
-                self._hidden_reasoning += [] if self._displays_thinking else [output["text"]]
-                if self._includes_thinking:
-                    blocks.append(self._format_thinking(output["text"] if self._displays_thinking else ""))
-                continue
-            if output["type"] == "call" and self._needs_carrier_block:
-                blocks.append(self._format_thinking(""))
-            blocks.append(_format_block(output))
+            if output["type"] != "reasoning":
+                blocks.append(_format_block(output))
+            elif self._includes_thinking:
+                shown, hidden = (output["text"], "") if self._displays_thinking else ("", output["text"])
+                blocks.append({"type": "thinking", "thinking": shown, "signature": encode_reasoning(hidden)})
         blocks = blocks or [_format_block({"type": "chunk", "text": ""})]
         stop_fields = _format_stop_reason(end, has_tool_calls=any(block["type"] == "call" for block in outputs))
         usage = _format_final_usage(end.item["usage"])
@@ -371,14 +365,6 @@ class MessageSerializer(ResponseSerializer):
             delta = {"type": "signature_delta", "signature": self._pop_signature()}
             signature = _encode_event("content_block_delta", index=self._block_index, delta=delta)
         return signature + _encode_event("content_block_stop", index=self._block_index) if was_open else b""
-
-    @property
-    def _needs_carrier_block(self) -> bool:
-        """Whether a call has reasoning before it that no thinking block has carried."""
-        return not self._includes_thinking and any(text.strip() for text in self._hidden_reasoning)
-
-    def _format_thinking(self, text: str) -> JsonObject:
-        return {"type": "thinking", "thinking": text, "signature": self._pop_signature()}
 
     def _pop_signature(self) -> str:
         """Return the signature of a thinking block. Clients discard a block that has none, even if it has text."""

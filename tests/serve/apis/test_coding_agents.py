@@ -148,7 +148,6 @@ async def test_codex_tool_round_trip(node, api):
     [
         ({"type": "adaptive"}, ["so", "text", "tool_use"]),
         ({"type": "adaptive", "display": "omitted"}, ["", "text", "tool_use"]),
-        (anthropic.omit, ["text", "", "tool_use"]),
     ],
 )
 async def test_anthropic_reasoning_survives_a_tool_call(node, api, thinking, expected, streams):
@@ -170,9 +169,9 @@ async def test_anthropic_reasoning_survives_a_tool_call(node, api, thinking, exp
     assert fake.requests[-1]["params"]["messages"][1]["reasoning"] == "so"
 
 
-async def test_anthropic_call_without_reasoning_is_the_first_block(node, api):
-    blank = {"type": "reasoning", "sequence": 0, "text": " \n"}
-    node(chat=reply_with_events(STARTED, blank, TOOL_CALL_EVENT, outcome={"item": CHAT_RESULT}))
+async def test_anthropic_call_is_the_first_block_unless_thinking_is_enabled(node, api):
+    reasoning = {"type": "reasoning", "sequence": 0, "text": "so"}
+    node(chat=reply_with_events(STARTED, reasoning, TOOL_CALL_EVENT, outcome={"item": CHAT_RESULT}))
     body = {"model": "m", "max_tokens": 9, "messages": MESSAGES}
     blocks = (await api.request("POST", "/v1/messages", body)).body["content"]
     events = await stream(api, "/v1/messages", body | {"stream": True})
