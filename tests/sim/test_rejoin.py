@@ -1,13 +1,17 @@
 """Address changes and log repair in a simulated cluster without random faults."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from exo_cli.engine.core.protocol.commands import ReportNode
+from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from tests.sim.invariants import check_all
 from tests.sim.links import Links
 from tests.sim.scenario import enable_placements, make_world
 from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients
+from tests.sim.world import InvariantViolationError
 from tests.support.builders import make_card, make_place_command
 
 
@@ -94,6 +98,30 @@ def test_losing_side_of_a_partition_keeps_the_shared_history():
     check_all(world, clients)
     assert divergent_line not in loser.disk.lines
     assert loser.disk.lines[: len(shared_lines)] == shared_lines
+
+
+@pytest.mark.parametrize("crash_seconds", [1, 14])
+@pytest.mark.parametrize("reports_again", [True, False])
+def test_runner_restarted_under_a_lone_master_is_reported_again(monkeypatch, crash_seconds, reports_again):
+    """The node hears nothing and elects itself, while its peer keeps it as a member."""
+    if not reports_again:
+        monkeypatch.setattr(Reconciler, "report_rolled_back_runners", lambda *_: [])
+    world = make_world(1, n_nodes=2)
+    enable_placements(world)
+    for node in world.nodes.values():
+        node.start()
+    world.run(6.0)
+    clients, executor = Clients(world), world.nodes["n1"].executor
+    clients.send(make_place_command(make_card("good"), nodes=("n1",)))
+    world.run(20.0)
+    world.partitions = {("n0", "n1")}
+    world.run(20.0 + crash_seconds)
+    executor.crash(*executor.processes.values())
+    world.run(38.0)
+    world.partitions.clear()
+    world.run(60.0)
+    with nullcontext() if reports_again else pytest.raises(InvariantViolationError, match="is Ready, but the state"):
+        check_all(world, clients)
 
 
 def test_master_is_elected_when_the_newest_log_is_on_a_sole_member_that_waits_for_its_seed():

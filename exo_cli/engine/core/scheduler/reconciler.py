@@ -230,6 +230,21 @@ class Reconciler:
                 reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
         return reports
 
+    def report_rolled_back_runners(self, state: State) -> list[Command]:
+        """Return a report for each runner whose last reported status is not in a state that replaced the local one.
+
+        A master without followers discards its reports once it has logged them, so it has none to resubmit.
+        """
+        reports: list[Command] = []
+        for runner in self.local.runners.values():
+            logged = state.runners.get(runner.runner_id)
+            if runner.status is None or runner.unacked_reports or logged is None:
+                continue
+            if (logged.attempt, logged.status.type) != (runner.attempt, self._reported_status.get(runner.runner_id)):
+                self._debounced.pop(runner.runner_id, None)
+                reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
+        return reports
+
     def tick(self, now: float) -> list[Command]:
         """Return the debounced runner and task reports that are due, and reset the backoff of stable runners."""
         reports: list[Command] = []
