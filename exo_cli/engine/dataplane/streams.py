@@ -100,6 +100,8 @@ READER_TIMEOUT_SECONDS = 15.0
 CANCEL_GRACE_SECONDS = 2.0
 # How long a finished stream is kept for its reader.
 RETENTION_SECONDS = 60.0
+# A remote reader does not confirm the last frame, so the newest streams are kept in case that response was lost.
+MAX_DELIVERED_STREAMS = 128
 
 
 @dataclass(slots=True)
@@ -131,6 +133,11 @@ class Stream:
     @property
     def is_open(self) -> bool:
         return self.finished_at is None
+
+    @property
+    def is_delivered(self) -> bool:
+        """Whether the terminal frame has been handed to a reader."""
+        return not self.is_open and self._delivered_sequence == self.last_sequence
 
     @property
     def last_sequence(self) -> int:
@@ -332,6 +339,10 @@ class StreamRegistry:
                 stream.finish(now, "cancelled", usage=Usage(tokens=stream.tokens))
 
     def remove_expired(self, now: float) -> None:
+        """Remove finished streams after their retention time, and the oldest delivered ones beyond the limit."""
+        delivered = [stream for stream in self._streams.values() if stream.is_delivered]
+        for stream in sorted(delivered, key=lambda stream: stream.finished_at or now)[:-MAX_DELIVERED_STREAMS]:
+            del self._streams[stream.task_id]
         for task_id, stream in list(self._streams.items()):
             if stream.finished_at is not None and now - stream.finished_at > RETENTION_SECONDS:
                 del self._streams[task_id]

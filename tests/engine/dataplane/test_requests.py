@@ -13,9 +13,11 @@ from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.dataplane.streams import (
     CANCEL_GRACE_SECONDS,
     MAX_BUFFERED_BYTES,
+    MAX_DELIVERED_STREAMS,
     MAX_JSON_BYTES_PER_CHAR,
     READER_TIMEOUT_SECONDS,
     RETENTION_SECONDS,
+    StreamRegistry,
 )
 from exo_cli.engine.runner.protocol import Done
 from tests.support.builders import make_instance, make_state, make_task
@@ -32,6 +34,17 @@ async def test_slow_reader_receives_all_frames_after_retention_expires():
     manager.streams.remove_expired(trio.current_time() + 2 * RETENTION_SECONDS)
     frames += [frame async for frame in reader]
     assert [frame.type for frame in frames] == ["TokenChunk", "TokenChunk", "Finish"]
+
+
+def test_only_the_newest_delivered_streams_are_kept():
+    registry, task_ids = StreamRegistry(), [f"t{index}" for index in range(MAX_DELIVERED_STREAMS + 2)]
+    registry.open("unread", "i").finish(0.0, "stop")
+    for task_id in task_ids:
+        stream = registry.open(task_id, "i")
+        stream.finish(1.0, "stop")
+        stream.read_nowait(-1)
+    registry.remove_expired(2.0)
+    assert [task_id for task_id in ["unread", *task_ids] if registry.find(task_id) is None] == task_ids[:2]
 
 
 class NodePair:
