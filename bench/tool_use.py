@@ -21,7 +21,7 @@ from pathlib import Path
 import jsonschema_rs
 
 from bench.llama_server import start_baseline
-from bench.servers import EXO, llamacpp_server
+from bench.servers import EXO, STREAMS, llamacpp_server
 from bench.tool_use_cases import CASES, TOOLS, Case
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR, find_program
 from tests.models.nodes import Node
@@ -66,7 +66,8 @@ def start_server(server: str, options: argparse.Namespace) -> Iterator[tuple[str
     program = "wheel" if options.wheel else find_program("llama-server")
     assert program, "needs make llama-server, or llama-server on PATH"
     if server == "llama-server" and options.wheel:
-        with llamacpp_server(options.model, CONTEXT_TOKENS) as baseline:  # It uses Jinja by default.
+        # It uses Jinja by default, and divides the context among its slots.
+        with llamacpp_server(options.model, STREAMS * CONTEXT_TOKENS) as baseline:
             yield baseline.url, baseline.model
         return
     if server == "llama-server":
@@ -88,7 +89,7 @@ def start_server(server: str, options: argparse.Namespace) -> Iterator[tuple[str
 
 
 def ask(url: str, model: str, case: Case, options: argparse.Namespace) -> dict:
-    """Return the response's message. An HTTP error counts as a response without a call."""
+    """Return the response's message. A server error counts as a response without a call; a refusal is fatal."""
     body = {"model": model, "messages": [{"role": "user", "content": case.prompt}], "tools": TOOLS}
     body |= {"seed": options.seed * len(CASES) + CASES.index(case), "max_tokens": 1024 if options.think else 80}
     body |= {} if options.think else {"chat_template_kwargs": {"enable_thinking": False}}
@@ -98,7 +99,10 @@ def ask(url: str, model: str, case: Case, options: argparse.Namespace) -> dict:
         with urllib.request.urlopen(request, timeout=3600) as response:
             return json.load(response)["choices"][0]["message"]
     except urllib.error.HTTPError as error:
-        return {"error": f"{error.code} {error.read().decode()}"}
+        problem = f"{error.code} {error.read().decode()}"
+        if error.code < 500:
+            sys.exit(f"{url} refused the request: {problem}")
+        return {"error": problem}
 
 
 def main() -> int:
