@@ -4,6 +4,7 @@ llama.cpp runs the stages one after another, so a token takes the sum of their t
 filled first, and memory of similar speed in proportion to its room.
 """
 
+import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -176,8 +177,13 @@ class StagePlanner:
         def seconds(count: int) -> float:
             return estimate_stage_seconds(problem, node_id, select_layers(count), plan(count))
 
-        steps = pairwise(sorted({1, max(1, gpu_limit), limit}))
-        return [_Room((seconds(high) - seconds(low)) / (high - low), rank, high - low) for low, high in steps]
+        # The last layers may fit only in place of a GPU's buffers. That slows down all others, so they are used last.
+        fast_limit = limit
+        if plan(1).devices and not plan(limit).devices:
+            fast_limit = bisect_left(counts[:limit], True, key=lambda count: not plan(count).devices)
+        steps = pairwise(sorted({1, max(1, gpu_limit), fast_limit}))
+        rooms = [_Room((seconds(high) - seconds(low)) / (high - low), rank, high - low) for low, high in steps]
+        return rooms if fast_limit == limit else [*rooms, _Room(math.inf, rank, limit - fast_limit)]
 
     def _select_layers(self, rank: int, count: int) -> range:
         """Return the layers of a rank that has `count`. For a middle rank, assume the largest that it could get."""

@@ -73,6 +73,16 @@ def test_gpus_of_three_vendors_hold_a_model_that_would_fit_in_ram():
     assert instance.weights_instance.node_ids == instance.node_ids[:1]
 
 
+def test_node_keeps_its_gpu_while_others_have_room():
+    """Without its GPU's buffers, a node near its limit could take another layer."""
+    device = make_card_device(1.8, backend="vulkan", llamacpp_name="Vulkan0", shares_ram=True)
+    for limit_mib in range(2600, 3600, 100):
+        small = make_machine("small", 16, device, max_memory_bytes=limit_mib << 20, **RPC)
+        state = make_cluster(make_machine("large", 27, **RPC), small)
+        _, shard = place(state, "qwen3.6-35b-a3b", nodes=("large", "small"), min_nodes=2).shards
+        assert (shard.node_id, len(shard.devices)) == ("small", 1), limit_mib
+
+
 def test_only_rank0_keeps_experts_apart_from_their_layers():
     state = make_cluster(
         make_machine("pc", 48, make_card_device(12), **RPC), make_machine("b", 32, make_card_device(8), **RPC)
