@@ -6,6 +6,8 @@ import subprocess
 
 import pytest
 
+from tests.support.tiers import sample
+
 pytestmark = pytest.mark.long
 STRACE = ("strace", "-f", "-qq", "-e", "trace=connect,sendto", "-e", "signal=none")
 LOCAL_ADDRESS = re.compile(r'AF_UNIX|AF_NETLINK|AF_UNSPEC|inet_addr\("127\.|"::1"|"::ffff:127\.')
@@ -28,7 +30,7 @@ def test_offline_node_with_empty_cache_fails_only_on_missing_model(new_home):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("env_var", ["EXO_OFFLINE", pytest.param("HF_HUB_OFFLINE", marks=pytest.mark.accept)])
+@pytest.mark.parametrize("env_var", sample(["EXO_OFFLINE", "HF_HUB_OFFLINE"], "EXO_OFFLINE", rest=pytest.mark.accept))
 def test_offline_mode_makes_no_external_connections(new_home, env_var):
     if shutil.which("strace") is None or subprocess.run([*STRACE, "true"], capture_output=True, check=False).returncode:
         pytest.skip("not run: needs strace and ptrace permission")
