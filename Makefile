@@ -106,6 +106,9 @@ size: ready
 accept: llamacpp llama-server
 ifeq ($(SUITE),sweeps)
 	@$(PYTEST_PARALLEL) -n 2 -m accept
+else ifeq ($(SUITE)$(LLAMACPP_PREFIX),llama_rpc)
+	@programs=$$(sh tools/llamacpp-native.sh --vulkan llama-server ggml-rpc-server llama-quantize) && \
+		$(MAKE) --no-print-directory accept LLAMACPP_PREFIX="$$(dirname "$$programs")"
 else
 	@test -f "tests/accept/$(SUITE).py" || { echo "usage: make accept SUITE=..., one of: sweeps" tests/accept/*.py; exit 2; }
 	@.venv/bin/pytest --timeout 7200 -m accept "tests/accept/$(SUITE).py"

@@ -32,8 +32,8 @@ from exo_cli.engine.system.resources import usable_cpu_count
 
 ROUNDS, LAYERS, DECODE_TOKENS = 3, 4, 64
 LLAMACPP, MODELS_DIR = "llama.cpp", Path("build/bench-models")
-TARGETS = {"prefill": 1.5, "decode": 1.1}
-"""Ratios to llama.cpp. The target against any other peer is 1."""
+TARGETS, PEER_TARGET = {"prefill": 1.5, "decode": 1.1}, 1.1
+"""Ratios to llama.cpp, and to any other peer."""
 
 
 class Workload(NamedTuple):
@@ -118,7 +118,7 @@ def measure_row(
             yield Measurement(f"{name}, {column}", statistics.median(ours), unit="tok/s")
             for peer in peers:
                 if len(theirs := samples[peer, phase, workload]) == rounds:
-                    target, spread = TARGETS[phase] if peer == LLAMACPP else 1.0, relative_spread(theirs)
+                    target, spread = TARGETS[phase] if peer == LLAMACPP else PEER_TARGET, relative_spread(theirs)
                     yield Measurement(f"{name}, {column} / {peer}", median_ratio(ours, theirs), target, spread=spread)
             if (phase, workload) == ("decode", WORKLOADS["short"]):
                 share = statistics.median(ours) * model.decode_bytes() / measure_bandwidth()
@@ -128,7 +128,7 @@ def measure_row(
 def build_llamacpp(program: str = "llama-batched-bench") -> Path:
     """Build a llama.cpp program for this CPU, unless that has been done, and return its path."""
     script = Path(__file__).parent.parent / "tools" / "llamacpp-native.sh"
-    return Path(subprocess.run(["sh", script, program], check=True, stdout=subprocess.PIPE, text=True).stdout.strip())
+    return Path(subprocess.check_output(["sh", script, program], text=True).strip(), program)
 
 
 def run(

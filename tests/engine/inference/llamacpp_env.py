@@ -11,7 +11,8 @@ import pytest
 from exo_cli.engine.system.llama_rpc import find_rpc_server
 
 LLAMACPP_DIR = Path(__file__).parents[3] / ".venv" / "llamacpp"
-PROGRAMS_PREFIX = Path(os.environ.get("LLAMACPP_PREFIX") or Path(__file__).parents[3] / "build" / "llama.cpp")
+CONDA_PREFIX = Path(__file__).parents[3] / "build" / "llama.cpp"
+PROGRAMS_PREFIX = Path(os.environ.get("LLAMACPP_PREFIX") or CONDA_PREFIX)
 
 
 def _skip(target):
@@ -49,7 +50,7 @@ def require_lavapipe_env():
     """Like `require_llama_server_env`, with two software Vulkan devices."""
     if sys.platform != "linux":
         pytest.skip("not run: lavapipe needs Linux")
-    folders = (PROGRAMS_PREFIX / "share/vulkan/icd.d", Path("/usr/share/vulkan/icd.d"))
+    folders = (prefix / "share/vulkan/icd.d" for prefix in (PROGRAMS_PREFIX, CONDA_PREFIX, Path("/usr")))
     if not (driver := next((file for folder in folders for file in folder.glob("lvp_icd*.json")), None)):
         _skip("llama-server")
     devices = {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0"}
