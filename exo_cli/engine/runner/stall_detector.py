@@ -76,10 +76,11 @@ class StallDetector:
             self._unreachable_seconds += SAMPLE_SECONDS
         else:
             self._unreachable_seconds, self._outage_seconds = 0.0, self._outage_seconds + SAMPLE_SECONDS
-        if (seconds := self._unreachable_seconds) < UNREACHABLE_SECONDS:
+        # After an outage, TCP's backoff can last as long again. A ring that redials has none, and needs no restart.
+        seconds = self._unreachable_seconds - (0.0 if pong.redials else self._outage_seconds)
+        if seconds < UNREACHABLE_SECONDS:
             return None
-        # After an outage, TCP's backoff can last as long again. A ring that redials gains nothing from a restart.
-        should_kill = seconds >= UNREACHABLE_KILL_SECONDS + self._outage_seconds and not pong.redials
+        should_kill = seconds >= UNREACHABLE_KILL_SECONDS and not pong.redials
         return Stall("no data gets through", seconds, should_kill, pong.unreachable_rank)
 
     def _check_inactive(self, liveness: Liveness, activity: Activity) -> Stall | None:

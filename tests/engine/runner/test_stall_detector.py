@@ -70,7 +70,7 @@ def test_reports_are_progress():
 def test_lost_node_is_no_stall_and_extends_the_time_for_tcp_to_recover():
     detector, liveness = StallDetector(**SPLIT), replace(DECODE, pong=DEAD_RING)
     assert not any(detector.update(liveness, POLLING, is_group_intact=False) for _ in range(30))
-    assert find_verdict_times(detector, liveness, POLLING) == (10, 30 + 30 * SAMPLE_SECONDS)
+    assert find_verdict_times(detector, liveness, POLLING) == (10 + 30 * SAMPLE_SECONDS, 30 + 30 * SAMPLE_SECONDS)
 
 
 def test_sampler_finds_a_stopped_child():
