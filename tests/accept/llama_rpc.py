@@ -109,8 +109,9 @@ def test_gpus_on_both_ranks(tmp_path, record_metric):
     assert error < MAX_LOGPROB_ERROR
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def machines(tmp_path_factory):
+    """Each test gets a new cluster, since replay joins the faults of one host within a minute into one incident."""
     with start_cluster(tmp_path_factory.mktemp("lan"), *[("--max-memory", "2GB")] * 3) as machines:
         yield machines
 
@@ -213,9 +214,7 @@ def test_answer_survives(split, fault, record_metric):
     assert (last["finish_reason"], last["usage"]["tokens"]) == ("length", STORY_TOKENS)
     assert bool(filter_alive([server])) == (fault is drop_out)
     wait_until(lambda: desk.call("status")["item"]["health"] == "ok", "a healthy cluster")
-    report = desk.exo("replay").ok().out
-    added = count_incidents(desk) - known
-    assert added == {"lap": 1}, report
+    assert count_incidents(desk) - known == {"lap": 1}, desk.exo("replay").ok().out
 
 
 def answers_hello(address):

@@ -217,6 +217,11 @@ def test_symptoms_belong_to_the_fault_that_explains_them(name):
     assert summarize(*SERVING, 100, *steps) == expected
 
 
+def test_restart_without_peers_does_not_explain_the_loss_of_a_node_that_joined_later():
+    incidents = summarize(join("n-a"), join("n-a", 2), 3, join("n-b"), 12, lost("n-b"))
+    assert incidents == [("node_restarted", "n-a", ENDED), ("node_lost", "n-b", ONGOING)]
+
+
 @pytest.mark.parametrize("kind", ConditionKind)
 def test_every_condition_is_an_incident_with_its_remedy(kind):
     event = raised(kind, peer_id="n-a" if kind.startswith("link_") else None, subject="i-old-1", detail="evidence")

@@ -39,7 +39,9 @@ def _excludes(host_fault: Incident, other: Incident) -> bool:
         return host_fault.node_id != other.peer_id
     if other.root_cause in {"memory", "disk"}:
         return True
-    if is_local:
+    # Hosts that joined after a restart have shown that it did not affect them.
+    has_joined_since = host_fault.reason == "alone" and host_fault.start.index < other.start.index
+    if is_local or has_joined_since:
         return other.kind in {*HOST_KINDS, "address_changed"} - {"version_mismatch"}
     # One master times out the nodes that went silent together at the same time.
     has_same_observer = host_fault.kind == other.kind == "node_lost" and host_fault.peer_id == other.peer_id
