@@ -18,8 +18,8 @@ from exo_cli.engine.core.protocol.commands import PlaceInstance
 
 DEVICE_MARGIN_BYTES = 384 << 20
 """What a process takes on a card besides its buffers: the driver's context, the kernels and their scratch space."""
-HOST_MARGIN_BYTES, GPU_LIBRARY_BYTES = 64 << 20, 256 << 20
-"""RAM besides the buffers and the runner: the server's graphs, and a GPU's driver and libraries."""
+HOST_MARGIN_BYTES, GPU_LIBRARY_BYTES = 64 << 20, 512 << 20
+"""RAM besides the buffers and the runner: the server's graphs, and a GPU's driver, libraries and shader compiler."""
 TUNNEL_BYTES = 48 << 20
 """RAM of each rank of a split for its cipher, the blocks in transit and the helper of its private network."""
 PROJECTOR_WORKSPACE_BYTES = 512 << 20
