@@ -29,10 +29,27 @@ class SumLimit(NamedTuple):
 
     def count_int16_words(self, max_code: int) -> int:
         """Return how many words' products fit into an int16, which is 0 if even one word's may not."""
-        return max(32767 // (max_code * limit.total) * limit.words for limit in (self, _NO_LIMIT))
+        return max(32767 // (max_code * limit.total) * limit.words for limit in (self, NO_LIMIT))
+
+    def select_scale(self, values: Value) -> Value:
+        """Return the scale that rounds float32 values, in the order of their words, to int8 within this bound."""
+        magnitudes = values.math("fabs")
+        scale = magnitudes.reduce(Value.at_least).at_least(1e-30) * (1 / 127)
+        if self == NO_LIMIT:
+            return scale
+        doubled_sums = self._sum_lanes(magnitudes) + self._sum_lanes(values).math("fabs")
+        # Rounding adds up to half a step for each of a word's two values.
+        return scale.at_least(doubled_sums.reduce(Value.at_least) * (0.5 / (self.total - self.words)))
+
+    def _sum_lanes(self, values: Value) -> Value:
+        """Add up the values that share an int16 lane."""
+        for distance in (*(4 * self.words >> level for level in range(1, self.words.bit_length())), 1):
+            firsts = [index for index in range(values.lanes) if not index & distance]
+            values = values.shuffle(firsts) + values.shuffle([index + distance for index in firsts])
+        return values
 
 
-_NO_LIMIT = SumLimit(1, 2 * 127)
+NO_LIMIT = SumLimit(1, 2 * 127)
 
 
 class InstructionSet(NamedTuple):
@@ -68,7 +85,7 @@ class InstructionSet(NamedTuple):
         x: Sequence[Pointer],
         words: int,
         max_code: int,
-        limit: SumLimit = _NO_LIMIT,
+        limit: SumLimit = NO_LIMIT,
     ) -> Tile:
         """Add to int32 `sums` the dot products of codes up to `max_code` with `words` words at each position of x."""
         if self.is_arm:
@@ -78,12 +95,9 @@ class InstructionSet(NamedTuple):
             return accumulate(sums, lambda word: [w ^ flip for w in load(word)], x, range(words), _sdot)
         if self.has_dot_product:
             return accumulate(sums, load, x, range(words), _vpdpbusd)
-        if run := limit.count_int16_words(max_code):
-            return _multiply_in_int16(sums, load, x, words, run)
-        # Two products of whole bytes could saturate an int16, so take the nibbles separately.
-        run = limit.count_int16_words(15)
-        sums = _multiply_in_int16(sums, lambda word: [w & 0x0F0F0F0F for w in load(word)], x, words, run)
-        return _multiply_in_int16(sums, lambda word: [w >> 4 & 0x0F0F0F0F for w in load(word)], x, words, run, 16)
+        run = limit.count_int16_words(max_code)
+        assert run, "the limit keeps one word's products within an int16"
+        return _multiply_in_int16(sums, load, x, words, run)
 
 
 INSTRUCTION_SETS = (
@@ -135,10 +149,8 @@ def _sdot(total: Value, weights: Value, x: Value) -> Value:
     return total.call("llvm.aarch64.neon.sdot.v4i32.v16i8", total.ir.type, _as_bytes(weights), _as_bytes(x))
 
 
-def _multiply_in_int16(
-    sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int, run: int, factor: int = 1
-) -> Tile:
-    """Multiply without VNNI, widening the int16 sums after each `run` words. Products count `factor` times."""
+def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int, run: int) -> Tile:
+    """Multiply without VNNI, widening the int16 sums after each `run` words."""
     lanes = sums[0][0].lanes
     multiply_bytes, multiply_shorts = {
         8: ("llvm.x86.avx2.pmadd.ub.sw", "llvm.x86.avx2.pmadd.wd"),
@@ -149,7 +161,7 @@ def _multiply_in_int16(
         return _as_bytes(weights).call(multiply_bytes, zero.ir.type, _as_bytes(values))
 
     def widen(shorts: Value) -> Value:
-        return shorts.call(multiply_shorts, vector_type(INT, lanes), shorts.like(factor))
+        return shorts.call(multiply_shorts, vector_type(INT, lanes), shorts.like(1))
 
     zero = sums[0][0].view(SHORT, 2 * lanes).like(0)
     if run == 1:  # Widening at once leaves the registers to the int32 sums.

@@ -41,8 +41,8 @@ class GgmlMatrix(WeightMatrix):
     ) -> None:
         """Allocate the weights, as a number of float32 at the start of a cache line. `store_rows` fills them."""
         *outer, self.rows, self.columns = shape
-        self.experts, self.descriptors, self._limit = math.prod(outer), {}, select_sum_limit(block_format, isa)
-        self.input_format = _RunFormat(f"int8 runs, {2 * self._limit.words} adding up to {self._limit.total}")
+        self.experts, self.descriptors = math.prod(outer), {}
+        self.input_format = _RunFormat("int8 runs", sum_limit=select_sum_limit(block_format, isa))
         self._block_format, self._isa, self._pack = block_format, isa, compile_pack(block_format)
         self.row_bytes = self.columns // block_format.type.block_size * block_format.type.block_bytes
         n_rows = self.experts * self.rows + -self.rows % PANEL_ROWS
@@ -69,7 +69,7 @@ class GgmlMatrix(WeightMatrix):
         return compile_ggml_matmul(self._block_format, self._isa)
 
     def select_input_kernel(self) -> CompiledKernel:
-        return compile_round_input(self._limit)
+        return compile_round_input(self.input_format.sum_limit)
 
     def dequantize_rows(self, indices: Array) -> Array:
         indices = np.ascontiguousarray(indices, np.int64)

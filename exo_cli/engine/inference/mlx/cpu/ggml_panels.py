@@ -55,11 +55,7 @@ def compile_round_input(limit: SumLimit) -> CompiledKernel:
         x, out = emitter.pointers
         with emitter.loop(emitter.integers[0] // RUN_COLUMNS) as index:
             values, run = (x + index * RUN_COLUMNS).load(RUN_COLUMNS), out + index * INPUT_WORDS
-            magnitudes = values.math("fabs")
-            scale = magnitudes.reduce(Value.at_least).at_least(1e-30) * (1 / 127)
-            doubled_sums = _sum_lanes(magnitudes, limit.words) + _sum_lanes(values, limit.words).math("fabs")
-            # Rounding adds up to half a step for each of a word's two values.
-            scale = scale.at_least(doubled_sums.reduce(Value.at_least) * (0.5 / (limit.total - limit.words)))
+            scale = limit.select_scale(values)
             rounded = (values * (scale.like(1.0) / scale)).math("rint")
             halves = [rounded.shuffle(range(start, start + 16)).reduce(operator.add) for start in (0, 16)]
             total = halves[0] + halves[1]
@@ -70,14 +66,6 @@ def compile_round_input(limit: SumLimit) -> CompiledKernel:
             (run + VALUE_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE))
 
     return kernel
-
-
-def _sum_lanes(values: Value, n_words: int) -> Value:
-    """Add up the values of a run that share an int16 lane within `n_words` words."""
-    for distance in (*(4 * n_words >> level for level in range(1, n_words.bit_length())), 1):
-        firsts = [index for index in range(values.lanes) if not index & distance]
-        values = values.shuffle(firsts) + values.shuffle([index + distance for index in firsts])
-    return values
 
 
 @cache

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.cpu.dot_products import InstructionSet
-from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Value, jit
+from exo_cli.engine.inference.mlx.cpu.dot_products import NO_LIMIT, InstructionSet, SumLimit
+from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
 from exo_cli.engine.inference.mlx.cpu.jit import BYTE, INT, SHORT, Array, CompiledKernel, WeightFormat
 
 PANEL_ROWS, RUN_COLUMNS = 32, 32
@@ -67,7 +67,7 @@ class InputFormat(NamedTuple):
 
     An int8 block has these 32-bit words:
 
-        SCALE_WORD     float32   The largest magnitude in the block, divided by 127.
+        SCALE_WORD     float32   The largest magnitude in the block divided by 127, or more to keep `sum_limit`.
         SUM_WORD       float32   The sum of the dequantized values, which multiplies the weights' bias.
         OFFSET_WORD    int32     The sum of the integers times -FP4_ZERO_POINT, with which an FP4 dot product starts.
         the others     4 x int8  Word i of a run has its columns i, i + 8, i + 16 and i + 24, which is the order in
@@ -78,6 +78,7 @@ class InputFormat(NamedTuple):
 
     dtype: str = "float32"
     block_columns: int = RUN_COLUMNS
+    sum_limit: SumLimit = NO_LIMIT
 
     @property
     def block_words(self) -> int:
@@ -95,7 +96,8 @@ def select_input_format(weight_format: WeightFormat, isa: InstructionSet) -> Inp
     if weight_format.bits:
         # A block of 64 is a fifth faster, but an outlier coarsens more values. That shows only next to 8-bit weights.
         block_columns = min(weight_format.group_size, 32 if weight_format.bits == 8 else 64)
-        return InputFormat("int8", block_columns) if weight_format.mode in ("affine", "mxfp4") else None
+        limit = SumLimit(1, 32767 // 255) if weight_format.bits == 8 and not isa.has_dot_product else NO_LIMIT
+        return InputFormat("int8", block_columns, limit) if weight_format.mode in ("affine", "mxfp4") else None
     has_dot_product = weight_format.dtype == "bfloat16" and "avx512bf16" in isa.features
     return InputFormat("bfloat16" if has_dot_product else "float32")
 
@@ -136,12 +138,13 @@ def compile_convert(input_format: InputFormat) -> CompiledKernel:
                 upper_half = (bits + 0x7FFF + is_odd) >> 16  # Rounds to the nearest, and ties to even.
                 block.store(upper_half.convert("trunc", SHORT))
             else:
-                scale = values.math("fabs").reduce(Value.at_least).at_least(1e-30) * (1 / 127)
+                values = values.shuffle(order)
+                scale = input_format.sum_limit.select_scale(values)
                 rounded = (values * (scale.like(1.0) / scale)).math("rint")
                 total = rounded.reduce(operator.add)
                 (block + SCALE_WORD).store(scale + total * 0.0)  # Propagates NaN to the outputs.
                 (block + SUM_WORD).store(total * scale)
                 (block + OFFSET_WORD).store((total * -FP4_ZERO_POINT).convert("fptosi", INT))
-                (block + HEADER_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE).shuffle(order))
+                (block + HEADER_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE))
 
     return kernel

@@ -121,6 +121,7 @@ class _PanelEmitter:
             [pointer + HEADER_WORDS for pointer in words],
             self._input.block_columns // 4,
             max_code,
+            self._input.sum_limit,
         )
         for row, totals, row_dots in zip(rows, sums, dots, strict=True):
             scale, bias = self._load_scaling(group + row, isa.zero_point(max_code))

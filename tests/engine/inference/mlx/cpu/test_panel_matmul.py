@@ -70,11 +70,15 @@ def interleave(module):
 
 
 def round_input(x, matrix):
-    dtype, block_columns = matrix.input_format
+    dtype, block_columns, limit = matrix.input_format
     if dtype != "int8":
         return np.array(mx.array(x).astype(getattr(mx, dtype)).astype(mx.float32), np.float64)
     blocks = x.reshape(-1, block_columns)
     scale = np.maximum(np.abs(blocks).max(1, keepdims=True), 1e-30) * np.float32(1 / 127)
+    if limit != dot_products.NO_LIMIT:  # Columns i and i + 8 share an int16.
+        pairs = blocks.reshape(len(blocks), -1, 2, 8)
+        doubled_sums = (np.abs(pairs).sum(2) + np.abs(pairs.sum(2))).max((1, 2))
+        scale = np.maximum(scale, doubled_sums[:, None] * np.float32(0.5 / 127))
     return (np.rint(blocks * (1 / scale)) * scale).reshape(x.shape).astype(np.float64)
 
 
