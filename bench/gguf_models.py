@@ -147,10 +147,11 @@ def estimate_kl(expected: Mapping[int, float], actual: Mapping[int, float], toke
 def measure_accuracy(file: Path, node: Node, url: str, cache: ModelCache) -> Iterator[Measurement]:
     """Compare exo and llama.cpp with llama.cpp on the file's values in float16, along a text that exo samples."""
     with place(node, url, file) as (_, model):
-        options = ["--no-stdin", "--seed", 1, "--temperature", 1, "--top-logprobs", KL_CANDIDATES]
+        options = ["--no-stdin", "--no-think", "--seed", 1, "--temperature", 1, "--top-logprobs", KL_CANDIDATES]
         answer = node.exo("chat", "-m", model, *options, "--max-tokens", KL_TOKENS, KL_PROMPT)
         [runner] = node.exo("runners")
         body = {"model": model, "messages": [{"role": "user", "content": KL_PROMPT}]}
+        body |= {"chat_template_kwargs": {"enable_thinking": False}}
         with post(f"{url}/tokenize", body) as response:
             prompt = json.load(response)["tokens"]
     yield Measurement(
