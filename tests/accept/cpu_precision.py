@@ -32,9 +32,9 @@ def test_logits_stay_within_the_int8_tolerance(tmp_path, float32_logits, record_
     expected, _ = float32_logits(folder)[folder.name]
     alone, batched = measure_errors(compute_logits(tmp_path, [folder], "auto", strategy, size)[folder.name], expected)
     errors = f"{alone.max():.1e}, {batched.max():.1e}"
-    record_metric(f"logit error alone and batched, {name}, {strategy} of {size}", errors, f"< {INT8_TOLERANCE:.0e}")
-    has_experts = "num_experts_per_tok" in RECIPES[name].config
+    limit = ROUTING_TOLERANCE if "num_experts_per_tok" in RECIPES[name].config else INT8_TOLERANCE
+    record_metric(f"logit error alone and batched, {name}, {strategy} of {size}", errors, f"< {limit:.0e}")
     for position_errors in (alone, batched):
         *others, largest = sorted(position_errors.flat)
         assert all(error < INT8_TOLERANCE for error in others)
-        assert largest < (ROUTING_TOLERANCE if has_experts else INT8_TOLERANCE)
+        assert largest < limit
