@@ -3,6 +3,7 @@
 from exo_cli.engine.core.devices import Device, Host
 from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.scheduler.instances import select_context
 from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
 from tests.support.builders import make_node_facts
@@ -32,7 +33,7 @@ def make_machine(name, ram_gib, *devices, host_id=None, runner_bytes=0, **overri
         "backends": backends,
         "engines": ("mlx", "llamacpp"),
         "fast_kernels": True,
-        "protocol": 5,
+        "protocol": PROTOCOL_VERSION,
     }
     return make_node_facts(name, memory_bytes=ram_gib * GIB, **facts | overrides)
 
