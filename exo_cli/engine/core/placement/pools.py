@@ -23,6 +23,8 @@ DEVICE_HEADROOM_BYTES = 640 << 20
 """On a card, it also absorbs the needs of a desktop, and MLX's CUDA context."""
 RAM = ""
 """Stands for the host's RAM where a device ID is expected."""
+NODE_LIMIT = "--max-memory"
+"""Stands for a node's limit on all of its reservations together."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +172,36 @@ class MemoryPools:
         # The oldest nodes report only available memory, so add back the loaded shards.
         free = facts.memory_available_bytes + loaded if free is None else free
         return NodeMemory(free, headroom_bytes(facts), reserved).limited_to(facts.max_memory_bytes or None)
+
+
+@dataclass(frozen=True, slots=True)
+class Overcommitment:
+    """A pool that cannot hold a shard. `pool` is a device ID, `RAM` or `NODE_LIMIT`.
+
+    `reserved_bytes` is what other instances have reserved in the pool, on any node of the host.
+    """
+
+    node_id: str
+    pool: str
+    needed_bytes: int
+    usable_bytes: int
+    reserved_bytes: int
+
+
+def find_overcommitments(state: State, instance: Instance) -> list[Overcommitment]:
+    """Return the pools that a new instance would exceed, beside the reservations in `state`."""
+    pools, taken, found = MemoryPools(state), Counter[tuple[str, str] | None](), list[Overcommitment]()
+    for shard in instance.shards:
+        if shard.node_id not in state.nodes:
+            continue
+        for size, memory in pools.demands(shard.node_id, [(instance, shard)]):
+            usable_bytes, pool = memory.usable_bytes, memory.pool[1] if memory.pool else RAM
+            if memory.pool_bytes is not None:
+                usable_bytes = min(usable_bytes, max(0, memory.pool_bytes - taken[memory.pool]))
+                taken[memory.pool] += size
+            if size > usable_bytes:
+                found.append(Overcommitment(shard.node_id, pool, size, usable_bytes, memory.reserved_bytes))
+    return found
 
 
 def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
