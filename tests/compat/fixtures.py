@@ -2,6 +2,8 @@
 
 import json
 import os
+import pty
+import subprocess
 import sys
 from pathlib import Path
 
@@ -9,8 +11,8 @@ import pytest
 
 from tests.support import fork_server
 
-RELEASES = V0_1, V0_2, V0_3 = [
-    Path(__file__).parents[1] / "data" / "compat" / commit for commit in ("579156e", "f07effbc", "d938b0e8")
+RELEASES = V0_1, V0_2, V0_3, V0_4 = [
+    Path(__file__).parents[1] / "data" / "compat" / commit for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d")
 ]
 RELEASE = V0_1
 PROGRAMS = RELEASE / "programs"
@@ -77,6 +79,18 @@ def run_exo(*args, exit_code=0, **variables):
 
 def run_exo_json(*args, **options):
     return json.loads(run_exo(*args, "-o", "json", **options))
+
+
+def run_chat_session(home, text, *options):
+    """Type `text` into an interactive `exo chat`, then exit it."""
+    controller, terminal = pty.openpty()
+    try:
+        os.write(controller, f"{text}\n/exit\n".encode())
+        command = [EXO, "chat", *options]
+        subprocess.run(command, env=home.environment, stdin=terminal, capture_output=True, timeout=60, check=True)
+    finally:
+        os.close(controller)
+        os.close(terminal)
 
 
 def top_logprobs(home, model, prompt, count=20):

@@ -1,12 +1,9 @@
 """A node starts from a released home and serves released plugins, RPC clients and HTTP clients."""
 
 import json
-import os
-import pty
 import re
 import shutil
 import socket
-import subprocess
 from contextlib import closing
 from http.client import HTTPConnection
 
@@ -20,6 +17,7 @@ from tests.compat.fixtures import (
     json_entries,
     plugin_environment,
     read_fixture,
+    run_chat_session,
     schema_entries,
 )
 from tests.e2e.cluster import Home, wait_until
@@ -75,16 +73,6 @@ def test_command_plugins(home):
     endpoint = f"unix:{home.paths.control_socket}"
     output = home.exo("--color", "never", "-o", "json", "--endpoint", endpoint, "compatenv", "arg").ok().out
     assert output.splitlines() == ["1", str(EXO), "never", "json", endpoint, "arg"]
-
-
-def run_chat_session(home, text):
-    controller, terminal = pty.openpty()
-    try:
-        os.write(controller, f"{text}\n/exit\n".encode())
-        subprocess.run([EXO, "chat"], env=home.environment, stdin=terminal, capture_output=True, timeout=60, check=True)
-    finally:
-        os.close(controller)
-        os.close(terminal)
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)

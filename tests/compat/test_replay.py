@@ -15,8 +15,6 @@ from tests.compat.fixtures import (
     PROGRAMS,
     RELEASE,
     RELEASES,
-    V0_2,
-    V0_3,
     assert_superset,
     json_entries,
     plugin_environment,
@@ -42,7 +40,7 @@ def test_format_2_log_keeps_its_state_hash():
     assert item["state_hash"] == "fa5e963c60b21a9c574b4f91e6a128c420a34a755de50771199099cf0482f1ca"
 
 
-@pytest.mark.parametrize("release", [V0_2, V0_3], ids=lambda path: path.name)
+@pytest.mark.parametrize("release", RELEASES[1:], ids=lambda path: path.name)
 def test_later_log_formats_keep_their_state_hash(release):
     item = run_exo_json("replay", release / "home", "--strict")["item"]
     expected = read_fixture("state-hashes.json", release)["home"]

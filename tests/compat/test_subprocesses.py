@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from exo_cli.engine.system.hardware import install_fingerprint, probe_backends
-from tests.compat.fixtures import RELEASE, V0_3, assert_superset, json_entries, read_fixture
+from tests.compat.fixtures import RELEASE, V0_3, V0_4, assert_superset, json_entries, read_fixture
 from tests.support.fake_hub import FakeHub, serve_hub
 
 MODEL_DIR = RELEASE / "home" / "models" / "org--tiny"
@@ -29,7 +29,9 @@ def spawn_module(role, *args, cwd=MODEL_DIR, **variables):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("release", "cwd"), [(RELEASE, MODEL_DIR), (V0_3, V0_3 / "home" / "models")], ids=["579156e", "d938b0e8"]
+    ("release", "cwd"),
+    [(RELEASE, MODEL_DIR), (V0_3, V0_3 / "home" / "models"), (V0_4, V0_3 / "home" / "models")],
+    ids=["579156e", "d938b0e8", "8d561d0d"],
 )
 def test_runner_accepts_released_flags_and_frames(tmp_path, release, cwd):
     flags = ("--cache", tmp_path, "--prefixes", tmp_path, 1 << 30, "--cpu-dtype", "stored", "--trust-remote-code")
