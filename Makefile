@@ -14,7 +14,9 @@
 #   SAMPLE=1                     limit "make test-models" to the cases that CI runs
 #   MODEL_CACHE=DIR              where "make test-models" keeps its downloads and GGUF files (default: build/test-models)
 #   EXO=/path/to/exo             the executable that "make test-models" tests (default: .venv/bin/exo)
-#   BASE=main                    the commit that "make size" compares with (default: where this branch left main)
+#   BASE=main                    the commit that "make size" compares with (default: where this branch left main),
+#                                or "make plans" (default: HEAD)
+#   ARGS="--model 'qwen3*'"      the filters of "make plans"; ARGS=--help lists them
 
 PROMPT ?= What is the capital of France? Answer in one sentence.
 SEEDS ?= 200
@@ -33,7 +35,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp llama-server ready chat test test-models test-long test-arm check release-check size lock bench accept oracle docs sim soak clean
+.PHONY: help env llamacpp llama-server ready chat test test-models test-long test-arm check release-check size plans lock bench accept oracle docs sim soak clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -47,6 +49,7 @@ help:
 	@echo "make check    run all CI checks without installing system packages"
 	@echo "make release-check  run or resume the sweeps that CI samples: make release-check STAGES=sim"
 	@echo "make size     print the change in source lines per package: make size BASE=main"
+	@echo "make plans    show how placement plans differ from those of a commit: make plans BASE=main"
 	@echo "make accept   run an acceptance suite: make accept SUITE=replay"
 	@echo "make oracle   regenerate the expected logits with transformers: make oracle TYPES=llama"
 	@echo "make sim      simulate a cluster with fault injection: make sim SEEDS=200"
@@ -102,6 +105,9 @@ release-check: llamacpp llama-server
 
 size: ready
 	@.venv/bin/python tools/size.py $(BASE)
+
+plans: ready
+	@.venv/bin/python tools/compare_plans.py $(or $(BASE),HEAD) $(ARGS)
 
 accept: llamacpp llama-server
 ifeq ($(SUITE),sweeps)
