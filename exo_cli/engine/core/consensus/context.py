@@ -18,6 +18,7 @@ from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION, SegmentH
 from exo_cli.engine.core.protocol.messages import Message
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.reconciler import Reconciler
+from exo_cli.engine.core.scheduler.scheduler import Scheduler
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -42,6 +43,7 @@ class ReplicaContext:
         state: State,
         version: str,
         seeds: Sequence[str],
+        scheduler: Scheduler,
     ) -> None:
         """Start from the state recovered from the log. See `Replica` for the arguments."""
         self.node_id, self.incarnation, self.version = node_id, incarnation, version
@@ -56,7 +58,8 @@ class ReplicaContext:
         own_addresses = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
         previous_address = next((own_address for own_address in own_addresses[:1] if own_address not in seeds), "")
         self.follower = Follower(address, facts, [*seeds, *member_addresses], state.index + 1, previous_address)
-        self.reconciler = Reconciler(node_id)
+        self.scheduler = scheduler
+        self.reconciler = Reconciler(node_id, scheduler.must_unload)
         self.reports = ReportTracker(f"r-{node_id}-{incarnation}")
         self.open_streams = 0
         self.fully_replicated_index = -1

@@ -36,10 +36,9 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
-from exo_cli.engine.core.scheduler.decider import decide, orphan_cleanup_commands, reject_no_quorum
-from exo_cli.engine.core.scheduler.drainer import DrainTracker
+from exo_cli.engine.core.scheduler.decider import orphan_cleanup_commands, reject_no_quorum
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
-from exo_cli.engine.core.scheduler.rescheduler import RescheduleTracker, with_reachable_nodes
+from exo_cli.engine.core.scheduler.rescheduler import with_reachable_nodes
 
 # How long a deleted instance's runner has to report its shutdown before the master reports it instead.
 SETTLE_SECONDS = 30.0
@@ -67,8 +66,6 @@ class MasterRole:
         self._next_write_test_at = float("-inf")
         self.reported_facts = context.facts
         self.lag_monitor = LagMonitor(context.node_id, context.membership)
-        self._drainer = DrainTracker()
-        self._rescheduler = RescheduleTracker()
 
     def handle_client_command(self, request: CommandSubmitted, now: Now, effects: Effects) -> None:
         submission = request.submission
@@ -172,7 +169,7 @@ class MasterRole:
 
     def _run_decider(self, command: Command, command_id: str, now: Now) -> Decision:
         """Return the events or rejection for a command, preferring live nodes for placement."""
-        context, state = self._context, self._context.tentative
+        context, state, decide = self._context, self._context.tentative, self._context.scheduler.decide
         if _is_client_command(command) and (unreachable := context.blocking_voters(now.seconds)):
             return reject_no_quorum(unreachable)
         if isinstance(command, ReconcilePlacement):
@@ -273,7 +270,7 @@ class MasterRole:
             table.clear()
         self._timed_out.clear()
         self.lag_monitor = LagMonitor(self._context.node_id, self._context.membership)
-        self._rescheduler = RescheduleTracker()
+        self._context.scheduler.step_down()
 
     # Maintenance -------------------------------------------------------------------------------------------------
 
@@ -303,7 +300,7 @@ class MasterRole:
                 self._decide_internal_command(report, f"silent-{node_id}-{context.state.index}", now, effects)
         self._log_conditions(now, effects)
         self._unload_idle_instances(now, effects)
-        for move in list(self._drainer.due_commands(context.tentative, self._busy_instances, now.seconds, now.at)):
+        for move in context.scheduler.due_moves(context.tentative, self._busy_instances, now.seconds, now.at):
             name = f"move-{move.instance_id}-{context.tentative.index}"
             self._decide_internal_command(move, name, now, effects)
         overdue = dict(orphan_cleanup_commands(context.state))
@@ -337,8 +334,8 @@ class MasterRole:
     def _reconcile_placements(self, now: Now, effects: Effects) -> None:
         if self._context.protocol_version < 2 or not self._context.term_started:
             return
-        state = self._context.tentative
-        for command in self._rescheduler.due_commands(state, partial(self._is_reachable, now), now.seconds):
+        state, scheduler = self._context.tentative, self._context.scheduler
+        for command in scheduler.due_reconciliations(state, partial(self._is_reachable, now), now.seconds):
             # The term keeps the instance IDs of rival masters distinct.
             command_id = f"reconcile-{command.placement_id}-{state.term}-{state.index}"
             self._decide_internal_command(command, command_id, now, effects)

@@ -48,6 +48,7 @@ from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Envelope, Message, Vote
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.reconciler import Reconciler
+from exo_cli.engine.core.scheduler.scheduler import Scheduler
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts, is_significant_change
 
@@ -68,12 +69,15 @@ class Replica:
         version: str,
         seeds: Sequence[str] = (),
         last_vote: Vote | None = None,
+        scheduler: Scheduler | None = None,
     ) -> None:
         """Build the components around the recovered `state` and the persisted `last_vote`.
 
         `incarnation` increases with every start of the node. `seeds` are addresses of nodes that may know the master.
+        Only the rerun of an older recording passes a `scheduler`.
         """
-        self.context = context = ReplicaContext(node_id, incarnation, address, facts, state, version, seeds)
+        scheduler = scheduler or Scheduler()
+        self.context = context = ReplicaContext(node_id, incarnation, address, facts, state, version, seeds, scheduler)
         self.progress = ProgressTracker(context)
         self.proposals = PendingProposals(context)
         self.master_role = MasterRole(context, self.proposals, self.progress)

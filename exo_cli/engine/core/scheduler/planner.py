@@ -76,6 +76,14 @@ class KeyedBackoff:
         return set(self._failures)
 
 
+UnloadRule = Callable[[State, Shard], bool]
+
+
+def must_unload(state: State, shard: Shard) -> bool:
+    """Return whether a paused shard must give up its memory."""
+    return is_memory_needed(state, shard.node_id)
+
+
 @dataclass(slots=True)
 class LocalRunner:
     """A runner process on this node.
@@ -88,6 +96,7 @@ class LocalRunner:
         group_attempts: The attempt of each sibling that it was told to connect to.
         ring_endpoint: Where it listens for other ranks. The state forgets this during a pause.
         was_paused: Whether this node has seen its instance paused, during which the master rejects its reports.
+        must_unload: Decides whether its process exits during a pause.
     """
 
     runner_id: str
@@ -102,6 +111,7 @@ class LocalRunner:
     cancelled: set[str] = field(default_factory=set[str])
     ring_endpoint: str | None = None
     was_paused: bool = False
+    must_unload: UnloadRule = field(default=must_unload, compare=False, repr=False)
 
     @property
     def shard(self) -> Shard:
@@ -123,7 +133,7 @@ class LocalRunner:
     def is_paused(self, state: State) -> bool:
         """Return whether the process stays loaded for its paused instance."""
         is_waiting = self.can_pause and find_pause(state, self.instance) is not None
-        return is_waiting and not is_memory_needed(state, self.shard.node_id)
+        return is_waiting and not self.must_unload(state, self.shard)
 
     def is_resumed(self, state: State) -> bool:
         """Return whether the process may have outlived a pause, so that the state can lack it or its siblings."""

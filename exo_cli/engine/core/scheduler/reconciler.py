@@ -12,7 +12,15 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, ReportTask
 from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus, get_fallbacks
 from exo_cli.engine.core.scheduler.pause import find_pause
-from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner, LocalState, plan_next_action
+from exo_cli.engine.core.scheduler.planner import (
+    Action,
+    CancelDownload,
+    LocalRunner,
+    LocalState,
+    UnloadRule,
+    must_unload,
+    plan_next_action,
+)
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
     ACTIVE_TASK_STATUSES,
@@ -141,8 +149,9 @@ class _DebouncedStatus:
 class Reconciler:
     """Tracks local runners and tasks, reports their status and runs the planner. Makes no cluster-wide decisions."""
 
-    def __init__(self, node_id: str) -> None:
+    def __init__(self, node_id: str, unload_rule: UnloadRule = must_unload) -> None:
         self.local = LocalState(node_id)
+        self._unload_rule = unload_rule
         self.admitted_tasks: dict[str, AdmittedTask] = {}
         self._debounced: dict[str, _DebouncedStatus] = {}
         self._reported_status: dict[str, RunnerStatus] = {}
@@ -358,7 +367,8 @@ class Reconciler:
                 # record, and `_attempts` covers those that the state does not reflect yet.
                 attempt = max(0, state.index, self._attempts.get(action.runner_id, -1) + 1)
                 self._attempts[action.runner_id] = attempt
-                local.runners[action.runner_id] = LocalRunner(action.runner_id, instance, attempt)
+                runner = LocalRunner(action.runner_id, instance, attempt, must_unload=self._unload_rule)
+                local.runners[action.runner_id] = runner
             case DownloadModel():
                 local.downloading.add(action.model_id)
             case ConnectToGroup() | LoadModel() | StartWarmup() | Shutdown():
