@@ -332,11 +332,17 @@ def format_floods(statistics: reports.Statistics, logs: Sequence[str]) -> Iterat
 
 def format_rerun(item: reports.Rerun) -> Iterator[str]:
     """Report that a rerun matched its recording, or show the first input whose effects differ."""
-    if (difference := item["difference"]) is None:
+    if item["difference"] is None:
         yield f"{format_count(item['inputs'], 'input')}, no difference"
-        return
+    else:
+        yield from _format_input_difference(item["difference"], item["version"])
+    if item["placements"] == "recorded":
+        yield "placement decisions were taken as recorded, because an older release made them"
+
+
+def _format_input_difference(difference: reports.InputDifference, version: str) -> Iterator[str]:
     location = f"input {difference['input']} (line {difference['line']}) at {difference['at']}"
-    yield f"{location} differs from the recording made by version {item['version']}: {difference['type']}"
+    yield f"{location} differs from the recording made by version {version}: {difference['type']}"
     yield from (f"  {name}: {_format_truncated(value)}" for name, value in difference["fields"].items())
     for value in difference["changes"]:
         yield f"effects.{value['path']}"

@@ -12,6 +12,7 @@ from typing import Any, BinaryIO, NamedTuple, cast
 
 from pydantic import TypeAdapter, ValidationError
 
+from exo_cli import __version__
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError, NotFoundError, UsageError
 from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.hints import quote
@@ -120,6 +121,8 @@ class _Line(NamedTuple):
 def rerun_recording(path: str) -> Result[Rerun]:
     """Replay a recording, and return the input count, first difference and exit code (10 if effects differ).
 
+    The placement decisions of an older release are taken as recorded.
+
     Raises:
         NotFoundError: The file does not exist.
         BadDataError: The file is not a recording, has a newer format, or is corrupt before its last line.
@@ -136,7 +139,8 @@ def rerun_recording(path: str) -> Result[Rerun]:
             header, state = decode_recording_header(first.bytes)
         except BadLineError as error:
             raise _bad_line_error(name, 1, error) from None
-        replayer = RecordingReplayer(header, state)
+        is_older = header.predates(__version__)
+        replayer = RecordingReplayer(header, state, checks_placements=not is_older)
         difference, torn_tail = _replay_steps(replayer, lines, name)
     item: Rerun = {
         "path": name,
@@ -144,6 +148,7 @@ def rerun_recording(path: str) -> Result[Rerun]:
         "version": header.version,
         "node_id": header.node_id,
         "inputs": replayer.steps,
+        "placements": "recorded" if is_older else "checked",
         "difference": None if difference is None else _serialize_difference(difference),
         "torn_tail": torn_tail,
     }

@@ -57,10 +57,24 @@ def test_rerun_json_has_expected_fields(exo, write_recording, lines):
             "version": "1",
             "node_id": "a",
             "inputs": len(lines) - 1,
+            "placements": "checked",
             "difference": None,
             "torn_tail": None,
         },
     }
+
+
+def test_rerun_of_an_older_release_says_that_placements_are_not_checked(exo, write_recording, lines, monkeypatch):
+    monkeypatch.setattr("exo_cli.engine.replay.debug_modes.__version__", "2")
+    notice = "placement decisions were taken as recorded, because an older release made them\n"
+    path = write_recording(*lines)
+    outcome = exo("replay", path, "--rerun")
+    assert (outcome.code, outcome.out, outcome.err) == (0, f"{len(lines) - 1} inputs, no difference\n{notice}", "")
+    assert json.loads(exo("replay", path, "--rerun", "-o", "json").out)["item"]["placements"] == "recorded"
+
+    outcome = exo("replay", write_recording(lines[0], replace_fields(lines[1], effects={})), "--rerun")
+    assert outcome.code == 10
+    assert outcome.out.endswith(notice)
 
 
 def test_changed_planner_rule_reports_the_diverging_input(exo, write_recording, lines, monkeypatch):

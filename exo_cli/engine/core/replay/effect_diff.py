@@ -31,8 +31,7 @@ def _mask_text(value: object) -> object:
         case {"type": "Refusal" | "Leave"}:
             masked.update(reason="", hint="")
         case {"nearest": dict(suggestion)}:
-            # The suggestions of 0.2.0 omit this flag.
-            suggestion.update(what="", command=str(suggestion.get("command")).replace(" --no-reschedule", ""))
+            suggestion["what"] = ""
         case {"type": "Note", "kind": kind, "fields": dict(fields)} if kind != "dropped":  # its `why` names a counter
             fields.update(why="", reason="")
         case {"type": "EndTask"}:

@@ -6,6 +6,7 @@ on; effect keys are sorted. The contents of misrouted data plane and control mes
 """
 
 import json
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
@@ -51,6 +52,7 @@ from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.lib.json_values import JsonChange, JsonObject
 from exo_cli.engine.core.protocol.log_format import MAX_LOG_LINE_BYTES, BadLineError, NewerFormatError
 from exo_cli.engine.core.protocol.messages import (
+    PROTOCOL_VERSION,
     ControlRequest,
     ControlResponse,
     Envelope,
@@ -60,6 +62,7 @@ from exo_cli.engine.core.protocol.messages import (
     Vote,
 )
 from exo_cli.engine.core.replay.effect_diff import diff_decisions
+from exo_cli.engine.core.replay.recorded_scheduler import RecordedScheduler
 from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -144,6 +147,20 @@ class RecordingHeader(FrozenModel):
     seeds: tuple[str, ...] = ()
     state: dict[str, object]
     voted: Vote = Vote()
+
+    def predates(self, version: str) -> bool:
+        """Return whether a release older than `version` made the recording.
+
+        The build does not count, because a rerun exists to show what a change to the source decides differently.
+        """
+        is_older_protocol = (self.facts.protocol or 1) < PROTOCOL_VERSION
+        return is_older_protocol or () < _parse_release(self.version) < _parse_release(version)
+
+
+def _parse_release(version: str) -> tuple[int, ...]:
+    """Return the leading numbers of a version, such as (0, 5, 0) for `0.5.0.dev1`; none if it has none."""
+    match = re.match(r"[0-9]{1,9}(\.[0-9]{1,9})*", version)
+    return tuple(map(int, match[0].split("."))) if match else ()
 
 
 class RecordedStep(FrozenModel):
@@ -319,8 +336,9 @@ class StepDifference:
 class RecordingReplayer:
     """Feeds recorded inputs to a fresh replica and compares the effects. `steps` counts the steps replayed."""
 
-    def __init__(self, header: RecordingHeader, state: State) -> None:
-        """Construct a replica with the recorded arguments."""
+    def __init__(self, header: RecordingHeader, state: State, *, checks_placements: bool = True) -> None:
+        """Construct a replica with the recorded arguments. Without `checks_placements`, it takes them as recorded."""
+        self._recorded_scheduler = None if checks_placements else RecordedScheduler()
         self.steps = 0
         self._handle_ids = ReplyHandleIds()
         self.replica = Replica(
@@ -332,6 +350,7 @@ class RecordingReplayer:
             version=header.version,
             seeds=header.seeds,
             last_vote=header.voted,
+            scheduler=self._recorded_scheduler,
         )
 
     def replay_step(self, step: RecordedStep, step_input: StepInput) -> StepDifference | None:
@@ -339,7 +358,12 @@ class RecordingReplayer:
         self.steps += 1
         if step.open_streams is not None:
             self.replica.context.open_streams = step.open_streams
-        changes = diff_decisions(step.effects, self._compute_effects(step, step_input))
+        if self._recorded_scheduler is not None:
+            self._recorded_scheduler.begin_step(step.effects)
+        actual = self._compute_effects(step, step_input)
+        if self._recorded_scheduler is not None:
+            self._recorded_scheduler.complete_results(actual)
+        changes = diff_decisions(step.effects, actual)
         return StepDifference(self.steps, step, changes) if changes else None
 
     def _compute_effects(self, step: RecordedStep, step_input: StepInput) -> JsonObject:

@@ -4,7 +4,7 @@ Scripts depend on class and key names: add keys, and rename only through `protoc
 """
 
 from collections.abc import Mapping
-from typing import Any, Generic, NotRequired, TypedDict, TypeVar
+from typing import Any, Generic, Literal, NotRequired, TypedDict, TypeVar
 
 from exo_cli.engine.core.invariants.findings import FindingJson, FindingRange
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -385,12 +385,16 @@ class InputDifference(TypedDict):
 
 
 class Rerun(TypedDict):
-    """The result of rerunning a recording and comparing its effects with the recorded ones."""
+    """The result of rerunning a recording and comparing its effects with the recorded ones.
+
+    `placements` is `recorded` if an older release made the recording, so that its placement decisions were not checked.
+    """
 
     path: str
     format: str
     version: str
     node_id: str
     inputs: int
+    placements: Literal["checked", "recorded"]
     difference: InputDifference | None
     torn_tail: str | None

@@ -46,7 +46,6 @@ def serialized_effects(text, *, code="c", command="c", kind="k", counter="c", ta
 
 def test_reworded_messages_do_not_diverge():
     assert diff_decisions(serialized_effects("old"), serialized_effects("new")) == ()
-    assert diff_decisions(serialized_effects("old"), serialized_effects("old", command="c --no-reschedule")) == ()
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,280 @@
+"""Placement decisions read from a recording, so that no release has to keep the planners of earlier ones.
+
+A recording has no list of decisions, so they are recovered from each step's effects:
+
+- A user command's events end with the record that carries its ID.
+- The master's own commands log no ID. Their events are recognized by type, at the log index where the master asks.
+- A rejection is the next `refused` entry of the journal.
+- A paused shard had to give up its memory if the step shuts its runner down.
+
+The replica still assigns the indexes, applies the events and answers the clients, and all of that is compared.
+"""
+
+import json
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from datetime import datetime
+from typing import Any, cast
+
+from pydantic import TypeAdapter, ValidationError
+
+from exo_cli.engine.core.desired_state import placement_status
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.events import (
+    DeleteReason,
+    Event,
+    InstanceCreated,
+    InstanceDeleted,
+    NodeDownloadProgress,
+    PlacementAdopted,
+    PlacementBlocked,
+    PlacementDeleted,
+    Record,
+    TaskStatusUpdated,
+)
+from exo_cli.engine.core.instance import Shard
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.commands import (
+    Command,
+    MoveInstance,
+    PlaceInstance,
+    ReconcilePlacement,
+    RestartInstance,
+)
+from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
+from exo_cli.engine.core.scheduler.scheduler import Scheduler
+from exo_cli.engine.core.state import State
+
+_RECORDS_ADAPTER = TypeAdapter(list[Record])
+
+
+class RecordedScheduler(Scheduler):
+    """Takes placement decisions from the effects given to `begin_step`, and decides all other commands itself."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._effects: JsonObject = {}
+        self._records: list[Record] | None = None
+        self._unclaimed_rejections: deque[Rejection] = deque()
+        self._rejections: dict[str, Rejection] = {}
+        self._eventless_ids: set[str] = set()
+        self._n_refused_moves = 0
+
+    def begin_step(self, effects: JsonObject) -> None:
+        """Set the recorded effects of the step that the replica runs next."""
+        self._effects, self._records, self._rejections = effects, None, {}
+        self._unclaimed_rejections = deque(_list_rejections(effects))
+
+    def complete_results(self, actual: JsonObject) -> None:
+        """Copy into `actual` why placement commands were rejected, or which instance made them unnecessary.
+
+        Only a command's result has these, and it can be sent several steps after the decision.
+        """
+        if not self._eventless_ids:
+            return
+        for result in _list_results(actual):
+            recorded = self._find_result(result["command_id"])
+            if recorded is not None and result["command_id"] in self._eventless_ids:
+                result.update({key: recorded[key] for key in ("refusal", "subject") if key in recorded})
+
+    # Commands
+
+    def decide(self, state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:
+        if command_id in self._rejections:
+            return self._rejections[command_id]
+        decision = self._decide_once(state, command, command_id, busy)
+        if isinstance(decision, Rejection):
+            self._rejections[command_id] = decision
+            if self._unclaimed_rejections:
+                self._unclaimed_rejections.popleft()
+        return decision
+
+    def _decide_once(self, state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:
+        match command:
+            case PlaceInstance():
+                return self._read_decision(state, command, command_id)
+            case RestartInstance():
+                return self._decide_restart(state, command, command_id)
+            case ReconcilePlacement():
+                return _match_reconciliation(state, self._next_events(state))
+            case MoveInstance():
+                return _match_move(self._next_events(state)) or self._next_rejection() or ()
+            case _:
+                return super().decide(state, command, command_id, busy)
+
+    def _decide_restart(self, state: State, command: RestartInstance, command_id: str) -> Decision:
+        """Read the decision if it reschedules, or if either release lacks the memory. Otherwise, make it again."""
+        if placement_status(state, command.instance_id).pending is not None:
+            return self._read_decision(state, command, command_id)
+        decision = super().decide(state, command, command_id)
+        was_infeasible = _is_infeasible(self._next_rejection()) and not self._find_events(state, command_id)
+        if was_infeasible or _is_infeasible(decision):
+            return self._read_decision(state, command, command_id)
+        return decision
+
+    def _read_decision(self, state: State, command: PlaceInstance | RestartInstance, command_id: str) -> Decision:
+        if events := self._find_events(state, command_id):
+            self._eventless_ids.discard(command_id)
+            return events
+        self._eventless_ids.add(command_id)
+        if self._was_noop(state, command, command_id):
+            return ()
+        return self._next_rejection() or ()
+
+    def _was_noop(self, state: State, command: PlaceInstance | RestartInstance, command_id: str) -> bool:
+        """Return whether a command without events succeeded, so that the next rejection is that of a later command."""
+        if (result := self._find_result(command_id)) is not None:
+            return result.get("status") == "committed"
+        if any(result.get("status") == "refused" for result in _list_results(self._effects)):
+            return True  # This step sends its rejections at once.
+        # A peer's batch is answered only after its append, so only the state can tell.
+        if isinstance(command, RestartInstance):
+            failures = state.failures.get(command.instance_id)
+            return command.instance_id in state.instances and not (failures and failures.terminal)
+        return bool(find_existing_instance(state, command) or find_retried_placement(state, command, command_id))
+
+    # Timing
+
+    def due_reconciliations(
+        self, state: State, is_reachable: Callable[[str], bool], now: float
+    ) -> Iterator[ReconcilePlacement]:
+        previous_index = None
+        while state.index != previous_index and (events := _match_reconciliation(state, self._next_events(state))):
+            previous_index = state.index
+            yield ReconcilePlacement(placement_id=_find_placement_id(events))
+
+    def due_moves(
+        self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
+    ) -> list[MoveInstance]:
+        instance_ids: list[str] = []
+        remaining = self._next_events(state)
+        while events := _match_move(remaining):
+            instance_ids.append(_find_moved_instance_id(events))
+            remaining = remaining[len(events) :]
+        for _ in filter(_is_infeasible, self._unclaimed_rejections):
+            # An earlier move took the memory. The journal names no instance, and a repeated ID would be a retry.
+            self._n_refused_moves += 1
+            instance_ids.append(f"refused-{self._n_refused_moves}")
+        return [MoveInstance(instance_id=instance_id, at=at) for instance_id in instance_ids]
+
+    def must_unload(self, state: State, shard: Shard) -> bool:
+        actions = _list_objects(self._effects.get("act"))
+        return any(each.get("type") == "Shutdown" and each.get("runner_id") == shard.runner_id for each in actions)
+
+    # The current step
+
+    def _next_records(self, state: State) -> list[Record]:
+        """Return the step's records that `state` does not have yet."""
+        if self._records is None:
+            self._records = _decode_records(self._effects)
+        return [record for record in self._records if record.index > state.index]
+
+    def _next_events(self, state: State) -> tuple[Event, ...]:
+        return tuple(record.event for record in self._next_records(state))
+
+    def _next_rejection(self) -> Rejection | None:
+        return self._unclaimed_rejections[0] if self._unclaimed_rejections else None
+
+    def _find_events(self, state: State, command_id: str) -> tuple[Event, ...]:
+        """Return the next events up to the one that completes a user command; none if the step has no such event."""
+        records = self._next_records(state)
+        for n_records, record in enumerate(records, 1):
+            if record.by.command_id == command_id:
+                return tuple(each.event for each in records[:n_records])
+        return ()
+
+    def _find_result(self, command_id: str) -> dict[str, Any] | None:
+        return next((each for each in _list_results(self._effects) if each.get("command_id") == command_id), None)
+
+
+def _is_infeasible(decision: Decision | None) -> bool:
+    return isinstance(decision, Rejection) and decision.code == "infeasible"
+
+
+# The events of the master's own commands. Each function returns a prefix of `events`, or nothing if it does not match.
+
+
+def _match_reconciliation(state: State, events: tuple[Event, ...]) -> tuple[Event, ...]:
+    if events and isinstance(events[0], PlacementAdopted | PlacementBlocked | PlacementDeleted):
+        return events[:1]
+    creation = _match_creation(events)
+    if not creation:
+        return ()
+    instance = cast("InstanceCreated", creation[-1]).instance
+    if instance.placement_id in state.pending_placements:
+        return creation
+    # Unlike a drain, a reconciliation deletes the instance that it replaces at once.
+    deletion = _match_deletion(events[len(creation) :])
+    if deletion and _find_moved_instance_id(deletion) == instance.replaces:
+        return (*creation, *deletion)
+    return ()
+
+
+def _match_move(events: tuple[Event, ...]) -> tuple[Event, ...]:
+    return _match_creation(events) or _match_deletion(events)
+
+
+def _match_creation(events: tuple[Event, ...]) -> tuple[Event, ...]:
+    """Match the retries of failed downloads, and then an `InstanceCreated`."""
+    for n_events, event in enumerate(events, 1):
+        if not isinstance(event, NodeDownloadProgress):
+            return events[:n_events] if isinstance(event, InstanceCreated) else ()
+    return ()
+
+
+def _match_deletion(events: tuple[Event, ...]) -> tuple[Event, ...]:
+    """Match the ends of tasks, and then the deletion of an instance that was moved or evicted."""
+    for n_events, event in enumerate(events, 1):
+        if not isinstance(event, TaskStatusUpdated):
+            is_move = isinstance(event, InstanceDeleted) and event.reason in {DeleteReason.MOVED, DeleteReason.EVICTED}
+            return events[:n_events] if is_move else ()
+    return ()
+
+
+def _find_placement_id(reconciliation: Sequence[Event]) -> str:
+    match reconciliation[0]:
+        case PlacementBlocked(placement_id=placement_id) | PlacementDeleted(placement_id=placement_id):
+            return placement_id
+        case PlacementAdopted(placement=placement):
+            return placement.placement_id
+        case _:
+            return next(each.instance.placement_id for each in reconciliation if isinstance(each, InstanceCreated))
+
+
+def _find_moved_instance_id(move: Sequence[Event]) -> str:
+    last = move[-1]
+    if isinstance(last, InstanceCreated):
+        return last.instance.replaces or last.instance.instance_id
+    return cast("InstanceDeleted", last).instance_id
+
+
+# Serialized effects. Malformed parts are skipped here, and the comparison then reports them.
+
+
+def _decode_records(effects: JsonObject) -> list[Record]:
+    try:
+        return _RECORDS_ADAPTER.validate_json(json.dumps(effects.get("append", [])))
+    except ValidationError:
+        return []
+
+
+def _list_rejections(effects: JsonObject) -> Iterator[Rejection]:
+    """Yield the decider's rejections in order. Those for a missing quorum or a premature join come before it runs."""
+    for entry in _list_objects(effects.get("note")):
+        match entry:
+            case {"kind": "refused", "fields": {"code": str(code), "reason": str(reason)}} if code != "unavailable":
+                yield Rejection(code, reason)
+            case _:
+                pass
+
+
+def _list_results(effects: JsonObject) -> Iterator[dict[str, Any]]:
+    """Yield the command results that a step sends to local clients and to peers."""
+    yield from _list_objects([response.get("answer") for response in _list_objects(effects.get("answer"))])
+    for message in _list_objects([effect.get("message") for effect in _list_objects(effects.get("send"))]):
+        yield from _list_objects(message.get("answers"))
+
+
+def _list_objects(value: object) -> list[dict[str, Any]]:
+    items = cast("list[object]", value) if isinstance(value, list) else []
+    return [cast("dict[str, Any]", item) for item in items if isinstance(item, dict)]
