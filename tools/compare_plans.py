@@ -68,37 +68,46 @@ def dry_run(node, model, params):
         return {"crash": repr(error)}
 
 
-def plan_cases(source, cache, filters):
-    """Return the answer to each selected case, by "HOUSEHOLD MODEL OPTION". Plan only those that are not cached."""
-    import exo_cli
+def list_cases(household, state, filters):
+    """Return the model and params of each selected case, by "HOUSEHOLD MODEL OPTION"."""
     from exo_cli.engine.store.catalogue import load_catalog
+
+    return {
+        f"{household} {entry.name} {option}": (entry.name, params)
+        for entry in load_catalog().values()
+        for option, params in OPTIONS.items()
+        if matches(entry.name, filters["model"]) and matches(option, filters["option"])
+        if is_sensible(option, entry, state)
+    }
+
+
+def answer_cases(node, cases, file, source_digest):
+    """Return the answer to each case. Plan only those that the cache `file` lacks for this source and household."""
+    inputs = [source_digest, node.state.hash(), OPTIONS]
+    saved = json.loads(file.read_text()) if file.exists() else {}
+    known = saved["answers"] if saved.get("inputs") == inputs else {}
+    if missing := [case for case in cases if case not in known]:
+        print(f"{file.parent.name}: planning {len(missing)} cases for {file.stem}", file=sys.stderr)
+        known |= {case: dry_run(node, *cases[case]) for case in missing}
+        temporary = file.with_suffix(f".{os.getpid()}")
+        temporary.write_text(json.dumps({"inputs": inputs, "answers": known}))
+        temporary.replace(file)
+    return {case: known[case] for case in cases}
+
+
+def plan_households(source, cache, filters):
+    import exo_cli
     from tests.support import stand_in_node
     from tests.support.households import HOUSEHOLDS
 
     assert Path(exo_cli.__file__).is_relative_to(source), f"imported {exo_cli.__file__} instead of {source}"
     files = sorted(path for path in (source / "exo_cli").rglob("*") if path.suffix in (".py", ".json"))
     digest = hashlib.sha256(b"".join(path.read_bytes() for path in (*files, Path(stand_in_node.__file__)))).hexdigest()
-    entries = [entry for entry in load_catalog().values() if matches(entry.name, filters["model"])]
-    options = [option for option in OPTIONS if matches(option, filters["option"])]
     answers = {}
-    for household in (name for name in HOUSEHOLDS if matches(name, filters["household"])):
-        node, file = stand_in_node.StandInNode(HOUSEHOLDS[household]()), cache / f"{household}.json"
-        inputs = [digest, node.state.hash(), OPTIONS]
-        saved = json.loads(file.read_text()) if file.exists() else {}
-        known = saved["answers"] if saved.get("inputs") == inputs else {}
-        cases = {
-            f"{household} {entry.name} {option}": (entry.name, OPTIONS[option])
-            for entry in entries
-            for option in options
-            if is_sensible(option, entry, node.state)
-        }
-        if missing := [case for case in cases if case not in known]:
-            print(f"{cache.name}: planning {len(missing)} cases for {household}", file=sys.stderr)
-            known |= {case: dry_run(node, *cases[case]) for case in missing}
-            temporary = file.with_suffix(f".{os.getpid()}")
-            temporary.write_text(json.dumps({"inputs": inputs, "answers": known}))
-            temporary.replace(file)
-        answers |= {case: known[case] for case in cases}
+    for name, make_state in HOUSEHOLDS.items():
+        if matches(name, filters["household"]):
+            node = stand_in_node.StandInNode(make_state())
+            answers |= answer_cases(node, list_cases(name, node.state, filters), cache / f"{name}.json", digest)
     return answers
 
 
@@ -145,18 +154,19 @@ class Plan(NamedTuple):
     speed: float | None
 
 
+def describe_split(item):
+    if shares := item.get("shares"):
+        return f"tensor {'+'.join(map(str, shares))}"
+    return f"layers {'+'.join(str(len(range(*shard['layers']))) for shard in item['shards'])}"
+
+
 def read_plan(item):
-    parts = item.get("reservations", [])
-    on_gpus = [part for part in parts if part["device_id"] != "cpu"]
-    n_layers = max(shard["layers"][1] for shard in item["shards"])
-    n_copies = len(item["shards"]) if item.get("shares") else 1
-    n_gpu_layers = sum(part["layers"][1] - part["layers"][0] for part in on_gpus)
+    on_gpus = [part for part in item.get("reservations", []) if part["device_id"] != "cpu"]
+    n_layers = sum(len(range(*shard["layers"])) for shard in item["shards"])
+    n_gpu_layers = sum(len(range(*part["layers"])) for part in on_gpus)
     n_ram_experts = sum(len(part["cpu_expert_layers"]) for part in on_gpus)
-    is_whole = n_gpu_layers >= n_layers * n_copies and not n_ram_experts
-    split = "+".join(
-        map(str, item.get("shares") or [shard["layers"][1] - shard["layers"][0] for shard in item["shards"]])
-    )
-    layers = f"tensor {split}" if item.get("shares") else f"layers {split}"
+    is_whole = n_gpu_layers >= n_layers and not n_ram_experts
+    layers = describe_split(item)
     if on_gpus and not is_whole:
         layers += f" ({n_gpu_layers} on GPUs, {n_ram_experts} with experts in RAM)"
     return Plan(
@@ -238,7 +248,7 @@ def print_differences(before, after, kinds, n_examples):
 def main(arguments):
     if arguments[:1] == ["--worker"]:
         source, cache, filters = json.loads(arguments[1])
-        json.dump(plan_cases(Path(source), Path(cache), filters), sys.stdout)
+        json.dump(plan_households(Path(source), Path(cache), filters), sys.stdout)
         return
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("base", help="the commit to compare with")
