@@ -1,4 +1,7 @@
-"""Incremental invariant checking, at a cost per event that is independent of the state size."""
+"""Incremental invariant checking, at a cost per event that is independent of the state size.
+
+The exception is the creation of an instance, which is checked against all reservations.
+"""
 
 from array import array
 from collections import Counter, deque

@@ -15,6 +15,7 @@ PERMANENT_KINDS = frozenset(
         "illegal_transition",
         "attempt_regression",
         "overwritten_instance",
+        "overcommitted_pool",
         "index_gap",
         "term_regression",
         "unknown_event",

@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 from exo_cli.engine.core.events import InstanceCreated, Record, RunnerStatusUpdated, TaskStatusUpdated
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, Finding, Key
+from exo_cli.engine.core.invariants.overcommitment import explain_overcommitment
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, is_valid_transition
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
@@ -53,20 +54,22 @@ def _check_task_transition(state: State, event: TaskStatusUpdated) -> SafetyViol
     return SafetyViolation("illegal_transition", ("task", event.task_id), reason, remedy, "exo node list")
 
 
-def _check_duplicate_instance(state: State, event: InstanceCreated) -> SafetyViolation | None:
-    if (instance_id := event.instance.instance_id) not in state.instances:
-        return None
-    reason = f"instance {instance_id} was created but already existed"
-    return SafetyViolation(
-        "overwritten_instance", ("instance", instance_id), reason, f"exo delete {quote(instance_id)}"
-    )
+def _check_new_instance(state: State, event: InstanceCreated) -> SafetyViolation | None:
+    instance_id = event.instance.instance_id
+    entity, remedy = ("instance", instance_id), f"exo delete {quote(instance_id)}"
+    if instance_id in state.instances:
+        reason = f"instance {instance_id} was created but already existed"
+        return SafetyViolation("overwritten_instance", entity, reason, remedy)
+    if excess := explain_overcommitment(state, event.instance):
+        return SafetyViolation("overcommitted_pool", entity, excess, remedy)
+    return None
 
 
 # Event types not listed here are valid in any state.
 SAFETY_CHECKS: Final[Mapping[type, Callable[[State, Any], SafetyViolation | None]]] = {
     RunnerStatusUpdated: _check_runner_transition,
     TaskStatusUpdated: _check_task_transition,
-    InstanceCreated: _check_duplicate_instance,
+    InstanceCreated: _check_new_instance,
 }
 
 

@@ -1,0 +1,59 @@
+"""Whether a logged instance exceeded a memory pool, as far as its log proves it."""
+
+from dataclasses import replace
+
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.placement.pools import NODE_LIMIT, RAM, Overcommitment, find_overcommitments
+from exo_cli.engine.core.state import State
+
+_POOL_NAMES = {RAM: "RAM", NODE_LIMIT: "memory under --max-memory"}
+
+
+def explain_overcommitment(state: State, instance: Instance) -> str | None:
+    """Name the pools that a new instance exceeds, given the state before its creation, or return None.
+
+    Only recorded reservations and reported budgets count. An instance without a placement, as in format 1 and upstream
+    logs, may have been forced.
+    """
+    if instance.placement is None or instance.placement.force or not _has_recorded_reservations(instance):
+        return None
+    others = {
+        instance_id: other
+        for instance_id, other in state.instances.items()
+        if _has_recorded_reservations(other) and not _is_moved_by(other, instance)
+    }
+    faults = [
+        _describe(state, excess)
+        for excess in find_overcommitments(replace(state, instances=others), instance)
+        if _is_certain(state, instance, excess)
+    ]
+    return f"instance {instance.instance_id} was placed without --force, but {'; '.join(faults)}" if faults else None
+
+
+def _has_recorded_reservations(instance: Instance) -> bool:
+    return all(shard.memory_bytes is not None for shard in instance.shards)
+
+
+def _is_moved_by(old: Instance, new: Instance) -> bool:
+    """Return whether the batch that creates `new` also deletes `old`.
+
+    The rescheduler does that, and sets `original_shards`. A drain keeps both instances for a while, and clears them.
+    The next record would not tell as reliably, because a torn write can lose the deletion.
+    """
+    return new.replaces == old.instance_id and new.placement is not None and new.placement.original_shards is not None
+
+
+def _is_certain(state: State, instance: Instance, excess: Overcommitment) -> bool:
+    facts = state.nodes[excess.node_id].facts
+    if facts.host is None and facts.model_memory_bytes is None:
+        return False  # The node's free memory excludes what its runners use, and that is unknown.
+    # A resumed instance is still loaded, so other programs taking memory during the pause is not the master's fault.
+    return not instance.is_resumed or excess.reserved_bytes > 0
+
+
+def _describe(state: State, excess: Overcommitment) -> str:
+    name = " ".join(state.nodes[excess.node_id].facts.name.split())[:40] or excess.node_id
+    pool = _POOL_NAMES.get(excess.pool, excess.pool)
+    needed, missing = format_bytes(excess.needed_bytes), format_bytes(excess.needed_bytes - excess.usable_bytes)
+    return f"it needs {needed} of {pool} on {name}, {missing} more than was available"
