@@ -160,9 +160,13 @@ class SimExecutor:
         return [reachable.get(endpoint) for endpoint in process.group]
 
     def _is_ring_open(self, process: SimRunner, name: str, member: SimRunner) -> bool:
-        """Return whether the link to the next rank works. A firewall refuses only new connections."""
+        """Return whether the link to `member` works, if `process` dials it. A firewall refuses only new connections."""
         links, size = self.world.links, len(process.instance.shards)
-        if member.rank != (process.rank + 1) % size:
+        if process.instance.uses_rpc:
+            dials_member = process.rank == 0 and member.rank != 0
+        else:
+            dials_member = member.rank == (process.rank + 1) % size
+        if not dials_member:
             return True
         if process.status == "Connecting" and (name in self.world.refusing or (links and name in links.firewalled)):
             return False

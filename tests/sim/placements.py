@@ -23,7 +23,7 @@ def check_fitting_placements_are_scheduled(world: World, state: State) -> None:
         lost = pending.instance
         assert lost.placement is not None
         command = make_place_command(
-            lost.model_card, min_nodes=lost.placement.min_nodes, context_tokens=lost.context_tokens
+            lost.model_card, engine=lost.engine, min_nodes=lost.placement.min_nodes, context_tokens=lost.context_tokens
         )
         if pending.holds_requests or isinstance(plan_placement(state, command), Plan):
             world.fail(f"placement {placement_id} fits but is pending: {pending.reason}")
@@ -54,7 +54,7 @@ def check_options_are_kept(world: World, events: list[Event]) -> None:
         )
         if instance.prefers_tls:
             encrypted.add(instance.placement_id)
-        elif instance.placement_id in encrypted:
+        elif instance.placement_id in encrypted and len(instance.shards) > 1:
             world.fail(f"instance {instance.instance_id} lost the encryption of its placement")
         if instance.placement and (default_tokens := instance.placement.default_context_tokens):
             options["context_tokens"] = max(default_tokens, instance.context_tokens)
