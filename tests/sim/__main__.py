@@ -1,7 +1,7 @@
 """Run the deterministic simulation: `SEED` traces one run, and `--seeds N` lists the failing seeds among N runs.
 
-The workload includes rescheduling, cordons, promotions, impairments and several links per pair of nodes. `--plain`
-omits them, as the mutation seeds require.
+The workload includes real model cards, shared hosts, GPUs, rescheduling, cordons, promotions, impairments and several
+links per pair of nodes. `--plain` omits them, as the mutation seeds require.
 """
 
 import argparse
@@ -28,16 +28,17 @@ def main() -> int:
     parser.add_argument(
         "--plain",
         action="store_true",
-        help="disable rescheduling, impairments, links, cordon, promote, strict mode and non-voters",
+        help="disable hardware, rescheduling, impairments, links, cordon, promote, strict mode and non-voters",
     )
     args = parser.parse_args()
     if (args.seed is None) == (args.seeds is None):
         parser.error("specify either a seed or --seeds N")
     seeds = [args.seed] if args.seed is not None else range(args.first, args.first + args.seeds)
     started_at, failed_seeds = time.perf_counter(), []
+    is_full = not args.plain
     for seed in seeds:
         try:
-            world = run(seed, admin_operations=not args.plain, links=not args.plain, impairments=not args.plain)
+            world = run(seed, admin_operations=is_full, links=is_full, impairments=is_full, hardware=is_full)
         except InvariantViolationError as error:
             failed_seeds.append(seed)
             print_trace(error.world, args.trace)  # type: ignore[attr-defined]

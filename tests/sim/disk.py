@@ -5,7 +5,8 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import Appended, AppendFailed, Input
-from exo_cli.engine.core.events import Record, TermStarted
+from exo_cli.engine.core.events import InstanceCreated, Record, TermStarted
+from exo_cli.engine.core.invariants.overcommitment import explain_overcommitment
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, decode_line, encode_header, encode_record
 from exo_cli.engine.core.protocol.messages import GetLogTail, LogRepair, LogTail, Vote
 from exo_cli.engine.core.reducer import apply
@@ -120,6 +121,8 @@ class Disk:
         if record.index != self.last_index + 1:
             self.world.fail(f"{self.node.name} writes index {record.index} after {self.last_index}")
         line, position = encode_record(record), (record.index, record.term)
+        if isinstance(record.event, InstanceCreated) and position not in self.world.log_lines:
+            self._check_memory(record.event)
         if (existing := self.world.log_lines.setdefault(position, line)) != line:
             self.world.fail(f"index {record.index} is {line!r} on {self.node.name} but {existing!r} elsewhere")
         previous_term = self.terms[-1] if self.terms else self.base_term
@@ -132,6 +135,11 @@ class Disk:
             self.world.fail(f"term {record.term} has two masters")
         self.lines.append(line)
         self.terms.append(record.term)
+
+    def _check_memory(self, event: InstanceCreated) -> None:
+        """Check an instance when its master writes it, so that logs that are later abandoned count too."""
+        if excess := explain_overcommitment(self.replay_log(), event.instance):
+            self.world.fail(f"overcommitted_pool: {excess}")
 
     def crash(self) -> None:
         """Simulate a torn write by persisting a random prefix of the pending records."""

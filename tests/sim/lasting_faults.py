@@ -8,12 +8,13 @@ from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.protocol.link_json import link_problem_items
 from exo_cli.engine.core.protocol.log_format import decode_line
 from exo_cli.engine.core.state import is_serving
+from tests.sim.hardware import find_card
 from tests.sim.impairments import IMPAIRMENTS, set_impairment
 from tests.sim.invariants import check_all
 from tests.sim.node import SimNode
 from tests.sim.workload import Clients, resolve_placement
 from tests.sim.world import InvariantViolationError, World
-from tests.support.builders import make_card, make_place_command
+from tests.support.builders import make_place_command
 
 DEADLINE_SECONDS = 30
 SETTLE_SECONDS = 20
@@ -47,7 +48,7 @@ class LastingFaults:
         self.run(6)
 
     def place(self, model: str, **options: object) -> None:
-        command = make_place_command(make_card(model), reschedule=True, **options)
+        command = make_place_command(find_card(self.world, model), reschedule=True, **options)
         self.clients.send(resolve_placement(self.nodes[0], command))
 
     def run(self, seconds: int) -> None:

@@ -8,6 +8,7 @@ from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS
 from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.protocol.commands import RestartInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
+from tests.sim.hardware import enable_hardware
 from tests.sim.invariants import check_all, get_pending_proposals
 from tests.sim.lasting_faults import run_lasting_faults
 from tests.sim.links import Links
@@ -55,11 +56,13 @@ def run(
     admin_operations: bool = False,
     links: bool = False,
     impairments: bool = False,
+    hardware: bool = False,
 ) -> World:
     """Simulate one seed, recording every node incarnation in `recording_dir` if given.
 
     With `links`, pairs of nodes have up to three links, which fail independently. With `impairments`, nodes are also
-    half broken, and every third seed has no other faults.
+    half broken, and every third seed has no other faults. With `hardware`, they have hosts and GPUs, and place the
+    catalog's cards; a seed's course then depends on the planner, so mutations pin seeds without it.
 
     Raises:
         InvariantViolationError: An invariant failed or the simulated code raised.
@@ -69,6 +72,8 @@ def run(
     if admin_operations:
         enable_admin_operations(world)
         enable_placements(world)
+    if hardware:
+        enable_hardware(world)
     is_calm = impairments and seed % 3 == 0
     if links:
         networks = Links(world, has_vpn=world.chance(0.5))

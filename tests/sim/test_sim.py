@@ -21,6 +21,11 @@ def test_invariants_hold_with_drains_and_leadership_transfers(seed):
     run(seed, admin_operations=True)
 
 
+@pytest.mark.parametrize("seed", [4, 5])
+def test_invariants_hold_when_models_compete_for_memory(seed):
+    run(seed, admin_operations=True, hardware=True)
+
+
 @pytest.mark.long
 def test_same_seed_produces_same_trace():
     assert run(7).format_trace(20000) == run(7).format_trace(20000)

@@ -21,14 +21,16 @@ from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
 from tests.sim.chats import SimChat
+from tests.sim.hardware import find_card, list_shared_hosts
 from tests.sim.impairments import IMPAIRMENTS, set_impairment
 from tests.sim.node import SimNode
 from tests.sim.world import World
-from tests.support.builders import MIB, make_card, make_place_command, make_task
+from tests.support.builders import make_place_command, make_task
 
 FAULT_KINDS = ("kill", "cut", "disk", "runner", "freeze", "files", "blackout", "wipe", "clock", "nothing")
 ADMIN_PROBABILITY = 0.15
 MODELS = ("good", "good", "other", "big", "bad-load", "bad-download")
+GGUF_MODELS = ("small-gguf", "moe-gguf")
 
 
 def resolve_placement(node: SimNode, command: PlaceInstance) -> PlaceInstance:
@@ -85,14 +87,14 @@ class Clients:
         return CordonNode(node_id=name, ends_after_seconds=rng.choice([None, None, 5.0]))
 
     def _make_place_command(self) -> PlaceInstance:
-        name = self.world.rng.choice(MODELS)
-        card = make_card(name, layer_bytes=(200 if name == "big" else 10) * MIB)
+        name = self.world.rng.choice(MODELS + GGUF_MODELS if self.world.has_hardware else MODELS)
         return make_place_command(
-            card,
-            engine=AUTO,
+            find_card(self.world, name),
+            engine="llamacpp" if name in GGUF_MODELS else AUTO,  # Only llama.cpp can size a card without headers.
             min_nodes=self.world.rng.randint(1, min(3, len(self.world.nodes))),
             new=self.world.chance(0.3),
             reschedule=self.world.chance(0.9) if self.world.has_placements else None,
+            context_tokens=self.world.rng.choice([None, 4096, 32_768]) if self.world.has_hardware else None,
         )
 
     def send(self, command: Command) -> None:
@@ -231,7 +233,7 @@ class FaultInjector:
             node.executor.crash(process)
 
     def schedule_impairments(self, until: float) -> None:
-        """Start up to three impairments at random times. Some last until `stop`."""
+        """Start up to three random impairments, and throttle nodes that share a host. Some last until `stop`."""
         world, rng = self.world, self.world.rng
         for _ in range(rng.randint(0, 3)):
             node, kind = rng.choice(list(world.nodes.values())), rng.choice(list(IMPAIRMENTS))
@@ -240,6 +242,12 @@ class FaultInjector:
             world.call_later(start, partial(set_impairment, node, kind, True))
             if start + seconds < until:
                 world.call_later(start + seconds, partial(set_impairment, node, kind, False))
+        # Placement avoids a throttled node, whose reservations must still count for its neighbors.
+        for names in list_shared_hosts(world):
+            if world.chance(0.7):
+                node = world.nodes[rng.choice(names)]
+                self._impairments.append((node, "cpu_throttled"))
+                world.call_later(rng.uniform(0, until / 2), partial(set_impairment, node, "cpu_throttled", True))
 
     def _change_address(self, node: SimNode) -> None:
         """Give the node a free address from a small pool, so that addresses pass from one node to another."""

@@ -65,6 +65,7 @@ class World:
         self.admin_operations = False
         self.has_placements = False
         self.has_impairments = False
+        self.has_hardware = False
         self.fallbacks: tuple[dict[str, str], ...] = ()
         self.has_permanent_errors = False
         self.recording_dir: Path | None = None
