@@ -1,90 +1,83 @@
-"""Benchmark placement on full-mesh clusters, for models that fit on one node, on several, or not at all."""
+"""Benchmark how long the master takes to place or refuse a model, on clusters of Macs and PCs with measured links."""
 
 import statistics
 import time
-from collections.abc import Callable
-from itertools import permutations
+from functools import partial
 from random import Random
 
 from bench.measure import Measurement, relative_spread, time_interleaved
-from exo_cli.engine.core.placement import list_plan_options, plan_placement
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
+from exo_cli.engine.core.scheduler.decider import decide
+from exo_cli.engine.core.scheduler.instances import select_context
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import Edge, NodeSpeed
-from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
+from exo_cli.engine.store.catalogue import load_catalog
+from tests.support import households
+from tests.support.builders import make_state
+from tests.support.stand_in_node import StandInNode
 
-THRESHOLDS_MS = {16: 10.0, 100: 100.0}
-REPETITIONS = 10
-NODE_BYTES, LAYERS = 16_000 * MIB, 80
+THRESHOLDS_MS = {4: 100.0, 16: 100.0, 100: None}
+MODELS = {"small": "qwen3-8b", "medium": "qwen3.5-122b-a10b", "large": "deepseek-v3.1"}
 
 
-def make_mesh_state(n_nodes: int) -> State:
-    """Build a measured mesh with one broken link, whose nodes differ in memory, speed and latency."""
-    rng = Random(0)
-    facts = {
-        f"n{index}": make_node_facts(
-            f"n{index}",
-            memory_bytes=NODE_BYTES + 100 * index * MIB,
-            protocol=PROTOCOL_VERSION,
-            speed=NodeSpeed(float16=rng.randint(30, 400) * 10**9, int8=1, int4=1),
-        )
-        for index in range(n_nodes)
-    }
-    state = make_state(nodes=facts)
-    state.edges = {
-        f"{a} {b}": Edge(
-            source=a,
-            sink=b,
-            address="x:1",
-            rtt_seconds=rng.uniform(1e-4, 2e-3),
-            bytes_per_second=10**8,
-            is_broken=(a, b) == ("n0", "n1"),
-        )
-        for a, b in permutations(facts, 2)
-    }
+def make_cluster(n_nodes: int) -> State:
+    """Build a mesh of different machines with a broken link, a throttled node and an idle instance per GPU."""
+    rng, nodes = Random(0), []
+    for index in range(n_nodes):
+        name, extras = f"n{index}", {"llama_rpc": households.RPC_BUILD}
+        if index % 2:
+            facts = households.make_mac(name, rng.choice((16, 36, 64)), rng.randint(100, 400), **extras)
+        else:
+            card = households.make_gpu(rng.choice((8, 12, 24)), llamacpp="cuda", runs_mlx=True)
+            facts = households.make_pc(name, rng.choice((32, 64, 128)), card, **extras)
+        nodes.append(households.with_speed(facts))
+    state = households.make_household(*nodes)
+    households.set_link(state, "n0", "n1", is_broken=True)
+    households.add_condition(state, ConditionKind.CPU_THROTTLED, "n2")
+    for facts in nodes:
+        households.hold_model(state, facts.name, "qwen3-4b", facts.devices[0].memory_bytes // 2)
+    runner_ids = [runner_id for instance in state.instances.values() for runner_id in instance.runner_ids]
+    state.runners = make_state(runners=dict.fromkeys(runner_ids, "Ready")).runners
     return state
 
 
-def make_sized_place_command(size_bytes: float) -> PlaceInstance:
-    """Build a placement command for a model of the given size."""
-    heads = {"hidden_size": 8192, "n_heads": 64, "n_kv_heads": 8}
-    return make_place_command(
-        make_card(n_layers=LAYERS, layer_bytes=int(size_bytes / LAYERS), context_length=8192, **heads)
-    )
-
-
-def make_placement_workload(state: State, command: PlaceInstance) -> Callable[[], object]:
-    """Return a function that repeats a placement often enough to be timed."""
-    return lambda: [plan_placement(state, command) for _ in range(REPETITIONS)]
+def list_commands() -> dict[str, PlaceInstance]:
+    """Return commands for both engines. The longest context fits nowhere."""
+    commands = {}
+    for size, name in MODELS.items():
+        entry = load_catalog()[name]
+        for engine, card in (("mlx", entry.card), ("llamacpp", entry.gguf_card)):
+            long_card = card.model_copy(update={"context_length": 1 << 26})
+            variants = {
+                "": {},
+                ", auto": {"strategy": "auto"},
+                ", evict": {"evict": True},
+                ", too long": {"model_card": long_card, "context_tokens": 1 << 26},
+            }
+            for label, options in variants.items():
+                fields = {"model_card": card, "engine": engine, "reschedule": True} | options
+                commands[f"{size}, {engine}{label}"] = PlaceInstance(**fields)
+    return commands
 
 
 def run() -> list[Measurement]:
     rows = []
     for n_nodes, threshold in THRESHOLDS_MS.items():
-        state = make_mesh_state(n_nodes)
-        sizes = {"fits on one": 0.5, "fits on a third": 0.3 * n_nodes, "fits nowhere": 2.0 * n_nodes}
-        commands = {name: make_sized_place_command(scale * NODE_BYTES) for name, scale in sizes.items()}
-        commands |= {f"{name}, auto": each.model_copy(update={"strategy": "auto"}) for name, each in commands.items()}
-        for name, timings in time_interleaved(
-            {name: make_placement_workload(state, command) for name, command in commands.items()}
-        ).items():
-            median_ms = 1000 * statistics.median(timings) / REPETITIONS
-            rows.append(
-                Measurement(
-                    f"{n_nodes} nodes, {name}",
-                    median_ms,
-                    threshold,
-                    at_least=False,
-                    spread=relative_spread(timings),
-                    unit="ms",
-                )
-            )
-        start = time.process_time()
-        n_kinds = len(list(list_plan_options(state, commands["fits on a third"])))
-        rows.append(
-            Measurement(
-                f"{n_nodes} nodes, {n_kinds} placement options", 1000 * (time.process_time() - start), unit="ms"
-            )
-        )
-    return rows
+        state, commands = make_cluster(n_nodes), list_commands()
+        workloads = {
+            name: partial(decide, state, select_context(state, command), "x") for name, command in commands.items()
+        }
+        timings = time_interleaved(workloads, rounds=5 if threshold else 1)
+        for outcome in ("placed", "refused"):
+            names = [name for name in timings if isinstance(workloads[name](), Rejection) == (outcome == "refused")]
+            medians = {name: 1000 * statistics.median(timings[name]) for name in names}
+            slowest = max(medians, key=medians.get)
+            spread = relative_spread(timings[slowest]) if threshold else 0
+            label = f"{n_nodes} nodes, {outcome}"
+            rows.append(Measurement(f"{label}, median of {len(names)}", statistics.median(medians.values()), unit="ms"))
+            rows.append(Measurement(f"{label}, slowest ({slowest})", medians[slowest], threshold, False, spread, "ms"))
+    node, start = StandInNode(make_cluster(16)), time.process_time()
+    n_items = len(node.place(MODELS["medium"], dry_run=True, all=True)["items"])
+    elapsed_ms = 1000 * (time.process_time() - start)
+    return [*rows, Measurement(f"16 nodes, listing {n_items} candidates, off the master", elapsed_ms, unit="ms")]

@@ -192,6 +192,13 @@ class Host(OutputPrinter):
         choice = offer_model(self.console, client, purpose, default)
         return choice and choice._replace(name=normalize_model_name(choice.name))
 
+    def plan(self, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
+        """Return the instance that `place` would create or reuse, without changing anything."""
+        from exo_cli.engine.client.placement import call_place
+
+        request: rpc.PlaceParams = {**params, "dry_run": True}
+        return call_place(client, rpc.place(**request))["item"]
+
     def place(self, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
         """Place a model, report the placement on stderr and return the instance, which may not be ready yet."""
         from exo_cli.engine.client.placement import call_place

@@ -34,14 +34,7 @@ def build_place_params(
         NotFoundError: the plan file does not exist.
         BadDataError: the plan file is invalid.
     """
-    given = {"model": "MODEL"} if model else {}
-    given |= {key: option.flag_for(flags[key]) for key, option in _OPTIONS.items() if option.is_set(flags[key])}
-    given |= {"every": "--all"} if flags["every"] else {}
-    winner = "--plan" if plan else given.get("layers")
-    for key in [key for key in given if plan or (winner and key in {"nodes", "min_nodes"})]:
-        if key not in implicit:
-            raise UsageError(f"{given[key]} cannot be used with {winner}", _HELP_HINT)
-        flags = flags | {key: None}
+    flags = _drop_conflicts(model, plan, flags, implicit)
     if flags["every"] and not flags["dry_run"]:
         raise UsageError("--all requires --dry-run", "exo place MODEL --dry-run --all")
     params: JsonObject = {"dry_run": flags["dry_run"], **({"all": True} if flags["every"] else {})}
@@ -50,6 +43,23 @@ def build_place_params(
     if not model:
         raise UsageError("MODEL is missing", "exo place smollm2")
     return {"model": normalize_model_name(model), **parse_option_flags(flags), **params}
+
+
+def _drop_conflicts(model: str | None, plan: str | None, flags: JsonObject, implicit: Collection[str]) -> JsonObject:
+    """Unset the implicit values that `--plan` or `--layers` overrides. Raises UsageError for a typed one."""
+    given = {"model": "MODEL"} if model else {}
+    given |= {key: option.flag_for(flags[key]) for key, option in _OPTIONS.items() if option.is_set(flags[key])}
+    given |= {"every": "--all"} if flags["every"] else {}
+    if plan:
+        winner, conflicts = "--plan", list(given)
+    elif "layers" in given:
+        winner, conflicts = given["layers"], [key for key in given if key in {"nodes", "min_nodes"}]
+    else:
+        return flags
+    for key in conflicts:
+        if key not in implicit:
+            raise UsageError(f"{given[key]} cannot be used with {winner}", _HELP_HINT)
+    return flags | dict.fromkeys(conflicts)
 
 
 def load_plan(file: str) -> JsonObject:
@@ -76,9 +86,7 @@ ModelArgument = Annotated[
     ),
 ]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the placement plan without applying it.")]
-AllPlansOption = Annotated[
-    bool, typer.Option("--all", help="With --dry-run, list all plans with their speed or blocker.")
-]
+AllPlansOption = Annotated[bool, typer.Option("--all", help="With --dry-run, list every candidate, and why it lost.")]
 PlanFileOption = Annotated[
     str | None,
     typer.Option("--plan", metavar="FILE", help="Apply a plan from --dry-run -o json if still valid; - reads stdin."),
@@ -131,7 +139,7 @@ def _show_plans(host: Host, reply: rpc.Placement) -> None:
     if (items := reply.get("items")) is not None:
         _print_warnings(host, cast("rpc.Instance", reply))
         if host.format in TABLE_FORMATS and not (host.console.on_terminal or host.fields):
-            # Scripts expect one row per strategy and node count, and `auto` may add a second one.
+            # Scripts expect one row per strategy and node count, which is the first.
             rows: dict[object, rpc.PlanOption] = {}
             for entry in items:
                 rows.setdefault((entry.get("strategy"), entry.get("n_nodes")), entry)

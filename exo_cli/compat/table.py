@@ -53,6 +53,7 @@ MOVED_MODULES = {
     "exo_cli.engine.core.gguf": "exo_cli.engine.core.models.gguf_header",
     "exo_cli.engine.core.history": "exo_cli.engine.core.replay.history",
     "exo_cli.engine.core.placement.capabilities": "exo_cli.engine.core.placement.capability_match",
+    "exo_cli.engine.core.placement.pools": "exo_cli.engine.core.placement.ledger",
     "exo_cli.engine.core.protocol.link_views": "exo_cli.engine.core.protocol.link_json",
     "exo_cli.engine.core.protocol.views": "exo_cli.engine.core.protocol.instance_json",
     "exo_cli.engine.core.scheduler.migration": "exo_cli.engine.core.scheduler.request_migration",
@@ -142,7 +143,7 @@ RENAMED: dict[str, dict[str, str | tuple[str, dict[str, str]]]] = {
         "draft_name": ("display_value", {"draft": "value"}),
     },
     "exo_cli.engine.core.placement.memory": {
-        name: f"exo_cli.engine.core.placement.pools:{name}"
+        name: f"exo_cli.engine.core.placement.ledger:{name}"
         for name in ("NodeMemory", "has_failed_permanently", "headroom_bytes", "node_memory", "spare_cache_bytes")
     },
     "exo_cli.engine.core.invariants.findings": {

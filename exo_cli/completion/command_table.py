@@ -463,7 +463,7 @@ TABLE: "dict[str, Any]" = {
    'commands': {},
    'options': {
     '--dry-run': ('Show the placement plan without applying it', None),
-    '--all': ('With --dry-run, list all plans with their speed or blocker', None),
+    '--all': ('With --dry-run, list every candidate, and why it lost', None),
     '--plan': ('Apply a plan from --dry-run -o json if still valid; - reads stdin', 'file'),
     '--wait': ('Wait until the instance is ready', None),
     '--no-wait': ('Wait until the instance is ready', None),

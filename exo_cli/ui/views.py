@@ -166,6 +166,14 @@ def _format_prediction(item: rpc.PlanOption) -> str:
     return (f"{rate:g}" if rate else format_cell(None)) + (" (auto)" if item.get("is_auto") else "")
 
 
+def _format_variant(item: rpc.PlanOption) -> str:
+    return format_cell(item.get("engine")).partition(":")[0]
+
+
+def _format_verdict(item: rpc.PlanOption) -> str:
+    return "chosen" if item.get("is_chosen") else format_cell(item.get("lost_because"))
+
+
 def _format_links(item: rpc.PlanOption | rpc.Instance) -> str:
     """Summarize a ring by its interfaces, lowest bandwidth and longest round trip: `en0,en5 940 Mbit/s 0.4 ms`."""
     links: Sequence[Item] = item.get("links") or ()
@@ -315,6 +323,7 @@ PLACEMENT_OPTION = RenamedKind(
     "strategy",
     "strategy",
     (
+        Column("ENGINE", _format_variant, terminal_only=True, hides_if_empty=True),
         Column("STRATEGY", field_formatter("strategy")),
         Column("NODES", field_formatter("n_nodes")),
         Column("PLACEMENT", field_formatter("nodes"), elastic=True, role=Role.NODE),
@@ -322,6 +331,7 @@ PLACEMENT_OPTION = RenamedKind(
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("REQUIRED", size_formatter("needed_bytes")),
         Column("BLOCKER", field_formatter("why_not"), elastic=True, role=Role.MESSAGE),
+        Column("VERDICT", _format_verdict, elastic=True, role=Role.MESSAGE, terminal_only=True),
         Column("TOKENS/S", _format_prediction, terminal_only=True),
         Column("LINKS", _format_links, elastic=True, terminal_only=True),
     ),
@@ -405,6 +415,7 @@ def format_placement(item: rpc.Instance) -> str:
         return f"{format_cell(item.get('model'))}: pending ({format_cell(item.get('progress'))})"
     original = item.get("shortened_from_tokens")
     note = f" (shortened from {format_cell(original)} to fit in memory)" if original else ""
+    note += ", one request at a time" if item.get("max_concurrent_requests") == 1 else ""
     return (
         f"{format_cell(item.get('model'))}: on {format_cell(item.get('nodes'))}{_format_shares(item)}, "
         f"{format_cell(item.get('context_tokens'))} tokens of context{note}"

@@ -98,11 +98,8 @@ def _place_best(host: Host, client: Client, request: ModelRequest, placed: rpc.I
     """Place the wanted context or, unless the user chose it, the best that the model and the memory allow."""
     choice: rpc.ContextLimit = {"context_tokens": request.wanted_tokens, "kv_bits": request.kv_bits}
     while True:  # Each refusal shortens the context or shrinks the cache.
-        params: rpc.PlaceParams = {"model": request.model, "context_tokens": choice["context_tokens"], "evict": True}
-        if choice["kv_bits"]:  # Null would override a preset's.
-            params["kv_bits"] = choice["kv_bits"]
         try:
-            return host.place(client, params)
+            return host.place(client, _build_params(request, _keep_on_gpu(host, client, request, choice)))
         except UsageError as error:
             if not isinstance(max_tokens := error.details.get("context_length"), int):
                 raise
@@ -119,9 +116,31 @@ def _place_best(host: Host, client: Client, request: ModelRequest, placed: rpc.I
             return placed
         if best is None:
             raise _explain_refusal(refusal, request, limits)
-        cache = f" with the KV cache quantized to {best['kv_bits']} bits" if best["kv_bits"] else ""
-        host.console.info(f"warning: {cause}; using {best['context_tokens']} tokens{cache}")
+        _warn_of_limit(host, cause, best)
         choice = best
+
+
+def _build_params(request: ModelRequest, limit: rpc.ContextLimit) -> rpc.PlaceParams:
+    params: rpc.PlaceParams = {"model": request.model, "context_tokens": limit["context_tokens"], "evict": True}
+    if limit["kv_bits"]:  # Null would override a preset's.
+        params["kv_bits"] = limit["kv_bits"]
+    return params
+
+
+def _keep_on_gpu(host: Host, client: Client, request: ModelRequest, limit: rpc.ContextLimit) -> rpc.ContextLimit:
+    """Return a smaller context or cache that the agent can work with, if `limit` would move the model to a CPU."""
+    if request.context_tokens:
+        return limit
+    planned = host.plan(client, _build_params(request, limit))
+    if (best := _choose_limit(request, planned.get("gpu_alternative", {}).get("contexts", []))) is None:
+        return limit
+    _warn_of_limit(host, f"{limit['context_tokens']} tokens of context do not fit the GPU", best)
+    return best
+
+
+def _warn_of_limit(host: Host, cause: str, limit: rpc.ContextLimit) -> None:
+    cache = f" with the KV cache quantized to {limit['kv_bits']} bits" if limit["kv_bits"] else ""
+    host.console.info(f"warning: {cause}; using {limit['context_tokens']} tokens{cache}")
 
 
 def _choose_limit(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> rpc.ContextLimit | None:

@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.placement.pools import node_memory
+from exo_cli.engine.core.placement.ledger import node_memory
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
 from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until

@@ -12,11 +12,12 @@ from mlx._distributed_utils import config, launch
 from mlx._distributed_utils.common import Host, Hostfile
 
 from exo_cli.engine.core.errors import InfeasibleError
-from exo_cli.engine.core.placement import choose_plan, list_plan_options
-from exo_cli.engine.core.placement.explain import suggest_alternative
+from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.scheduler.drainer import plan_replacement
+from exo_cli.engine.core.scheduler.placement_advice import suggest_alternative
 from exo_cli.engine.core.scheduler.placement_policy import resolve_transport
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.planner import plan_next_action
 from exo_cli.engine.core.tasks import ConnectToGroup
 from exo_cli.engine.core.topology import NodeSpeed
@@ -34,6 +35,7 @@ from tests.support.builders import (
     make_state,
 )
 from tests.support.fake_macs import PROFILER, TRIANGLE, tool_outputs
+from tests.support.machines import list_options
 
 
 def detect(outputs, version="26.2", **options):
@@ -109,7 +111,7 @@ def test_placement_uses_only_a_full_mesh():
 def test_listed_plans_can_use_rdma():
     speed = NodeSpeed(float16=10**12, int8=10**12, int4=10**12)
     state = make_state(nodes={name: make_node_facts(name, rdma=mac(name).rdma, speed=speed) for name in "ab"})
-    options = list(list_plan_options(state, make_place_command(transport="rdma")))
+    options = list(list_options(state, make_place_command(transport="rdma")))
     assert {option.strategy for option in options if not option.why_not} == {"tensor"}
     assert [option.strategy for option in options if option.is_auto] == ["tensor"]
 
@@ -118,7 +120,7 @@ def test_suggested_pipeline_does_not_ask_for_rdma():
     sizes = {"a": 32_000 * MIB, "b": 1000 * MIB}
     nodes = {name: make_node_facts(name, memory_bytes=size, rdma=mac(name).rdma) for name, size in sizes.items()}
     command = resolve_transport(make_place_command(make_card(layer_bytes=1000 * MIB), transport="rdma"))
-    suggestion = suggest_alternative(make_state(nodes=nodes), command).command
+    suggestion = suggest_alternative(make_state(nodes=nodes), PlacementRequest.for_command(command)).command
     assert ("--strategy pipeline" in suggestion, "--transport" in suggestion) == (True, False)
 
 

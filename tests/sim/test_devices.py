@@ -4,7 +4,7 @@ import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
-from exo_cli.engine.core.placement.pools import MemoryPools
+from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.protocol.commands import CordonNode
 from exo_cli.engine.core.scheduler import rescheduler
 from exo_cli.engine.core.state import is_serving
@@ -40,7 +40,7 @@ def test_nodes_on_one_host_never_reserve_the_same_memory():
         place(cluster, "qwen3-30b-a3b", via=index, nodes=(node.name,), new=True)
     first, second = (instance.shards[0] for instance in cluster.settle())
     assert (bool(first.devices), bool(second.devices)) == (True, False)
-    pools = MemoryPools(cluster.nodes[0].replica.state)
+    pools = Ledger(cluster.nodes[0].replica.state)
     assert pools.ram("n0").usable_bytes == pools.ram("n1").usable_bytes
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from exo_cli.engine.core.links import rank_addresses
 from exo_cli.engine.core.placement import choose_plan
-from exo_cli.engine.core.placement.feasibility import find_broken_links
+from exo_cli.engine.core.placement.connectivity import find_broken_links
 from exo_cli.engine.core.protocol.commands import CordonNode, SetKeepAlive, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.protocol.link_json import link_items, link_problem_items

@@ -7,12 +7,10 @@ from exo_cli.engine.store.catalogue import load_catalog
 from tests.sim.impairments import set_impairment
 from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients, resolve_placement
-from tests.sim.world import InvariantViolationError
 from tests.support.builders import make_place_command
 from tests.support.households import make_pc
 
 
-@pytest.mark.xfail(raises=InvariantViolationError, reason="placement removes the avoided node from the state")
 @pytest.mark.parametrize("fault", ["throttled", "unreachable"])
 def test_avoided_node_keeps_its_reservations(fault):
     cluster, shared = Cluster(3), make_pc("shared", 32)

@@ -19,13 +19,13 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
 from tests.sim.chats import SimChat
 from tests.sim.hardware import find_card, list_shared_hosts
 from tests.sim.impairments import IMPAIRMENTS, set_impairment
 from tests.sim.node import SimNode
 from tests.sim.world import World
 from tests.support.builders import make_place_command, make_task
+from tests.support.machines import resolve_engine
 
 FAULT_KINDS = ("kill", "cut", "disk", "runner", "freeze", "files", "blackout", "wipe", "clock", "nothing")
 ADMIN_PROBABILITY = 0.15
@@ -35,7 +35,7 @@ GGUF_MODELS = ("small-gguf", "moe-gguf")
 
 def resolve_placement(node: SimNode, command: PlaceInstance) -> PlaceInstance:
     """Apply the placement policy to the node's own view of the cluster, as the `place` RPC does."""
-    return resolve_command(node.replica.state, command, ModelFacts(), ModelFacts(), has_secret=True)
+    return resolve_engine(node.replica.state, command)
 
 
 @dataclass

@@ -44,7 +44,9 @@ def check_node(params, folder):
     from exo_cli.engine.core.instance import Instance
     from exo_cli.engine.core.placement import format_place_command
     from exo_cli.engine.core.scheduler.instances import decide_place, matching_instances, replacement_command
-    from exo_cli.engine.rpc.handlers.instances import build_place_command, plan_item
+    from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
+    from exo_cli.engine.rpc.handlers.instances import plan_item
+    from exo_cli.engine.rpc.handlers.placement_resolver import ResolvedPlacement, build_place_command
     from exo_cli.engine.store.presets import Preset, PresetStore
     from exo_cli.schemas.generate import render_schema_files
     from tests.support.builders import make_card, make_instance, make_state
@@ -55,7 +57,8 @@ def check_node(params, folder):
     with pytest.raises(UsageError, match="--beams: Input should be less than or equal to 9"):
         build(beam_width=10)
     assert format_place_command(build()) == "exo place tiny --beams 4"
-    item = plan_item(make_state(), build(), "tiny")
+    resolved = ResolvedPlacement("tiny", PlacementRequest.for_command(build()), build(), params, {})
+    item = plan_item(make_state(), resolved, build())
     assert (item["beam_width"], item["request"]["beam_width"]) == (4, 4)
 
     [created] = decide_place(make_state(), build(), "x", ())

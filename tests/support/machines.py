@@ -1,11 +1,15 @@
 """Invented facts of machines with GPUs, and placement of real models' headers on them."""
 
 from exo_cli.engine.core.devices import Device, Host
+from exo_cli.engine.core.errors import Rejection, rejection_to_error
 from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.scheduler.instances import select_context
-from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
+from exo_cli.engine.core.scheduler.placement_advice import add_advice
+from exo_cli.engine.core.scheduler.placement_candidates import list_plan_options
+from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, choose_variant
 from tests.support.builders import make_node_facts
 from tests.support.real_width_ggufs import read_real_width_model
 
@@ -44,12 +48,39 @@ def make_unified_machine(name, ram_gib, gpu_gib, backend="metal", **overrides):
     return make_machine(name, ram_gib, device, **overrides)
 
 
-def resolve_real_model(state, name, **options):
-    """Return the command that a node submits for `exo place NAME.gguf`."""
+def resolve_engine(state, command, headers=(), **fields):
+    """Return the command with the engine that a node chooses, or raise why none can take it."""
+    variant = choose_variant(state, PlacementRequest(command, [ModelFormat(command.model_card, headers)], **fields))
+    if variant.error:
+        raise variant.error
+    return variant.command
+
+
+def plan_with_advice(state, command, request=None):
+    """Return the master's plan, or its rejection with the advice and the first hint of the node that asked."""
+    plan = plan_placement(state, command)
+    if not isinstance(plan, Rejection):
+        return plan
+    error = add_advice(rejection_to_error(plan), state, request or PlacementRequest.for_command(command))
+    return Rejection(error.code, error.message, error.hints[0], error.exit_code, error.details)
+
+
+def list_options(state, command):
+    return list_plan_options(state, PlacementRequest.for_command(command))
+
+
+def request_real_model(name, **options):
+    """Return the request of `exo place NAME.gguf`."""
     card, headers = read_real_width_model(name)
     command = PlaceInstance(model_card=card, **{"engine": "auto"} | options)
-    return select_context(state, resolve_command(state, command, ModelFacts(headers), ModelFacts(), has_secret=True))
+    return PlacementRequest(command, [ModelFormat(card, headers)])
+
+
+def resolve_real_model(state, name, **options):
+    """Return the command that a node submits for `exo place NAME.gguf`."""
+    request = request_real_model(name, **options)
+    return select_context(state, resolve_engine(state, request.command, request.formats[0].headers))
 
 
 def plan_real_model(state, name, **options):
-    return plan_placement(state, resolve_real_model(state, name, **options))
+    return plan_with_advice(state, resolve_real_model(state, name, **options), request_real_model(name, **options))

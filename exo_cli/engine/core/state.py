@@ -6,6 +6,7 @@ state and only the reducer mutates it, so call `copy()` to retain a snapshot.
 
 import hashlib
 import json
+from collections.abc import Callable
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import datetime
 from typing import TypeVar, cast, dataclass_transform
@@ -181,8 +182,12 @@ class State:
 
     @property
     def protocol(self) -> int:
-        """The members' peer protocol. A decision that changed depends on it, so that older recordings still rerun."""
+        """The newest peer protocol among the members."""
         return max((node.facts.protocol or 1 for node in self.nodes.values()), default=1)
+
+    def all_nodes(self) -> dict[str, Node]:
+        """Return the nodes whose runners may hold memory."""
+        return self.nodes
 
     def is_sole_member(self, node_id: str) -> bool:
         """Return whether the cluster has no member or voter other than `node_id`. Lost nodes may still be voters."""
@@ -247,6 +252,25 @@ class State:
         """Return the SHA-256 of the state's canonical JSON (sorted keys, no whitespace, no timestamps)."""
         text = json.dumps(strip_unhashed_fields(self.dump()), sort_keys=True, separators=(",", ":"), ensure_ascii=False)
         return hashlib.sha256(text.encode()).hexdigest()
+
+
+@dataclass(slots=True)
+class _ReachableView(State):
+    silent_nodes: dict[str, Node] = field(default_factory=dict[str, Node])
+
+    def all_nodes(self) -> dict[str, Node]:
+        return self.nodes | self.silent_nodes
+
+
+def with_reachable_nodes(state: State, is_reachable: Callable[[str], bool]) -> State:
+    """Return a view to decide on, in which the nodes that are about to time out are members no more.
+
+    They stay in `all_nodes`, because their reservations still take the memory of any node on the same host.
+    """
+    view = _ReachableView(**{entry.name: getattr(state, entry.name) for entry in fields(State)})
+    view.silent_nodes = {node_id: node for node_id, node in state.nodes.items() if not is_reachable(node_id)}
+    view.nodes = {node_id: node for node_id, node in state.nodes.items() if node_id not in view.silent_nodes}
+    return view
 
 
 ADAPTER: TypeAdapter[State] = TypeAdapter(State)

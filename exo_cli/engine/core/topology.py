@@ -13,6 +13,8 @@ from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, omitted_if_unset
 
 MAX_ENDPOINTS = 16
+UNKNOWN_BUILD = "unknown"
+"""The `LlamaRpcFacts.build` of a llama.cpp that reports neither a build number nor a commit."""
 RING_PORTS = range(7110, 7130)
 Impairment = Literal["mtu", "lossy", "slow"]
 

@@ -14,7 +14,7 @@ from exo_cli.engine.core.consensus.effects import Input, RunnerChanged
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.placement.engines import engine_name, runs_on_cpu
-from exo_cli.engine.core.placement.pools import spare_cache_bytes
+from exo_cli.engine.core.placement.ledger import spare_cache_bytes
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus

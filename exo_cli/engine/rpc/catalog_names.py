@@ -1,26 +1,42 @@
-"""Resolve a catalog name to one of its formats, the MLX conversion or the GGUF file. The core makes the choice."""
+"""Resolve a catalog name to one of its formats, the MLX conversion or the GGUF file. The planner makes the choice."""
 
 import logging
+import re
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, Rejection, UnavailableError, UsageError
+from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.hints import quote
-from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement import Plan, choose_plan
-from exo_cli.engine.core.placement.capability_match import dedicated_engine
+from exo_cli.engine.core.placement import without_instances
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.scheduler.model_format import FormatChoice, choose_format
+from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
+from exo_cli.engine.core.scheduler.placement_request import (
+    PlacementRequest,
+    find_placed_variant,
+    list_variants,
+    plan_variants,
+)
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
 from exo_cli.engine.store.locations import find_gguf_file
 
 _LOG = logging.getLogger(__name__)
+_PRECISION_SUFFIX = re.compile(r"-(\d+bit|bf16|fp16)$")
+
+
+class FormatChoice(NamedTuple):
+    """The model to use, why if that is the GGUF file, and the model to use instead if it cannot be obtained."""
+
+    model_id: str
+    reason: str | None = None
+    fallback_id: str | None = None
 
 
 class ResolvedName(NamedTuple):
@@ -41,28 +57,76 @@ async def find_entry(node: ModelHost, name: str) -> CatalogEntry | None:
     return None if await trio.to_thread.run_sync(is_local) else entry
 
 
+def list_entry_formats(entry: CatalogEntry, stored_ids: Collection[str] = ()) -> list[ModelFormat]:
+    """Return the catalog's estimates of an entry's formats, which need no request to the hub."""
+    cards = filter(None, (entry.card, entry.gguf_card))
+    return [ModelFormat(card, is_stored=card.model_id in stored_ids) for card in cards]
+
+
+def build_entry_request(entry: CatalogEntry, command: PlaceInstance, stored_ids: Collection[str]) -> PlacementRequest:
+    """Return the request for an entry in any of its formats, with the options of a command."""
+    return PlacementRequest(command, list_entry_formats(entry, stored_ids))
+
+
 def choose_entry_format(
     state: State, entry: CatalogEntry, command: PlaceInstance, stored_ids: Collection[str]
 ) -> FormatChoice:
-    """Choose the format of any entry, for a command with its card."""
-    card = entry.gguf_card
-    return choose_format(state, command, card, stored_ids) if card else FormatChoice(entry.repository)
+    """Return the format that an instance already has, or else the one of the best plan."""
+    request = build_entry_request(entry, command, stored_ids)
+    if placed := find_placed_variant(state, list_variants(state, request)):
+        model_id = placed.format.card.model_id
+        return FormatChoice(model_id, "it is already placed" if model_id == entry.gguf else None)
+    winner, *losers = plan_variants(state, request)
+    model_id = winner.variant.format.card.model_id
+    if not losers:
+        return FormatChoice(model_id, "llama.cpp runs only GGUF files" if model_id == entry.gguf else None)
+    [loser] = losers
+    if model_id == entry.repository:
+        return FormatChoice(model_id, fallback_id=entry.gguf if loser.variant.format.is_stored else None)
+    reason = f"the MLX conversion {loser.explain_loss(winner)}"
+    return FormatChoice(model_id, reason, entry.repository if loser.fitting_plan else None)
 
 
-def plan_entry(
-    state: State,
-    entry: CatalogEntry,
-    engine: str,
-    stored_ids: Collection[str],
-    context_tokens: int | None = None,
-    kv_bits: int | None = None,
-) -> Plan | Rejection:
-    """Plan an entry in the format that its name means, without asking the hub."""
-    options = {"context_tokens": context_tokens, "kv_bits": kv_bits}
-    command = copy_with(PlaceInstance(model_card=entry.card, engine=engine), options)
-    if entry.gguf_card and choose_entry_format(state, entry, command, stored_ids).model_id == entry.gguf:
-        return choose_plan(state, copy_with(command, {"model_card": entry.gguf_card, "engine": "llamacpp"}))
-    return choose_plan(state, copy_with(command, {"engine": dedicated_engine(entry.card) or "mlx"}))
+def _choose_default_format(state: State, entry: CatalogEntry, engine: str, stored_ids: Collection[str]) -> FormatChoice:
+    """Choose for a command that places nothing. What else runs at the moment must not change what it downloads."""
+    others = [each for each in state.instances.values() if each.model_card.model_id not in entry.model_ids]
+    command = PlaceInstance(model_card=entry.card, engine=engine)
+    return choose_entry_format(without_instances(state, others), entry, command, stored_ids)
+
+
+async def add_related_formats(node: ModelHost, name: str, request: PlacementRequest) -> PlacementRequest:
+    """Add to the request for one catalog format the other that `name` can mean, and files that might fit instead.
+
+    Those are the other format, if `name` does not cover it, and then the smaller quantizations, largest first.
+    """
+    [own] = request.formats
+    entries = load_catalog().values()
+    if (entry := next((each for each in entries if own.card.model_id in each.model_ids), None)) is None:
+        return request
+    available_ids = await list_available(node, entry)
+    own = replace(own, is_stored=own.card.model_id in available_ids)
+    others = [each for each in list_entry_formats(entry, available_ids) if each.card.model_id != own.card.model_id]
+    smaller = [model for each in _list_smaller_entries(entry) for model in list_entry_formats(each)]
+    if await find_entry(node, name):
+        return replace(request, formats=[own, *others], name=name, substitutes=smaller)
+    return replace(request, formats=[own], substitutes=[*others, *smaller])
+
+
+def _list_smaller_entries(entry: CatalogEntry) -> list[CatalogEntry]:
+    model = _PRECISION_SUFFIX.sub("", entry.name)
+    relatives = (each for each in load_catalog().values() if _PRECISION_SUFFIX.sub("", each.name) == model)
+    smaller = (each for each in relatives if each.storage_bytes < entry.storage_bytes)
+    return sorted(smaller, key=lambda each: -each.storage_bytes)
+
+
+async def list_available(node: ModelHost, entry: CatalogEntry) -> list[str]:
+    """Return an entry's formats that need no download from the hub, because this node has them or they are placed."""
+    return [*await _list_stored(node, entry), *list_placed_ids(node.state)]
+
+
+def list_placed_ids(state: State) -> set[str]:
+    """Return the models whose files some node has, or is fetching."""
+    return {instance.model_card.model_id for instance in desired_instances(state)}
 
 
 async def resolve_catalog_name(
@@ -77,9 +141,20 @@ async def resolve_catalog_name(
     """
     if (entry := await find_entry(node, name)) is None:
         return ResolvedName(name)
-    command = await build_command(entry.card) if build_command else _build_default_command(node, entry)
-    stored_ids = await _list_stored(node, entry)
-    choice = choose_entry_format(node.state, entry, command, stored_ids)
+    state, stored_ids = node.state.copy(), await list_available(node, entry)
+    if build_command is None:
+        choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, node.engine_name(None), stored_ids)
+    else:
+        command = await build_command(entry.card)
+        choice = await trio.to_thread.run_sync(choose_entry_format, state, entry, command, stored_ids)
+    return await _obtain_format(node, entry, choice, stored_ids)
+
+
+async def _obtain_format(
+    node: ModelHost, entry: CatalogEntry, choice: FormatChoice, stored_ids: Collection[str]
+) -> ResolvedName:
+    """Return the name of the chosen format, or of its fallback if only that can be obtained."""
+    name = entry.name
     model_id, note = choice.model_id, choice.reason and f"{name} is {choice.model_id} here, because {choice.reason}"
     if choice.fallback_id and model_id not in stored_ids and (error := await _try_resolve(node, model_id)):
         model_id = choice.fallback_id
@@ -102,18 +177,13 @@ async def _try_resolve(node: ModelHost, model_id: str) -> ExoError | None:
     return None
 
 
-def _build_default_command(node: ModelHost, entry: CatalogEntry) -> PlaceInstance:
-    """Return the request that `exo place NAME` makes."""
-    return PlaceInstance(model_card=entry.card, engine=node.engine_name(None))
-
-
 async def resolve_stored_name(node: ModelHost, name: str) -> str:
     """Like `resolve_catalog_name`, but choose among the formats that this machine has, complete or not."""
     if (entry := await find_entry(node, name)) is None:
         return name
     stored_ids = await _list_stored(node, entry, with_partial=True)
     if len(stored_ids) > 1:
-        stored_ids = [choose_entry_format(node.state, entry, _build_default_command(node, entry), stored_ids).model_id]
+        stored_ids = [_choose_default_format(node.state, entry, node.engine_name(None), stored_ids).model_id]
     return next((model_id for model_id in stored_ids if model_id != entry.repository), name)
 
 

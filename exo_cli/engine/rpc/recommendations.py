@@ -11,10 +11,12 @@ from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.placement import Plan, without_instances
 from exo_cli.engine.core.placement.capability_match import served_capabilities
 from exo_cli.engine.core.placement.context_length import default_context_plan
-from exo_cli.engine.core.placement.rough_speed import guess_tokens_per_second
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.placement_advice import assume_gpu_builds
+from exo_cli.engine.core.scheduler.placement_request import plan_request
 from exo_cli.engine.core.state import Node, State
-from exo_cli.engine.rpc.catalog_names import plan_entry
+from exo_cli.engine.rpc.catalog_names import build_entry_request
 from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
 
 LAUNCH_CONTEXT_TOKENS, MIN_AGENT_CONTEXT_TOKENS = 65_536, 40_960
@@ -114,6 +116,22 @@ class Recommender:
             gain += f", or models up to {largest.name} ({format_bytes(largest.storage_bytes)})"
         return items, f"one more node like {name} would {gain}"
 
+    def describe_unused_cards(self) -> Iterator[str]:
+        """Yield a note for each card that llama.cpp cannot use, and then what a GPU build of it would gain."""
+        cards = [
+            (node.facts.name, device)
+            for node in self.state.nodes.values()
+            for device in node.facts.devices
+            if not device.llamacpp_name and not device.shares_ram
+        ]
+        for name, device in cards:
+            subject = "no engine can" if device.is_idle else "llama.cpp cannot"
+            yield f"{subject} use {device.device_id} on {name}; exo doctor there says what to install"
+        if cards:
+            upgraded = replace(self, state=assume_gpu_builds(self.state))
+            if (item := upgraded.recommend("agent")) and _is_better(item, self.recommend("agent")):
+                yield f"with a GPU build of llama.cpp, an agent would get {item['name']}"
+
     def _add_machine(self) -> tuple[str, "Recommender"]:
         """Return the name of the node with the most memory, and a recommender for a cluster with a copy of it."""
         nodes = (node.facts for node in self.state.nodes.values())
@@ -131,14 +149,22 @@ class Recommender:
         return next((entry for entry in by_size if self._plan(entry, PURPOSES["chat"], _Options())), None)
 
     def _list_fitting(self, purpose: str) -> Iterator[rpc.Recommendation]:
+        """Yield the candidates that fit, in order. For an agent, which prefills a lot, those on a CPU come last."""
+        deferred = list[rpc.Recommendation]()
         for name, options in PURPOSES[purpose].candidates:
-            if plan := self._plan(entry := load_catalog()[name], PURPOSES[purpose], options):
-                yield self._describe(purpose, entry, options, plan)
+            if (plan := self._plan(entry := load_catalog()[name], PURPOSES[purpose], options)) is None:
+                continue
+            item = self._describe(purpose, entry, options, plan)
+            if purpose == "agent" and not plan.uses_gpu:
+                deferred.append(item)
+            else:
+                yield item
+        yield from deferred
 
     def _plan(self, entry: CatalogEntry, purpose: _Purpose, options: _Options) -> Plan | None:
         """Return the plan for a command, if it fits the memory and the disks and serves the purpose."""
-        plan = plan_entry(self.state, entry, self.engine, self.stored_ids, *options)
-        if not isinstance(plan, Plan) or plan.missing_bytes:
+        command = copy_with(PlaceInstance(model_card=entry.card, engine=self.engine), options._asdict())
+        if (plan := plan_request(self.state, build_entry_request(entry, command, self.stored_ids))) is None:
             return None
         plan = default_context_plan(plan)
         card, first = plan.problem.card, self.state.nodes[plan.node_ids[0]].facts
@@ -156,7 +182,6 @@ class Recommender:
             limit = {"context_tokens": plan.context_tokens, "kv_bits": options.kv_bits}
             context = "" if plan.context_tokens == LAUNCH_CONTEXT_TOKENS else f" --context {plan.context_tokens}"
             command += f"{context} --kv-bits {options.kv_bits}"
-        speed = estimate_entry_speed(entry, plan)
         return {
             "purpose": purpose,
             "name": entry.name,
@@ -165,18 +190,12 @@ class Recommender:
             "local": card.model_id in self.stored_ids,
             "n_nodes": len(plan.shards),
             "context_tokens": plan.context_tokens,
-            "tokens_per_second": speed and float(f"{speed:.2g}"),
+            "tokens_per_second": plan.tokens_per_second,
             "options": limit,
             "command": command,
             "caveat": _find_agent_caveat(plan) if purpose == "agent" else None,
             "with_node_like": None,
         }
-
-
-def estimate_entry_speed(entry: CatalogEntry, plan: Plan) -> float | None:
-    """Return the tokens per second of a plan for a catalog model, or None if it is unknown or generates no text."""
-    is_generative = entry.card.supports("completion")
-    return guess_tokens_per_second(plan, entry.active_fraction, entry.routed_fraction) if is_generative else None
 
 
 def _find_agent_caveat(plan: Plan) -> str | None:

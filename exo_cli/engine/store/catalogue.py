@@ -63,24 +63,8 @@ class CatalogEntry:
     @property
     def routed_fraction(self) -> float:
         """The fraction of a layer's experts used per token; 0 without experts."""
-        n_routed, n_experts = self._count_experts()
-        return n_routed / max(1, n_experts)
-
-    @property
-    def active_fraction(self) -> float:
-        """The fraction of a layer's weights used per token; below 1 for a mixture of experts."""
-        n_routed, n_experts = self._count_experts()
-        if not n_experts:
-            return 1.0
-        expert = 3 * self._get_size("moe_intermediate_size", "intermediate_size")
-        attention = 2 * self.card.head_dim * (self.card.n_heads + self.card.n_kv_heads)
-        dense = attention + expert * self._get_size("n_shared_experts")
-        return (dense + expert * n_routed) / (dense + expert * n_experts)
-
-    def _count_experts(self) -> tuple[int, int]:
-        """Return how many experts a token uses, and how many a layer has."""
         n_experts = self._get_size("num_experts", "n_routed_experts", "num_local_experts")
-        return self._get_size("num_experts_per_tok", "top_k_experts"), n_experts
+        return self._get_size("num_experts_per_tok", "top_k_experts") / max(1, n_experts)
 
     def _get_size(self, *keys: str) -> int:
         config = get_text_config(self.config)

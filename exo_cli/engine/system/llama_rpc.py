@@ -6,14 +6,13 @@ import shutil
 from functools import lru_cache
 from pathlib import Path
 
-from exo_cli.engine.core.topology import LlamaRpcFacts
+from exo_cli.engine.core.topology import UNKNOWN_BUILD, LlamaRpcFacts
 from exo_cli.engine.system.llama_server import file_stamp, run_listing
 from exo_cli.engine.system.node_options import TRUST_LOCAL_USERS_ENV
 from exo_cli.engine.system.private_network import PrivateNetwork, SharedNetwork, has_private_networks
 
 _PROGRAM_NAMES = ("ggml-rpc-server", "rpc-server", "llama-rpc-server")
 _VERSION = re.compile(r"version: (?:\S+ \(build )?(\d{1,9})(?:, commit | \()(\w{1,7})")
-UNKNOWN_BUILD = "unknown"
 
 
 def find_rpc_server(llama_server: Path) -> Path | None:

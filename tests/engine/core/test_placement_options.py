@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import exo_cli
-from exo_cli.engine.core.placement.explain import format_place_command, place_params
+from exo_cli.engine.core.placement.command_line import format_place_command, place_params
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from tests.support.builders import make_card, make_instance, make_place_command
 from tests.support.fake_rpc_server import HELLO, reply_with
@@ -32,8 +32,8 @@ def test_logged_options_keep_their_released_position():
 def test_an_option_is_named_in_few_files():
     files = [path for package in ("exo_cli", "exo_serve") for path in (ROOT / package).rglob("*.py")]
     # These choose a value that fits, instead of passing the option on.
-    choosers = ("placement/context_limits.py", "placement/explain.py", "protocol/rpc/*.py", "launch/*.py")
-    choosers += ("rpc/recommendations.py", "rpc/catalog_names.py")
+    choosers = ("scheduler/placement_advice.py", "placement/reports.py", "protocol/rpc/*.py", "launch/*.py")
+    choosers += ("rpc/recommendations.py",)
     others = [path for path in files if not any(map(path.match, choosers))]
     assert 0 < sum("kv_bits" in path.read_text("utf-8") for path in others) <= 10
 

@@ -5,7 +5,7 @@ import numpy as np
 
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.architectures import needs_split_check
-from exo_cli.engine.core.placement.cuts import align_to_cuts
+from exo_cli.engine.core.placement.proposers.cuts import align_to_cuts
 from exo_cli.engine.core.strategies import pipeline
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore
 from exo_cli.engine.inference.mlx.loading import loader

@@ -6,10 +6,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.scheduler.placement_policy import unmeasured_nodes
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.node.speed_probe import SpeedProbe
-from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
+from exo_cli.engine.rpc.handlers.speed import SpeedHandlers, list_unmeasured_nodes
 from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 
@@ -65,7 +64,7 @@ async def test_failed_measurement_is_not_repeated(paths, program):
 def test_only_placements_that_depend_on_speed_measure_it(layer_mib, options, expected):
     state = make_state(nodes={name: make_node_facts(name) for name in "abc"})
     command = make_place_command(make_card(layer_bytes=layer_mib * MIB), **options)
-    assert unmeasured_nodes(state, command, lists_all=False) == expected
+    assert list_unmeasured_nodes(state, command, lists_all=False) == expected
 
 
 async def test_placement_outlives_stuck_and_unreachable_nodes(autojump_clock):

@@ -10,8 +10,7 @@ from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.scheduler.model_format import choose_format
-from exo_cli.engine.rpc.catalog_names import resolve_catalog_name
+from exo_cli.engine.rpc.catalog_names import choose_entry_format, resolve_catalog_name
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.rpc.names import serves_model
@@ -43,7 +42,7 @@ def choose(state, name="qwen3-8b", stored=(), **options):
     entry = load_catalog()[name]
     command = PlaceInstance(model_card=entry.card, **{"engine": "auto"} | options)
     stored_ids = [entry.model_ids[kind == "gguf"] for kind in stored]
-    return "gguf" if choose_format(state, command, entry.gguf_card, stored_ids).model_id == entry.gguf else "mlx"
+    return "gguf" if choose_entry_format(state, entry, command, stored_ids).model_id == entry.gguf else "mlx"
 
 
 def plan_instance(state, card, engine):
@@ -55,11 +54,11 @@ def plan_instance(state, card, engine):
     [
         (["amd"], "qwen3-8b", {}, "gguf"),
         (["amd"], "qwen3-8b", {"stored": ["mlx"]}, "gguf"),
-        (["amd"], "qwen3-235b-a22b-2507", {}, "gguf"),  # Its refusal suggests --mmap-experts.
+        (["amd"], "qwen3-235b-a22b-2507", {"mmap_experts": True}, "gguf"),
         (["amd"], "qwen3-8b", {"engine": "mlx"}, "mlx"),
         (["amd", "cpu"], "qwen3-8b", {"min_nodes": 2}, "mlx"),
         (["amd"], "qwen3.6-27b", {"draft": "mtp"}, "mlx"),
-        (["amd", "mac"], "qwen3-8b", {}, "mlx"),
+        (["amd", "mac"], "qwen3-8b", {}, "gguf"),  # The card is assumed to be much faster.
         (["amd", "mac"], "qwen3-8b", {"nodes": ("amd",)}, "gguf"),
         (["nvidia"], "qwen3-8b", {}, "mlx"),
         (["nvidia"], "qwen3-8b", {"context_tokens": 40960}, "gguf"),
@@ -79,11 +78,13 @@ def test_format_follows_the_options_and_then_the_gpus(machines, name, options, e
     assert choose(state_of(*machines), name, **options) == expected
 
 
-def test_other_models_do_not_change_the_format():
+async def test_other_models_change_the_format_of_a_placement_but_not_of_a_download(tmp_path):
     other = plan_instance(state_of("nvidia"), load_catalog()["llama3.1-8b"].card, "mlx")
-    state = state_of("nvidia", instances=[other])
-    assert choose_plan(state, PlaceInstance(model_card=ENTRY.card, context_tokens=8192)).missing_bytes
-    assert choose(state) == "mlx"
+    node = make_node(tmp_path, "nvidia")
+    node.state = state_of("nvidia", instances=[other])
+    assert choose_plan(node.state, PlaceInstance(model_card=ENTRY.card, context_tokens=8192)).missing_bytes
+    assert choose(node.state) == "gguf"
+    assert await resolve_catalog_name(node, ENTRY.name) == (ENTRY.name, None)
 
 
 def test_placed_format_keeps_the_name():
@@ -129,7 +130,7 @@ async def test_model_commands_agree_on_the_gguf_file(tmp_path):
     node, folder, other = make_node(tmp_path, "amd"), store_gguf(tmp_path), store_mlx(tmp_path)
     handlers, params = LocalModelHandlers(node), {"model": "qwen3-8b"}
     pulled = (await handlers.pull_model(params, None))["item"]
-    assert pulled["format_note"] == f"qwen3-8b is {ENTRY.gguf} here, because only llama.cpp can use the GPU"
+    assert pulled["format_note"] == f"qwen3-8b is {ENTRY.gguf} here, because the MLX conversion runs mostly on CPUs"
     assert pulled["path"] == (await handlers.models(params, None))["items"][0]["path"] == str(folder)
     fits = (await ModelSearchHandlers(node).fit_models({"words": "qwen3-8b"}, None))["items"]
     assert {item["name"]: item["model"] for item in fits}["qwen3-8b"] == ENTRY.gguf
@@ -146,7 +147,7 @@ async def test_offline_node_uses_the_stored_format_with_a_warning(tmp_path):
     store_mlx(tmp_path)
     name, note = await resolve_catalog_name(node, "qwen3-8b")
     assert name == "qwen3-8b"
-    assert note.startswith(f"warning: using {ENTRY.repository} instead of {ENTRY.gguf}, although only llama.cpp")
+    assert note.startswith(f"warning: using {ENTRY.repository} instead of {ENTRY.gguf}, although the MLX conv")
 
 
 async def test_missing_gguf_file_is_replaced_only_by_a_conversion_that_fits(tmp_path):

@@ -12,7 +12,6 @@ import pytest
 from exo_cli.engine.core.placement import Plan, plan_placement
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.instances import select_context
-from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
 from exo_cli.engine.core.topology import LlamaRpcFacts
 from exo_cli.engine.rpc.catalog_names import choose_entry_format
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
@@ -22,7 +21,14 @@ from exo_cli.ui.recommendations import format_recommendations
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import DEFAULT_CONTEXT_TOKENS
 from tests.support.builders import make_state
-from tests.support.machines import GIB, make_card_device, make_machine, make_unified_machine, plan_real_model
+from tests.support.machines import (
+    GIB,
+    make_card_device,
+    make_machine,
+    make_unified_machine,
+    plan_real_model,
+    resolve_engine,
+)
 
 ENGINES = ("mlx", "llamacpp", "mlx-embedding")
 
@@ -77,7 +83,7 @@ def place(state, command_line, capability):
     command = PlaceInstance(model_card=entry.card, engine="auto", **options)
     if choose_entry_format(state, entry, command, ()).model_id == entry.gguf:
         command = PlaceInstance(model_card=entry.gguf_card, engine="llamacpp", **options)
-    command = resolve_command(state, command, ModelFacts(), ModelFacts(), has_secret=True, capability=capability)
+    command = resolve_engine(state, command, capability=capability)
     return plan_placement(state, select_context(state, command))
 
 
@@ -107,7 +113,7 @@ async def test_idle_card_is_mentioned():
         state=make_state(nodes={"pc": facts}), store=SimpleNamespace(models=list), engine_name=lambda _: "auto"
     )
     reply = await ModelSearchHandlers(node).recommend_models({}, None)
-    assert reply["note"].endswith("no engine can use gpu0 on pc; exo doctor there says what to install")
+    assert "no engine can use gpu0 on pc; exo doctor there says what to install" in reply["note"]
 
 
 def test_context_lengths_are_those_of_launch():

@@ -12,7 +12,7 @@ import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.placement import plan_placement
-from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_engine
+from exo_cli.engine.core.scheduler.placement_policy import ModelFormat, resolve_command
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.system import hardware as probe
 from exo_cli.engine.system.hardware import (
@@ -157,8 +157,8 @@ def test_real_probe_detects_mlx_cpu(tmp_path):
 
 
 def check_architecture(command):
-    facts = ModelFacts(is_known_to_mlx_lm=probe.supports_architecture(command.model_card.family))
-    assert resolve_engine(make_state(), command, facts) == command
+    model = ModelFormat(command.model_card, is_known_to_mlx_lm=probe.supports_architecture(command.model_card.family))
+    assert resolve_command(make_state(), command, model, has_secret=False) == command
 
 
 @pytest.mark.parametrize("architecture", ["llama", "gpt2", "mamba", "phi-msft", "lille-130m"])

@@ -6,11 +6,11 @@ import pytest
 
 from exo_cli.api import ExoError
 from exo_cli.engine.core.errors import Rejection, rejection_to_error
-from exo_cli.engine.core.placement import plan_placement
-from exo_cli.engine.rpc.handlers.instances import build_place_command
+from exo_cli.engine.rpc.handlers.placement_resolver import build_place_command
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, prepare_instance
 from tests.engine.core.placement.test_context_limits import CARD, make_cluster
+from tests.support.machines import plan_with_advice
 
 
 def launch(agent, fitting_tokens, *, placed_tokens=None, max_tokens=131_072, **options):
@@ -18,12 +18,12 @@ def launch(agent, fitting_tokens, *, placed_tokens=None, max_tokens=131_072, **o
     card, warnings = CARD.model_copy(update={"context_length": max_tokens}), []
 
     def place(_client, params):
-        plan = plan_placement(make_cluster(fitting_tokens), build_place_command(params, card, "mlx", []))
+        plan = plan_with_advice(make_cluster(fitting_tokens), build_place_command(params, card, "mlx", []))
         if isinstance(plan, Rejection):
             raise rejection_to_error(plan)
         return {**params, "status": "ready"}
 
-    host = SimpleNamespace(place=place, console=SimpleNamespace(info=warnings.append))
+    host = SimpleNamespace(place=place, plan=place, console=SimpleNamespace(info=warnings.append))
     instances = [{"instance_id": "i", "context_tokens": placed_tokens, "status": "ready"}] if placed_tokens else []
     item = prepare_instance(host, None, ModelRequest(AGENTS[agent], "llama", **options), instances)
     return item["context_tokens"], item.get("kv_bits"), "\n".join(warnings)

@@ -38,7 +38,7 @@ from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
 from exo_cli.engine.core.scheduler.decider import orphan_cleanup_commands, reject_no_quorum
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
-from exo_cli.engine.core.scheduler.rescheduler import with_reachable_nodes
+from exo_cli.engine.core.state import with_reachable_nodes
 
 # How long a deleted instance's runner has to report its shutdown before the master reports it instead.
 SETTLE_SECONDS = 30.0
@@ -177,12 +177,12 @@ class MasterRole:
         busy = self._busy_instances() if isinstance(command, PlaceInstance | MoveInstance | UnloadInstance) else ()
         if not isinstance(command, PlaceInstance | MoveInstance):
             return decide(state, command, command_id, busy)
-        peers = [peer_id for peer_id in state.nodes if peer_id != context.node_id]
-        if unreachable := [peer_id for peer_id in peers if not context.membership.is_alive(peer_id, now.seconds)]:
-            live_state = state.copy()
-            for node_id in unreachable:
-                del live_state.nodes[node_id]
-            if not isinstance(decision := decide(live_state, command, command_id, busy), Rejection):
+        live = with_reachable_nodes(
+            state, lambda node_id: node_id == context.node_id or context.membership.is_alive(node_id, now.seconds)
+        )
+        if len(live.nodes) < len(state.nodes):
+            decision = decide(live, command, command_id, busy)
+            if not isinstance(decision, Rejection):
                 return decision
         return decide(state, command, command_id, busy)
 

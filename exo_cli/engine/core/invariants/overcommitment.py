@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.core.placement.pools import NODE_LIMIT, RAM, Overcommitment, find_overcommitments
+from exo_cli.engine.core.placement.ledger import NODE_LIMIT, RAM, Overcommitment, find_overcommitments
 from exo_cli.engine.core.state import State
 
 _POOL_NAMES = {RAM: "RAM", NODE_LIMIT: "memory under --max-memory"}
@@ -48,6 +48,8 @@ def _is_certain(state: State, instance: Instance, excess: Overcommitment) -> boo
     facts = state.nodes[excess.node_id].facts
     if facts.host is None and facts.model_memory_bytes is None:
         return False  # The node's free memory excludes what its runners use, and that is unknown.
+    if facts.host is None and "mlx_cuda" in facts.backends:
+        return False  # The log does not say which instances were on the card, and which in RAM.
     # A resumed instance is still loaded, so other programs taking memory during the pause is not the master's fault.
     return not instance.is_resumed or excess.reserved_bytes > 0
 
@@ -55,5 +57,5 @@ def _is_certain(state: State, instance: Instance, excess: Overcommitment) -> boo
 def _describe(state: State, excess: Overcommitment) -> str:
     name = " ".join(state.nodes[excess.node_id].facts.name.split())[:40] or excess.node_id
     pool = _POOL_NAMES.get(excess.pool, excess.pool)
-    needed, missing = format_bytes(excess.needed_bytes), format_bytes(excess.needed_bytes - excess.usable_bytes)
+    needed, missing = format_bytes(excess.needed_bytes), format_bytes(excess.missing_bytes)
     return f"it needs {needed} of {pool} on {name}, {missing} more than was available"

@@ -20,4 +20,18 @@ def apportion(n_items: int, weights: Sequence[float], capacities: Sequence[int])
     while sum(counts) > n_items:
         shrinkable = [part for part in range(n) if counts[part] > 1]
         counts[max(shrinkable, key=lambda part: (counts[part] - quotas[part], -part))] -= 1
+    return to_ranges(counts)
+
+
+def water_fill(total: float, weights: Sequence[float], limits: Sequence[int]) -> list[float]:
+    """Divide `total` in proportion to `weights`, passing what exceeds a limit on to the others in proportion."""
+    shares, remaining_weight = [0.0] * len(weights), sum(weights)
+    for index in sorted(range(len(weights)), key=lambda index: limits[index] / weights[index]):
+        shares[index] = min(limits[index], total * weights[index] / max(remaining_weight, weights[index]))
+        total, remaining_weight = total - shares[index], remaining_weight - weights[index]
+    return shares
+
+
+def to_ranges(counts: Sequence[int]) -> list[range]:
+    """Return consecutive ranges of these lengths, starting at 0."""
     return [range(start, end) for start, end in pairwise(accumulate(counts, initial=0))]

@@ -40,6 +40,7 @@ def _convert_layer(spec: LayerSpec, growth: float, routed_fraction: float) -> Gg
     return GgufLayer(
         dense_bytes=int((spec.weight_bytes - expert_bytes) * growth),
         expert_bytes=int(expert_bytes * growth),
+        inactive_bytes=int(spec.inactive_bytes * growth),
         kv_size=spec.attention.n_kv_heads * spec.attention.kv_size if spec.attention else 0,
         window=spec.attention.window if spec.attention else None,
         state_size=spec.conv_size + spec.state_size,

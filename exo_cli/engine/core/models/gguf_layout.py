@@ -85,10 +85,15 @@ class _LayerReader:
         return GgufLayer(
             dense_bytes=sum(tensor.size_bytes for tensor in tensors.values()) - expert_bytes,
             expert_bytes=expert_bytes,
+            inactive_bytes=self._count_inactive(expert_bytes),
             kv_size=min(_MAX_SIZE, self._count_kv(tensors)) if may_attend else 0,
             window=self._window if self._window and self._is_sliding[index] else None,
             state_size=min(_MAX_SIZE, self._count_state(tensors)) if is_recurrent else 0,
         )
+
+    def _count_inactive(self, expert_bytes: int) -> int:
+        n_experts, n_used = self._get_size("expert_count"), self._get_size("expert_used_count")
+        return expert_bytes * (n_experts - n_used) // n_experts if 0 < n_used < n_experts else 0
 
     def _count_kv(self, tensors: Tensors) -> int:
         indexer_size = self._get_size("attention.indexer.key_length")

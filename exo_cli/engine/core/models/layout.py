@@ -95,6 +95,14 @@ class ModelLayout(FrozenModel):
         sizes = (spec.attention.kv_group_size for spec in self.specs if spec.attention)
         return min(filter(None, sizes), default=None)
 
+    def count_block_bytes(self) -> tuple[int, int, int]:
+        """Return the divided weights that a token reads in each kind of block, in the order of a `TensorSlice`."""
+        specs = self.layers
+        attention = sum(spec.mixer_bytes for spec in specs if spec.attention)
+        recurrent = sum(spec.mixer_bytes for spec in specs if not spec.attention)
+        divided = sum(spec.active_bytes - spec.replicated_bytes for spec in specs)
+        return attention, recurrent, divided - attention - recurrent
+
 
 def grouped_query_attention(
     n_heads: int, n_kv_heads: int, head_dim: int, window: int | None = None, *, can_quantize: bool = True
@@ -121,6 +129,7 @@ class GgufLayer(FrozenModel):
     Attributes:
         dense_bytes: The weights that every token reads.
         expert_bytes: The routed experts.
+        inactive_bytes: The part of `expert_bytes` that a token is not routed to. Absent before format 6.
         kv_size: The cache elements per position.
         window: The sliding window, if the cache holds only that.
         state_size: The float32 convolution and recurrent state per sequence.
@@ -128,6 +137,7 @@ class GgufLayer(FrozenModel):
 
     dense_bytes: Size
     expert_bytes: Size = 0
+    inactive_bytes: Size = omitted_if_unset(0)
     kv_size: Size = 0
     window: Size | None = None
     state_size: Size = 0

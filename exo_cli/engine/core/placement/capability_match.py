@@ -33,6 +33,10 @@ def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]
         return tuple(
             kind for kind in ENGINES[name].capabilities if card.supports(kind) and (can_see or kind != "vision")
         )
+    return _list_plugin_capabilities(card, name, nodes)
+
+
+def _list_plugin_capabilities(card: ModelCard, name: str, nodes: Iterable[NodeFacts]) -> tuple[Capability, ...]:
     entries = {entry for node in nodes for entry in node.plugin_capabilities}
     declared = [kind for kind in CAPABILITY_LABELS if f"{name}:{kind}" in entries]
     # A plugin may run architectures that exo cannot classify, whose cards name no capabilities.

@@ -1,6 +1,6 @@
 """The JSON view of a node's GPUs with their budgets."""
 
-from exo_cli.engine.core.placement.pools import MemoryPools
+from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.state import State
@@ -10,10 +10,10 @@ def device_items(state: State, node_id: str) -> list[rpc.Device]:
     """Return a member's GPUs, with what it has reserved on each and what a new placement may."""
     if not (devices := state.nodes[node_id].facts.devices):
         return []
-    pools, items = MemoryPools(state), list[rpc.Device]()
+    ledger, items = Ledger(state), list[rpc.Device]()
     for device in devices:
-        memory, item = pools.device(node_id, device), device_item(device)
-        limits = [memory, pools.ram(node_id)] if device.shares_ram else [memory]
+        memory, item = ledger.device(node_id, device), device_item(device)
+        limits = [memory, ledger.ram(node_id)] if device.shares_ram else [memory]
         item["reserved_bytes"] = memory.reserved_bytes
         item["usable_bytes"] = 0 if device.is_idle else min(each.usable_bytes for each in limits)
         items.append(item)

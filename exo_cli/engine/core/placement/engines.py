@@ -113,7 +113,7 @@ PLUGIN_PROFILE = EngineProfile(backends=(), runner_bytes=72 << 20, can_shard=Fal
 """The profile assumed for plugin engines, which declare only their capabilities."""
 
 AUTO = "auto"
-"""Requests automatic selection by `scheduler.placement_policy`. Never stored in an instance."""
+"""Requests automatic selection by `scheduler.placement_request`. Never stored in an instance."""
 
 
 def engine_name(engine: str) -> str:
@@ -153,6 +153,11 @@ def runs_on_cpu(engine: str, node: NodeFacts) -> bool:
     if engine == "llamacpp":
         return {LLAMACPP_GPU, "mlx_metal"}.isdisjoint(node.backends)
     return next((backend for backend in node.backends if backend in engine_profile(engine).backends), "") == "mlx_cpu"
+
+
+def is_offloaded(engine: str, card: ModelCard) -> bool:
+    """Return whether a shard may span GPUs and RAM. Cards from before format 5 lack the layout for that."""
+    return engine == "llamacpp" and card.gguf_layout is not None
 
 
 def default_device(engine: str, node: NodeFacts) -> Device | None:

@@ -5,6 +5,7 @@ tests/engine/core/placement/test_gguf_memory.py compares them with what llama.cp
 
 from collections import Counter
 from dataclasses import dataclass
+from functools import lru_cache
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import OffloadPlan
@@ -62,7 +63,7 @@ class GgufMemory:
         return self.checkpoint_bytes(context_tokens) + sum(sizes)
 
     def _count_layers(self) -> list[tuple[GgufLayer, int]]:
-        return [(self.layout.specs[index], count) for index, count in Counter(self.layout.pattern).items()]
+        return [(self.layout.specs[index], count) for index, count in _count_pattern(self.layout.pattern)]
 
     def compute_bytes(self, *, has_head: bool) -> int:
         """Return the size of a device's compute buffer. The logits reuse the space of the layers' activations."""
@@ -75,6 +76,11 @@ class GgufMemory:
         """Return the size of all but the embeddings, if one device holds the whole model."""
         layers = (layer.dense_bytes + layer.expert_bytes + self.cache_bytes(layer) for layer in self.layout.layers)
         return sum(layers) + self.layout.output_bytes + self.compute_bytes(has_head=True)
+
+
+@lru_cache(maxsize=16)
+def _count_pattern(pattern: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
+    return tuple(Counter(pattern).items())
 
 
 def count_weight_bytes(card: ModelCard, layers: range) -> int:

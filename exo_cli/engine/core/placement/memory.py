@@ -1,4 +1,4 @@
-"""The memory that a shard costs, in bytes. `gguf_memory` has the costs on llama.cpp, and `pools` the budgets."""
+"""The memory that a shard costs, in bytes. `gguf_memory` has the costs on llama.cpp, and `ledger` the budgets."""
 
 import math
 from bisect import bisect_right
@@ -11,11 +11,9 @@ from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
-from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile, has_gpu
+from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.placement_options import EngineOptions
-from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
-from exo_cli.engine.core.topology import NodeFacts
 
 RUNNER_MARGIN_BYTES = 64 << 20
 """Added to an MLX runner's expected peak. Its process overhead varies by 40 MiB between models and placements."""
@@ -64,7 +62,6 @@ def estimate_memory(
     options: EngineOptions | None = None,
     fast_kernels: bool = False,
     gguf_kernels: bool = False,
-    protocol: int = PROTOCOL_VERSION,
 ) -> MemoryCost:
     """Estimate a model's memory cost on a rank that holds `tensor_slice` of its layers."""
     if engine == "mlx" and card.layout is not None:
@@ -75,7 +72,6 @@ def estimate_memory(
             tensor_slice=tensor_slice,
             options=options,
             fast_kernels=fast_kernels,
-            protocol=protocol,
         )
         is_native = gguf_kernels and on_cpu and tensor_slice == WHOLE
         return _estimate_from_layout(card, runtime, on_cpu=on_cpu, precision=precision, is_native=is_native)
@@ -83,7 +79,19 @@ def estimate_memory(
         return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)
     if engine == "mlx-diffusion" and card.supports("image"):
         return _estimate_diffusion(card, context_tokens, on_cpu=on_cpu)
-    # Other engines and older cards get equal layers with full attention. Recordings pin this formula.
+    return _estimate_uniform(card, engine, context_tokens, tensor_slice, on_cpu=on_cpu, precision=precision)
+
+
+def _estimate_uniform(
+    card: ModelCard,
+    engine: str,
+    context_tokens: int,
+    tensor_slice: TensorSlice,
+    *,
+    on_cpu: bool,
+    precision: Precision | None,
+) -> MemoryCost:
+    """Assume equal layers with full attention, for a plugin engine or a card that has no layout."""
     profile = engine_profile(engine)
     embedding, layers, dequantize_bytes = card.embedding_bytes, card.storage_bytes - card.embedding_bytes, 0
     element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
@@ -168,29 +176,6 @@ def _estimate_from_layout(
         max(costs),
         tuple(accumulate((costs[index] for index in pattern), initial=0)) if len(costs) > 1 else (),
     )
-
-
-def weight_bytes_per_token(card: ModelCard, precision: Precision | None, *, on_cpu: bool) -> tuple[float, float]:
-    """Return the bytes read per token for the output head and for one layer.
-
-    A CPU unpacks all widths but 4 bits as it does 8 bits.
-    """
-    bits = max(bits_per_weight(card), 8.5 * (on_cpu and card.bits != 4))
-    element_bytes = 4 if precision == "float32" else bits / 8
-    n_weights = (card.weight_bytes - card.embedding_bytes) * 8 / bits_per_weight(card)
-    return element_bytes * card.vocab_size * card.hidden_size, element_bytes * n_weights / card.n_layers
-
-
-def weights_per_second(facts: NodeFacts, card: ModelCard) -> float:
-    """Return how fast a node multiplies weights in the model's format, or 0 if the node is unmeasured."""
-    if (speed := facts.speed) is None:
-        return 0.0
-    bits = 32 if facts.widens and not has_gpu(facts) else max(1, card.bits or 16)
-    if bits >= 16:
-        return speed.float16 * 16 / bits
-    if bits == 4:
-        return speed.int4
-    return min(speed.int4, speed.int8 * 8 / bits)  # The limit is the bytes read, or else unpacking them.
 
 
 def estimate_parameter_count(card: ModelCard) -> int:

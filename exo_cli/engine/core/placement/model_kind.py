@@ -14,8 +14,8 @@ from exo_cli.engine.core.models.capabilities import (
 )
 from exo_cli.engine.core.models.diffusion import FAMILY_BY_PIPELINE
 from exo_cli.engine.core.placement.capability_match import format_capabilities, served_capabilities
+from exo_cli.engine.core.placement.command_line import format_place_command
 from exo_cli.engine.core.placement.engines import install_hint
-from exo_cli.engine.core.placement.explain import format_place_command
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 

@@ -5,9 +5,12 @@ and caches of as many layers as fit, and then the experts of as many. llama.cpp 
 layers, in consecutive ranges, and the last GPU to hold the output head. In a split, the same goes for each `Stage`.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import accumulate
+from operator import add
 from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
@@ -41,12 +44,16 @@ class MachineBudget(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Offload:
-    """A model's place on a machine. `gpu_weight_bytes` has the dense weights on GPUs, then the experts there."""
+    """A model's place on a machine.
+
+    `excess_bytes` is what it takes beyond the budget that it was planned for. `gpu_weight_bytes` has the dense weights
+    on GPUs, then the experts there.
+    """
 
     plan: OffloadPlan
     devices: tuple[DeviceReservation, ...]
     memory_bytes: int
-    missing_bytes: int
+    excess_bytes: int
     gpu_weight_bytes: tuple[int, int]
 
     def holds_on_gpus(self, n_layers: int) -> bool:
@@ -89,19 +96,6 @@ _CONCURRENCY_RAM_FRACTION = 0.75
 """Concurrency is not worth the last of the RAM, which other models and programs need too."""
 
 
-def plan_offload(command: PlaceInstance, context_tokens: int, budget: MachineBudget) -> Offload:
-    """Return the most useful configuration that fits and moves no weights off the GPUs, or else the smallest."""
-    smallest = plan_stage(command, context_tokens, SETTINGS[-1], budget)
-    if smallest.missing_bytes or smallest.plan.mapped_bytes:
-        return smallest
-    for settings in SETTINGS[:-1]:
-        offload = plan_stage(command, context_tokens, settings, budget)
-        fits = not offload.missing_bytes and not offload.plan.mapped_bytes
-        if fits and offload.gpu_weight_bytes >= smallest.gpu_weight_bytes:
-            return offload
-    return smallest
-
-
 def plan_stage(
     command: PlaceInstance, context_tokens: int, settings: Settings, budget: MachineBudget, stage: Stage | None = None
 ) -> Offload:
@@ -110,17 +104,24 @@ def plan_stage(
     return _Planner(command, context_tokens, settings, budget._replace(ram_bytes=ram_bytes), stage).plan()
 
 
-def count_offloadable_bytes(card: ModelCard) -> tuple[int, int]:
-    """Return the `Offload.gpu_weight_bytes` of a model that is wholly on GPUs."""
-    layout = GgufMemory(card, 1, 1, 1).layout
-    dense_bytes = sum(layer.dense_bytes for layer in layout.layers) + layout.output_bytes
-    return dense_bytes, sum(layer.expert_bytes for layer in layout.layers)
-
-
 def _split_name(llamacpp_name: str) -> tuple[str, int]:
     """Split a name such as `CUDA10` into its backend and its index."""
     backend = llamacpp_name.rstrip("0123456789")
     return backend, int(llamacpp_name.removeprefix(backend) or 0)
+
+
+class _GpuPart(NamedTuple):
+    device: Device
+    memory_bytes: int
+    n_layers: int
+
+    def to_reservation(self) -> DeviceReservation:
+        return DeviceReservation(
+            device_id=self.device.device_id,
+            memory_bytes=self.memory_bytes,
+            n_layers=self.n_layers,
+            llamacpp_name=self.device.llamacpp_name,
+        )
 
 
 class _Assignment(NamedTuple):
@@ -128,7 +129,7 @@ class _Assignment(NamedTuple):
 
     first_layer: int
     first_expert_layer: int
-    devices: tuple[DeviceReservation, ...] = ()
+    devices: tuple[_GpuPart, ...] = ()
 
 
 class _Planner:
@@ -145,21 +146,26 @@ class _Planner:
         self._command, self._context_tokens, self._settings, self._budget = command, context_tokens, settings, budget
         self._card = card = command.model_card
         self._stage, self._is_first = stage, stage is None or stage.is_first
-        # While an engine is being chosen, the draft model has no layout yet.
+        # The draft model of an instance from before format 5 has no layout.
         self._draft = draft if isinstance(draft := command.draft, ModelCard) and draft.gguf_layout else None
         self._on_gpu = self._size_model(card, on_gpu=True)
         self._layout = layout = self._on_gpu.layout
         # In a split, the head is moved to rank 0 by its name, which a tied head shares with the embeddings.
         self._has_gpu_head = stage is None or (stage.is_first and not layout.is_tied)
         pattern = layout.pattern[stage.layers.start : stage.layers.stop] if stage else layout.pattern
-        cache_bytes = [self._on_gpu.cache_bytes(spec) for spec in layout.specs]
-        layers, head = [layout.specs[index] for index in pattern], [0] if self._has_gpu_head else []
-        self._dense_bytes = [layer.dense_bytes for layer in layers] + [layout.output_bytes for _ in head]
-        self._expert_bytes = [layer.expert_bytes for layer in layers] + head
-        self._cache_bytes = [cache_bytes[index] for index in pattern] + head
-        self._n_layers = len(layers)
-        self._graph_bytes = 0 if self._is_first else sum(map(count_rpc_graph_bytes, layers))
-        self._cpu_only = _Assignment(len(self._dense_bytes), len(self._dense_bytes))
+        self._n_layers, self._end = len(pattern), len(pattern) + self._has_gpu_head
+
+        def sum_up(spec_bytes: Sequence[int], head_bytes: int = 0) -> list[int]:
+            """Return the size of the first n layers for every n."""
+            return [*accumulate([*map(spec_bytes.__getitem__, pattern), head_bytes], initial=0)]
+
+        dense_bytes = [spec.dense_bytes for spec in layout.specs]
+        cache_bytes = map(self._on_gpu.cache_bytes, layout.specs)
+        self._dense_sums = sum_up(dense_bytes, layout.output_bytes)
+        self._resident_sums = sum_up([*map(add, dense_bytes, cache_bytes)], layout.output_bytes)
+        self._expert_sums = sum_up([spec.expert_bytes for spec in layout.specs])
+        self._graph_bytes = 0 if self._is_first else sum_up([*map(count_rpc_graph_bytes, layout.specs)])[-1]
+        self._cpu_only = _Assignment(self._end, self._end)
 
     def _size_model(self, card: ModelCard, *, on_gpu: bool) -> GgufMemory:
         # The tokens of an image may attend to each other, so they must fit in one batch.
@@ -174,11 +180,11 @@ class _Planner:
         options = [self._reserve(self._assign(devices))]
         # Metal would wire the whole span of a mapped file in which it has tensors, including the experts between them.
         can_map = all(device.backend != "metal" for device, _ in devices)
-        if options[0].missing_bytes or (options[0].plan.mapped_bytes and not can_map):
+        if options[0].excess_bytes or (options[0].plan.mapped_bytes and not can_map):
             # A GPU needs larger buffers and cannot page its experts, which matters if it shares the RAM or a limit.
             options += map(self._reserve, (self._assign(devices, with_experts=False), self._cpu_only))
         allowed = (each for each in options if can_map or not (each.devices and each.plan.mapped_bytes))
-        return min(allowed, key=lambda each: each.missing_bytes)
+        return min(allowed, key=lambda each: each.excess_bytes)
 
     def _select_devices(self) -> list[tuple[Device, int]]:
         """Return the GPUs to use, largest first. An integrated GPU would slow down a card."""
@@ -205,7 +211,7 @@ class _Planner:
     def _fill(self, devices: Sequence[tuple[Device, int]], first_expert_layer: int) -> _Assignment:
         """Fill the GPUs from the last layer backwards."""
         whole = self._fill_around(devices, first_expert_layer, staging_bytes=0)
-        if not self._is_first or (whole.first_layer == 0 and not any(self._expert_bytes[:first_expert_layer])):
+        if not self._is_first or (whole.first_layer == 0 and not self._expert_sums[first_expert_layer]):
             return whole
         return self._fill_around(devices, first_expert_layer, self._layout.largest_tensor_bytes)
 
@@ -213,33 +219,28 @@ class _Planner:
         self, devices: Sequence[tuple[Device, int]], first_expert_layer: int, staging_bytes: int
     ) -> _Assignment:
         """Fill the GPUs, but leave the first `staging_bytes` for the weights that prefill copies from RAM."""
-        end, reservations = len(self._dense_bytes), list[DeviceReservation]()
+        end, parts = self._end, list[_GpuPart]()
         for position, (device, usable_bytes) in reversed(list(enumerate(devices))):
-            used_bytes = self._on_gpu.compute_bytes(has_head=self._has_gpu_head and not reservations)
-            used_bytes += 0 if device.shares_ram else DEVICE_MARGIN_BYTES
+            fixed_bytes = self._on_gpu.compute_bytes(has_head=self._has_gpu_head and not parts)
+            fixed_bytes += 0 if device.shares_ram else DEVICE_MARGIN_BYTES
             if position == 0 and self._is_first:
-                used_bytes += staging_bytes + self._count_companions(on_gpu=True)
-            start = end
-            while start > 0:
-                layer_bytes = self._dense_bytes[start - 1] + self._cache_bytes[start - 1]
-                layer_bytes += self._expert_bytes[start - 1] if start > first_expert_layer else 0
-                if used_bytes + layer_bytes > usable_bytes:
-                    break
-                start, used_bytes = start - 1, used_bytes + layer_bytes
-            if start < end:
-                reservation = DeviceReservation(
-                    device_id=device.device_id,
-                    memory_bytes=used_bytes,
-                    n_layers=end - start,
-                    llamacpp_name=device.llamacpp_name,
-                )
-                reservations.insert(0, reservation)
-            end = start
-        return _Assignment(end, max(end, first_expert_layer), tuple(reservations))
+                fixed_bytes += staging_bytes + self._count_companions(on_gpu=True)
+            count_bytes = partial(self._count_gpu_bytes, end, first_expert_layer)
+            n_layers = bisect_right(range(1, end + 1), usable_bytes - fixed_bytes, key=count_bytes)
+            if n_layers:
+                parts.insert(0, _GpuPart(device, fixed_bytes + count_bytes(n_layers), n_layers))
+            end -= n_layers
+        return _Assignment(end, max(end, first_expert_layer), tuple(parts))
+
+    def _count_gpu_bytes(self, end: int, first_expert_layer: int, n_layers: int) -> int:
+        """Return the weights and caches of the `n_layers` before `end`, without experts before `first_expert_layer`."""
+        start = end - n_layers
+        expert_bytes = self._expert_sums[end] - self._expert_sums[min(end, max(start, first_expert_layer))]
+        return self._resident_sums[end] - self._resident_sums[start] + expert_bytes
 
     def _count_gpu_weights(self, assignment: _Assignment) -> tuple[int, int]:
-        dense_bytes = sum(self._dense_bytes[assignment.first_layer :])
-        return dense_bytes, sum(self._expert_bytes[assignment.first_expert_layer :])
+        dense_bytes = self._dense_sums[self._end] - self._dense_sums[assignment.first_layer]
+        return dense_bytes, self._expert_sums[self._end] - self._expert_sums[assignment.first_expert_layer]
 
     def _count_companions(self, *, on_gpu: bool) -> int:
         """Return the size of any draft model and image encoder. They go on the first GPU, or else in RAM."""
@@ -252,8 +253,7 @@ class _Planner:
         """Return the RAM that the CPU's part of the model needs."""
         card, profile, on_gpu = self._card, engine_profile("llamacpp"), bool(assignment.devices)
         size = profile.runner_bytes + HOST_MARGIN_BYTES + (GPU_LIBRARY_BYTES if on_gpu else 0)
-        size += sum(self._dense_bytes[: assignment.first_layer]) + sum(self._cache_bytes[: assignment.first_layer])
-        size += sum(self._expert_bytes[: assignment.first_expert_layer])
+        size += self._resident_sums[assignment.first_layer] + self._expert_sums[assignment.first_expert_layer]
         if self._stage:  # The sender of a tensor holds it twice, and the receiver once more than it keeps.
             size += TUNNEL_BYTES + (2 if self._is_first else 1) * self._layout.largest_tensor_bytes
         memory = self._size_model(card, on_gpu=on_gpu)
@@ -270,31 +270,33 @@ class _Planner:
         settings, budget = self._settings, self._budget
         memory = self._size_model(self._card, on_gpu=bool(assignment.devices))
         checkpoint_bytes = memory.checkpoint_bytes(self._context_tokens)
-        conversation_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
-        split_layers = range(assignment.first_layer, assignment.first_expert_layer)
+        conversation_bytes = 0
+        if settings.has_prompt_cache:
+            conversation_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
+        split_layers, sums = range(assignment.first_layer, assignment.first_expert_layer), self._expert_sums
         plan = OffloadPlan(
             cache_tokens=memory.cache_tokens,
             n_slots=memory.n_slots,
             batch_tokens=memory.batch_tokens,
-            prompt_cache_bytes=conversation_bytes if settings.has_prompt_cache else 0,
+            prompt_cache_bytes=conversation_bytes,
             n_checkpoints=settings.n_checkpoints,
-            cpu_expert_layers=tuple(index for index in split_layers if self._expert_bytes[index]),
+            cpu_expert_layers=tuple(index for index in split_layers if sums[index + 1] > sums[index]),
             has_gpu_head=self._has_gpu_head,
         )
-        in_ram = {device.device_id for device, _ in budget.devices if device.shares_ram}
-        card_bytes = sum(each.memory_bytes for each in assignment.devices if each.device_id not in in_ram)
+        card_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
         total_bytes = self._count_ram(assignment, plan, checkpoint_bytes)
-        total_bytes += sum(each.memory_bytes for each in assignment.devices)
-        missing_bytes = max(0, total_bytes - card_bytes - budget.ram_bytes)
+        total_bytes += sum(part.memory_bytes for part in assignment.devices)
+        excess_bytes = max(0, total_bytes - card_bytes - budget.ram_bytes)
         if budget.total_bytes is not None:
-            missing_bytes = max(missing_bytes, total_bytes - budget.total_bytes)
+            excess_bytes = max(excess_bytes, total_bytes - budget.total_bytes)
         mapped_bytes = 0
         if self._command.mmap_experts and self._stage is None:
-            mapped_bytes = min(missing_bytes, sum(self._expert_bytes[: assignment.first_expert_layer]))
+            mapped_bytes = min(excess_bytes, sums[assignment.first_expert_layer])
+            plan = plan.model_copy(update={"mapped_bytes": mapped_bytes})
         return Offload(
-            plan.model_copy(update={"mapped_bytes": mapped_bytes}),
-            assignment.devices,
+            plan,
+            tuple(part.to_reservation() for part in assignment.devices),
             total_bytes - mapped_bytes,
-            missing_bytes - mapped_bytes,
+            excess_bytes - mapped_bytes,
             self._count_gpu_weights(assignment),
         )

@@ -1,85 +1,127 @@
-"""Placement plans: the layers and memory assigned to each node, and the estimated decode speed."""
+"""A placement problem, and the plans that engines propose for it."""
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
 
 from exo_cli.engine.core.devices import DeviceReservation, OffloadPlan
 from exo_cli.engine.core.ids import derive_instance_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Precision, Shard
-from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
-from exo_cli.engine.core.placement.disk import storable_layers
-from exo_cli.engine.core.placement.engines import default_device
-from exo_cli.engine.core.placement.feasibility import PlacementProblem
-from exo_cli.engine.core.placement.memory import weight_bytes_per_token
-from exo_cli.engine.core.placement.offload import Offload, plan_offload
-from exo_cli.engine.core.placement.rpc_stages import StagePlanner, read_budget
+from exo_cli.engine.core.placement.connectivity import NodeSet
+from exo_cli.engine.core.placement.disk import downloaded_fraction, has_full_disk, storable_layers
+from exo_cli.engine.core.placement.engines import is_offloaded
+from exo_cli.engine.core.placement.ledger import Budget, Claim, Ledger
+from exo_cli.engine.core.placement.replicas import ReplicaCounter, Sharing
+from exo_cli.engine.core.placement.speed import SpeedModel
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, load_strategy
+
+_BUCKETS_PER_DOUBLING = 4
+"""Free memory is compared in logarithmic buckets, so that small fluctuations do not reorder similar machines."""
 
 
-@dataclass(frozen=True, slots=True)
-class PlannedShard:
-    """One node's layers in a plan. `missing_bytes` is the node's memory shortfall.
+class Scope(NamedTuple):
+    """What a caller knows about a placement besides its command.
 
-    `gpu_weight_bytes` is as in `Offload`, and only for llama.cpp.
+    Attributes:
+        former: The shards of each instance that this one replaces. Their nodes are expected to still have the files.
+        strategy: Consider only this strategy, whatever the command's.
+        n_nodes: Consider only plans on this many nodes.
+        node_id: Consider only the plan on this one node.
+        memo: Where proposers keep partial results, for a caller that plans one command with changing reservations.
     """
+
+    former: Sequence[Sequence[Shard]] = ()
+    strategy: str | None = None
+    n_nodes: int | None = None
+    node_id: str | None = None
+    memo: dict[object, Any] | None = None
+
+
+class PlacementProblem:
+    """A command with one engine, format and strategy, and the nodes that may run it.
+
+    `node_ids` is in order of preference: as requested, else by downloaded files, free memory, link speed and join
+    order. `memory` has the budget of each for one shard.
+    """
+
+    def __init__(self, state: State, command: PlaceInstance, strategy: str, node_ids: NodeSet, scope: Scope) -> None:
+        self.state, self.command, self.strategy, self.scope = state, command, strategy, scope
+        self.card, self.rules = command.model_card, load_strategy(strategy)
+        self.is_offloaded, self.is_auto = is_offloaded(command.engine, self.card), command.strategy == AUTO_STRATEGY
+        self.ledger = ledger = Ledger(state)
+        self.speed = SpeedModel(state, command, ledger)
+        self.memory = {node_id: ledger.for_engine(node_id, command.engine, self.card) for node_id in node_ids}
+        self.pools = {node_id: ledger.list_pools(node_id, command.engine, self.card) for node_id in node_ids}
+        self.node_ids = node_ids if command.nodes else tuple(sorted(node_ids, key=self._rate_node))
+        self.positions = {node_id: position for position, node_id in enumerate(self.node_ids)}
+        self._replicas = ReplicaCounter(state, command, ledger) if command.new else None
+
+    def _rate_node(self, node_id: str) -> tuple[float, int, int]:
+        memory_bucket = int(_BUCKETS_PER_DOUBLING * math.log2(1 + self.memory[node_id].usable_bytes))
+        link_megabits = self.state.nodes[node_id].facts.link_megabits or 0
+        return -downloaded_fraction(self.state, node_id, self.card), -memory_bucket, -link_megabits
+
+    @property
+    def cuts(self) -> tuple[int, ...] | None:
+        """The only layers with which a rank after the first can start, if there is such a limit."""
+        return self.card.cuts if self.strategy == "pipeline" else None
+
+    def is_sliced(self, n_nodes: int) -> bool:
+        """Return whether `n_nodes` ranks would each hold a slice of every layer."""
+        return self.rules.tensor_parallel_size(n_nodes) > 1
+
+    def share_memory(self, node_ids: Sequence[str]) -> dict[str, Budget]:
+        """Return a budget for each of these ranks, such that all fit together."""
+        return self.ledger.share({node_id: self.pools[node_id] for node_id in node_ids})
+
+    def measure_sharing(self, node_ids: Sequence[str]) -> Sharing:
+        """Return what an additional replica on `node_ids` would share with the others. A first one shares nothing."""
+        return self._replicas.measure_sharing(node_ids) if self._replicas else Sharing()
+
+
+class PlannedShard(NamedTuple):
+    """One node's layers in a plan. Its other fields are those of a `Shard`."""
 
     node_id: str
     layers: range
     memory_bytes: int
-    missing_bytes: int
-    precision: Precision | None
-    share: int
-    tensor_slice: TensorSlice
     devices: tuple[DeviceReservation, ...] = ()
     offload: OffloadPlan | None = None
-    gpu_weight_bytes: tuple[int, int] = (0, 0)
+    precision: Precision | None = None
+    share: int = 1
+
+    @property
+    def claim(self) -> Claim:
+        return Claim(self.node_id, self.memory_bytes, self.devices)
 
     @property
     def has_cpu_layers(self) -> bool:
-        """Whether llama.cpp runs any layer on the CPU, not counting experts."""
+        """Whether any layer runs on the CPU, not counting experts."""
         has_gpu_head = self.offload is not None and self.offload.has_gpu_head
         return sum(device.n_layers for device in self.devices) < len(self.layers) + has_gpu_head
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Plan:
-    """A solution to a placement problem, with its shards in rank order."""
+    """A candidate for a placement, with its shards in rank order. An engine proposes it, and the ledger judges it."""
 
     problem: PlacementProblem
     context_tokens: int
     shards: tuple[PlannedShard, ...]
 
-    @property
+    @cached_property
     def missing_bytes(self) -> int:
         """The total memory shortfall; 0 if the plan fits."""
-        return sum(shard.missing_bytes for shard in self.shards)
+        ledger = self.problem.ledger
+        return sum(map(ledger.count_missing_bytes, ledger.check([shard.claim for shard in self.shards])))
 
-    @property
-    def mapped_bytes(self) -> int:
-        """The size of the experts that stay on disk."""
-        return sum(shard.offload.mapped_bytes for shard in self.shards if shard.offload)
-
-    @property
-    def uses_gpu(self) -> bool:
-        """Whether any part of the model is on a GPU."""
-        return any(shard.devices if shard.offload else not self.problem.on_cpu(shard.node_id) for shard in self.shards)
-
-    @property
-    def is_wholly_on_gpus(self) -> bool:
-        """Whether no layer and no expert is left to a CPU."""
-        if self.problem.is_offloaded:
-            return not any(
-                shard.has_cpu_layers or (shard.offload and shard.offload.cpu_expert_layers) for shard in self.shards
-            )
-        return not any(map(self.problem.on_cpu, self.node_ids))
-
-    @property
-    def gpu_weight_bytes(self) -> int:
-        """The weights that llama.cpp has on GPUs."""
-        return sum(sum(shard.gpu_weight_bytes) for shard in self.shards)
-
-    @property
-    def node_ids(self) -> tuple[str, ...]:
+    @cached_property
+    def node_ids(self) -> NodeSet:
         """The nodes in rank order."""
         return tuple(shard.node_id for shard in self.shards)
 
@@ -89,12 +131,94 @@ class Plan:
         return tuple(shard.share for shard in self.shards) if self.problem.is_sliced(len(self.shards)) else ()
 
     @property
+    def mapped_bytes(self) -> int:
+        """The size of the experts that stay on disk."""
+        return sum(shard.offload.mapped_bytes for shard in self.shards if shard.offload)
+
+    @cached_property
+    def gpu_fraction(self) -> float:
+        """The part of a token's weights that GPUs read."""
+        return self.problem.speed.gpu_fraction(self.shards)
+
+    @property
+    def uses_gpu(self) -> bool:
+        """Whether any part of the model is on a GPU."""
+        return self.gpu_fraction > 0
+
+    @property
+    def relies_on_gpus(self) -> bool:
+        """Whether GPUs read at least a quarter of a token's weights, so that they clearly speed the plan up."""
+        return 4 * self.gpu_fraction >= 1
+
+    @cached_property
+    def token_seconds(self) -> float:
+        """The predicted time to decode one token."""
+        return self.problem.speed.step_seconds(self.shards)
+
+    @cached_property
+    def expected_seconds(self) -> float:
+        """The time per token by which plans are compared. With `--strategy auto`, it includes speculation."""
+        return self.problem.speed.speculative_seconds(self.shards) if self.problem.is_auto else self.token_seconds
+
+    @property
+    def tokens_per_second(self) -> float | None:
+        """The predicted decode rate to show to users, if the plan fits and has one."""
+        return None if self.missing_bytes else self.problem.speed.tokens_per_second(self.shards)
+
+    # Files
+
+    @property
+    def file_shards(self) -> Sequence[PlannedShard]:
+        """The layers whose files each node needs. With llama.cpp, rank 0 needs all, and sends them on."""
+        if self.problem.is_offloaded:
+            return [self.shards[0]._replace(layers=range(self.problem.card.n_layers))]
+        return self.shards
+
+    def _list_former_layers(self, node_id: str, *, needs_file: bool) -> list[range]:
+        """Return the layers that a node had for a replaced instance. The state forgets the files of a lost node."""
+        former = [shard for shards in self.problem.scope.former for shard in shards if shard.node_id == node_id]
+        if not self.problem.is_offloaded:
+            return [shard.layers for shard in former]
+        if needs_file:
+            return [range(shard.n_layers) for shard in former if shard.rank == 0]
+        return [shard.layers for shard in former if shard.rank > 0]
+
+    @cached_property
     def shards_without_disk(self) -> list[PlannedShard]:
         """The shards whose files are not known to be on their nodes, and would not fit there."""
+        state, card, lacking = self.problem.state, self.problem.card, list[PlannedShard]()
+        for shard in self.file_shards:
+            if len(shard.layers) <= storable_layers(state, shard.node_id, card):
+                continue
+            had_files = shard.layers in self._list_former_layers(shard.node_id, needs_file=True)
+            if not had_files or has_full_disk(state, shard.node_id, card):
+                lacking.append(shard)
+        return lacking
+
+    @cached_property
+    def download_fraction(self) -> float:
+        """How much the nodes must fetch from the hub or from each other, in copies of the model."""
+        n_layers = sum(map(self._count_missing_layers, self.file_shards))
+        if self.problem.is_offloaded:  # The other ranks cache what rank 0 has sent them.
+            for shard in self.shards[1:]:
+                n_layers += len(
+                    set(shard.layers).difference(*self._list_former_layers(shard.node_id, needs_file=False))
+                )
+        return n_layers / self.problem.card.n_layers
+
+    @property
+    def download_bytes(self) -> int:
+        return int(self.download_fraction * self.problem.card.storage_bytes)
+
+    def _count_missing_layers(self, shard: PlannedShard) -> float:
         state, card = self.problem.state, self.problem.card
-        # With llama.cpp, rank 0 needs all layers, and sends them to the others.
-        shards = [replace(self.shards[0], layers=range(card.n_layers))] if self.problem.is_offloaded else self.shards
-        return [shard for shard in shards if len(shard.layers) > storable_layers(state, shard.node_id, card)]
+        present = self._list_former_layers(shard.node_id, needs_file=True)
+        progress = state.downloads.get(shard.node_id, {}).get(card.model_id)
+        if progress is not None and progress.layers is not None:
+            return len(set(shard.layers).difference(*present, *(range(*bounds) for bounds in progress.layers)))
+        return len(set(shard.layers).difference(*present)) * (1 - downloaded_fraction(state, shard.node_id, card))
+
+    # The instance
 
     def to_instance(self, command_id: str, predecessor: Instance | None = None) -> Instance:
         """Create the instance for this plan, with IDs from `command_id`. It is encrypted if its `predecessor` was."""
@@ -130,110 +254,7 @@ class Plan:
 
     def _defaults_to_tls(self, predecessor: Instance | None) -> bool:
         """Encrypt a tensor split on CPUs, where that costs little. A GPU would have to stop for each all-reduce."""
-        problem = self.problem
-        if not (problem.state.protocol >= 4 and self.shares and problem.command.transport is None):
+        command = self.problem.command
+        if not self.shares or command.transport is not None or command.engine != "mlx":
             return False
-        return all(map(problem.on_cpu, self.node_ids)) or (predecessor is not None and predecessor.prefers_tls)
-
-
-def build_plan(
-    problem: PlacementProblem,
-    context_tokens: int,
-    node_ids: Sequence[str],
-    layers: Sequence[range],
-    shares: Sequence[int] = (),
-) -> Plan:
-    """Build the plan that assigns `layers[rank]` to `node_ids[rank]`. Tensor `shares` are equal by default."""
-    if problem.is_offloaded:
-        offloads = _plan_offloads(problem, context_tokens, node_ids, layers)
-        return Plan(problem, context_tokens, tuple(map(_to_planned_shard, node_ids, layers, offloads)))
-    n_ranks = len(node_ids)
-    shares = shares or [1] * n_ranks
-    slices = problem.card.tensor_slices(shares) if problem.is_sliced(n_ranks) else [WHOLE] * n_ranks
-    shards: list[PlannedShard] = []
-    for parts in zip(node_ids, layers, shares, slices, strict=True):
-        usable_bytes = _find_usable_bytes(problem, parts[0], shards)
-        shards.append(_plan_shard(problem, context_tokens, *parts, usable_bytes, is_first=not shards))
-    return Plan(problem, context_tokens, tuple(shards))
-
-
-def _find_usable_bytes(problem: PlacementProblem, node_id: str, earlier: Sequence[PlannedShard]) -> int:
-    """Return a node's budget, after the `earlier` ranks have taken their part of a pool that they share with it."""
-    memory = problem.memory[node_id]
-    if memory.pool_bytes is None:
-        return memory.usable_bytes
-    taken_bytes = sum(shard.memory_bytes for shard in earlier if problem.memory[shard.node_id].pool == memory.pool)
-    return min(memory.usable_bytes, max(0, memory.pool_bytes - taken_bytes))
-
-
-def _plan_offloads(
-    problem: PlacementProblem, context_tokens: int, node_ids: Sequence[str], layers: Sequence[range]
-) -> list[Offload]:
-    if len(node_ids) > 1:
-        return StagePlanner(problem, node_ids, context_tokens).fit(layers)
-    budget = read_budget(problem.pools, node_ids[0], problem.state.nodes[node_ids[0]].facts.devices)
-    return [plan_offload(problem.command, context_tokens, budget)]
-
-
-def _to_planned_shard(node_id: str, layers: range, offload: Offload) -> PlannedShard:
-    return PlannedShard(
-        node_id,
-        layers,
-        offload.memory_bytes,
-        offload.missing_bytes,
-        precision=None,
-        share=1,
-        tensor_slice=WHOLE,
-        devices=offload.devices,
-        offload=offload.plan,
-        gpu_weight_bytes=offload.gpu_weight_bytes,
-    )
-
-
-def _plan_shard(
-    problem: PlacementProblem,
-    context_tokens: int,
-    node_id: str,
-    layers: range,
-    share: int,
-    tensor_slice: TensorSlice,
-    usable: int,
-    *,
-    is_first: bool,
-) -> PlannedShard:
-    on_cpu, facts = problem.on_cpu(node_id), problem.state.nodes[node_id].facts
-
-    def required_bytes(precision: Precision | None) -> int:
-        cost = problem.cost(context_tokens, tensor_slice, on_cpu=on_cpu, precision=precision)
-        return cost.total_bytes(len(layers), is_first=is_first, start=layers.start)
-
-    precision: Precision | None = None
-    if on_cpu and problem.command.engine == "mlx" and facts.widens:
-        precision = "float32" if required_bytes("float32") <= usable else "stored"
-    needed = required_bytes(precision)
-    devices: tuple[DeviceReservation, ...] = ()
-    if problem.command.engine != "llamacpp" and (device := default_device(problem.command.engine, facts)):
-        devices = (DeviceReservation(device_id=device.device_id, memory_bytes=needed, n_layers=len(layers)),)
-    return PlannedShard(node_id, layers, needed, max(0, needed - usable), precision, share, tensor_slice, devices)
-
-
-def estimate_tokens_per_second(plan: Plan, active_fraction: float = 1.0) -> float | None:
-    """Roughly estimate the decode speed on nodes that `DecodeModel` has no speed for. None if bandwidth is unknown.
-
-        tokens per second = 1 / sum over nodes (weight bytes read per token / bandwidth)
-
-    Decoding small batches is memory-bound (Pope et al., "Efficiently Scaling Transformer Inference", 2022). Pipeline
-    stages add up; with tensor parallelism the slowest rank counts. Caches, network, compute and other load are ignored.
-    `active_fraction` is the fraction of a layer's weights used per token (below 1 for a mixture of experts).
-    """
-    seconds: list[float] = []
-    for rank, shard in enumerate(plan.shards):
-        bandwidth = plan.problem.state.nodes[shard.node_id].facts.bytes_per_second
-        if bandwidth is None:
-            return None
-        on_cpu = plan.problem.command.engine == "mlx" and plan.problem.on_cpu(shard.node_id)
-        head, layer = weight_bytes_per_token(plan.problem.card, shard.precision, on_cpu=on_cpu)
-        layer *= active_fraction * shard.tensor_slice.mlp
-        seconds.append((layer * len(shard.layers) + head * (rank == 0)) / bandwidth)
-    token_seconds = max(seconds) if plan.shares else sum(seconds)
-    return 1 / token_seconds if token_seconds else None
+        return not self.uses_gpu or (predecessor is not None and predecessor.prefers_tls)

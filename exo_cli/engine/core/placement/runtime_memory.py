@@ -11,11 +11,9 @@ from itertools import cycle, zip_longest
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
-from exo_cli.engine.core.models.config_layout import SPARSE_ATTENTION
 from exo_cli.engine.core.models.layout import KV_GROUP_SIZE, LayerSpec, ModelLayout, grouped_query_attention
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.placement_options import EngineOptions
-from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 
 CACHE_GROWTH_TOKENS = 256
 """The allocation step of mlx-lm's KV caches, and so the most unused positions that a sequence can have."""
@@ -38,7 +36,7 @@ class RuntimeMemory:
     """The sizes on one rank of an instance, which holds `tensor_slice` of its layers.
 
     With `fast_kernels`, a CPU keeps keys and values in float16 and does not store attention scores. `chunk_tokens` is
-    the largest prefill chunk. An older `protocol` gives the sizes that its runners needed.
+    the largest prefill chunk.
     """
 
     def __init__(
@@ -50,9 +48,7 @@ class RuntimeMemory:
         tensor_slice: TensorSlice = WHOLE,
         options: EngineOptions | None = None,
         fast_kernels: bool = False,
-        protocol: int = PROTOCOL_VERSION,
     ) -> None:
-        self._rotates_kv = has_sparse_kernels = protocol >= 5
         self.layout = card.layout or _uniform_layout(card)
         self._context_tokens, self._on_cpu, self.tensor_slice = context_tokens, on_cpu, tensor_slice
         self._kv_bits = options.kv_bits if options else None
@@ -65,25 +61,30 @@ class RuntimeMemory:
         self._kv_bytes = 2 if is_fast else self._element_bytes
         # MLX computes the scores of architectures that do so by hand.
         self._streams_scores = is_fast and card.family in ARCHITECTURES
-        self._streams_scores &= has_sparse_kernels or card.family not in SPARSE_ATTENTION
-        self.chunk_tokens = MIN_CHUNK_TOKENS if on_cpu else MAX_CHUNK_TOKENS
-        if self._streams_scores:
-            has_experts = any(spec.inactive_bytes for spec in self.layout.specs)
-            self.chunk_tokens = MOE_CPU_CHUNK_TOKENS if has_experts else DENSE_CPU_CHUNK_TOKENS
+        self.chunk_tokens = self._size_chunk()
         # Until the next step, each sliding window and convolution state also keeps the whole chunk alive.
         self._retained_bytes_per_token = sum(
             count * self._retained_bytes(self.layout.specs[index])
             for index, count in Counter(self.layout.pattern).items()
         )
-        if on_cpu:
+        self.workspace_bytes = self._size_workspace(card)
+
+    def _size_chunk(self) -> int:
+        if not self._streams_scores:
+            return MIN_CHUNK_TOKENS if self._on_cpu else MAX_CHUNK_TOKENS
+        has_experts = any(spec.inactive_bytes for spec in self.layout.specs)
+        return MOE_CPU_CHUNK_TOKENS if has_experts else DENSE_CPU_CHUNK_TOKENS
+
+    def _size_workspace(self, card: ModelCard) -> int:
+        context_tokens = self._context_tokens
+        if self._on_cpu:
             kv_len = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
-            self.workspace_bytes = self.prefill_bytes(self.chunk_tokens, kv_len)
-        else:
-            cap = min(max(card.storage_bytes // _WORKSPACE_DIVISOR, _MIN_WORKSPACE_CAP_BYTES), _MAX_WORKSPACE_CAP_BYTES)
-            self.workspace_bytes = min(
-                self.prefill_bytes(min(MAX_CHUNK_TOKENS, context_tokens), context_tokens),
-                self.prefill_bytes(MIN_CHUNK_TOKENS, context_tokens) + cap,
-            )
+            return self.prefill_bytes(self.chunk_tokens, kv_len)
+        cap = min(max(card.storage_bytes // _WORKSPACE_DIVISOR, _MIN_WORKSPACE_CAP_BYTES), _MAX_WORKSPACE_CAP_BYTES)
+        return min(
+            self.prefill_bytes(min(MAX_CHUNK_TOKENS, context_tokens), context_tokens),
+            self.prefill_bytes(MIN_CHUNK_TOKENS, context_tokens) + cap,
+        )
 
     def cache_bytes(self, spec: LayerSpec, positions: int) -> int:
         """Return the size of a layer's cache for one sequence, with room for `positions`."""
@@ -129,8 +130,6 @@ class RuntimeMemory:
         # A rank holds whole heads, so a latent cache is replicated.
         size = math.ceil(attention.n_kv_heads * self.tensor_slice.attention) * attention.kv_size
         if self._kv_bits and attention.kv_group_size:
-            if not self._rotates_kv:  # Each group has a scale and a bias.
-                return size * self._kv_bits // 8 + 2 * self._element_bytes * size // attention.kv_group_size
             return size * self._kv_bits // 8 + 2 * size // KV_GROUP_SIZE
         return size * self._kv_bytes
 
@@ -151,8 +150,8 @@ class RuntimeMemory:
         if self._streams_scores:
             # Latent attention widens each query and result to the size of the cache. A mask takes three steps to build.
             return chunk_tokens * (bool(attention.expanded_size) * 16 * n_heads * attention.kv_size + 3 * kv_len)
-        is_fused = attention.is_fused and (self._rotates_kv or not (self._kv_bits and attention.kv_group_size))
-        copies = _CPU_SCORE_COPIES if self._on_cpu else 0 if is_fused else _GPU_SCORE_COPIES
+        gpu_copies = 0 if attention.is_fused else _GPU_SCORE_COPIES
+        copies = _CPU_SCORE_COPIES if self._on_cpu else gpu_copies
         # Latent attention computes the scores of the rotary dimensions separately.
         per_head = (copies + bool(attention.expanded_size)) * chunk_tokens + attention.expanded_size
         mask_bytes = chunk_tokens * kv_len
@@ -160,7 +159,7 @@ class RuntimeMemory:
 
     def _quantization_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
         """Return what MLX's operations need to quantize a chunk, and to dequantize the layer's cache for attention."""
-        if self._streams_scores or not self._rotates_kv:
+        if self._streams_scores:
             return 0
         if not (self._kv_bits and spec.attention and spec.attention.kv_group_size):
             return 0

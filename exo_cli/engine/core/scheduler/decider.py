@@ -4,7 +4,7 @@ This is the only guard against stale state: a runner report for a deleted instan
 invalid transition never becomes an event. A repeated command gets the same result.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import assert_never
 
 from exo_cli.engine.core.desired_state import placement_status
@@ -12,6 +12,8 @@ from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
     Event,
+    InstanceCreated,
+    InstanceDeleted,
     NodeDownloadProgress,
     NodeGatheredInfo,
     NodeJoined,
@@ -23,6 +25,8 @@ from exo_cli.engine.core.events import (
     TaskDeleted,
     TaskStatusUpdated,
 )
+from exo_cli.engine.core.placement.ledger import find_overcommitments, without_instances
+from exo_cli.engine.core.placement.refusal import reject_overcommitment
 from exo_cli.engine.core.protocol.commands import (
     Command,
     CordonNode,
@@ -73,11 +77,31 @@ def decide_promote(state: State, command: PromoteNode) -> Decision:
     return (SuccessorNamed(node_id=command.node_id),)
 
 
-def decide(state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:  # noqa: C901
+def decide(state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:
     """Return the ordered events that a command produces (empty for a no-op), or a rejection.
 
     `busy` lists the instances whose nodes report running requests, which may not be in the log yet.
     """
+    decision = _dispatch(state, command, command_id, busy)
+    if isinstance(decision, Rejection) or (isinstance(command, PlaceInstance) and command.force):
+        return decision
+    return _check_reservations(state, decision) or decision
+
+
+def _check_reservations(state: State, events: Sequence[Event]) -> Rejection | None:
+    """Check each instance that the events create against the ledger, independently of how it was planned."""
+    for instance in (event.instance for event in events if isinstance(event, InstanceCreated)):
+        if instance.placement is not None and instance.placement.force:
+            continue
+        deleted = [state.instances[event.instance_id] for event in events if isinstance(event, InstanceDeleted)]
+        for exceeded in find_overcommitments(without_instances(state, deleted), instance):
+            # The processes of a paused instance still have their memory, unless another instance was given it.
+            if not instance.is_resumed or exceeded.reserved_bytes:
+                return reject_overcommitment(instance, exceeded, "exo node list")
+    return None
+
+
+def _dispatch(state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:  # noqa: C901
     match command:
         case PlaceInstance():
             return instances.decide_place(state, command, command_id, busy)

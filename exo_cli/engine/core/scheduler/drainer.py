@@ -14,7 +14,7 @@ from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_plan
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_drain_overdue, is_draining, is_in_use
-from exo_cli.engine.core.placement.pools import has_failed_permanently
+from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.protocol.commands import CordonNode, MoveInstance, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
@@ -176,18 +176,18 @@ class DrainTracker:
         for instance in draining:
             instance_id, replacement = instance.instance_id, find_replacement(state, instance.instance_id)
             is_due = is_drain_overdue(state, instance, at)
-            if (
-                replacement is None
-                and not has_failed_permanently(state, instance)
-                and self._last_planned_index[instance_id] != state.index
-            ):
-                self._last_planned_index[instance_id] = state.index
-                is_due |= isinstance(plan_replacement(state, instance), Plan)
-            elif (
-                replacement is not None and is_serving(state, replacement) and not is_in_use(state, instance, busy_ids)
-            ):
+            if replacement is None:
+                is_due |= self._finds_room(state, instance)
+            elif is_serving(state, replacement) and not is_in_use(state, instance, busy_ids):
                 idle_since[instance_id] = self._idle_since.get(instance_id, now)
                 is_due |= now - idle_since[instance_id] >= DRAIN_GRACE_SECONDS
             if is_due:
                 yield MoveInstance(instance_id=instance_id, at=at)
         self._idle_since = idle_since
+
+    def _finds_room(self, state: State, instance: Instance) -> bool:
+        """Return whether a replacement fits, unless this state has been tried before."""
+        if has_failed_permanently(state, instance) or self._last_planned_index[instance.instance_id] == state.index:
+            return False
+        self._last_planned_index[instance.instance_id] = state.index
+        return isinstance(plan_replacement(state, instance), Plan)

@@ -20,16 +20,11 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.ids import derive_instance_id, instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement import (
-    Plan,
-    add_blocking_instances,
-    check_restart_memory,
-    plan_placement,
-    select_evictions,
-    without_instances,
-)
+from exo_cli.engine.core.placement import Plan, check_restart_memory
 from exo_cli.engine.core.placement.context_length import default_context_plan
-from exo_cli.engine.core.placement.eligibility import is_expired, least_recently_used, prefer_not_draining
+from exo_cli.engine.core.placement.eligibility import is_expired, prefer_not_draining
+from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions, find_blocking_instances
+from exo_cli.engine.core.placement.refusal import add_blocking_instances, require_fit
 from exo_cli.engine.core.placement.replicas import satisfies_command
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol.commands import (
@@ -71,10 +66,10 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
     """Set the default context length on a command that creates an instance. It never causes an eviction."""
     if command.context_tokens is not None or find_existing_instance(state, command):
         return command
-    plan = plan_with_evictions(state, command)[1]
-    if isinstance(plan, Rejection) or (sized := default_context_plan(plan)) is plan:
+    plan = choose_plan_with_evictions(state, command)[1]
+    if isinstance(plan, Rejection) or plan.missing_bytes:
         return command
-    return copy_with(command, {"context_tokens": sized.context_tokens, "is_default_context": True})
+    return copy_with(command, {"context_tokens": default_context_plan(plan).context_tokens, "is_default_context": True})
 
 
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
@@ -91,21 +86,23 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
     ]
     instance = plan.to_instance(command_id)
     if command.reschedule is not None:
-        placement = Placement(
-            placement_id=instance.instance_id,
-            min_nodes=command.min_nodes,
-            nodes=command.nodes,
-            layers=command.layers,
-            force=command.force,
-            reschedule=command.reschedule,
-            is_auto=command.strategy == AUTO_STRATEGY,
-        )
-        if state.protocol >= 4:
-            is_default = command.is_default_context or command.context_tokens is None
-            default_tokens, names = instance.context_tokens if is_default else None, host_names(state, command.nodes)
-            placement = copy_with(placement, {"node_names": names, "default_context_tokens": default_tokens})
-        instance = copy_with(instance, {"placement": placement})
+        instance = copy_with(instance, {"placement": _build_placement(state, command, instance)})
     return (*evictions, *creation_events(state, instance))
+
+
+def _build_placement(state: State, command: PlaceInstance, instance: Instance) -> Placement:
+    is_default_context = command.is_default_context or command.context_tokens is None
+    return Placement(
+        placement_id=instance.instance_id,
+        min_nodes=command.min_nodes,
+        nodes=command.nodes,
+        layers=command.layers,
+        force=command.force,
+        reschedule=bool(command.reschedule),
+        is_auto=command.strategy == AUTO_STRATEGY,
+        node_names=host_names(state, command.nodes),
+        default_context_tokens=instance.context_tokens if is_default_context else None,
+    )
 
 
 def _pin_context(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
@@ -154,15 +151,11 @@ def plan_with_evictions(
 
     If the command allows eviction, a minimal set of idle instances is chosen, least recently used first.
     """
-    if not command.evict:
-        return (), plan_placement(state, command)
-    idle = tuple(least_recently_used(state, busy))
-    evicted = select_evictions(state, command, idle)
-    # If evicting every idle instance is not enough, report the shortfall that would remain.
-    plan = plan_placement(without_instances(state, idle if evicted is None else evicted), command)
-    if isinstance(plan, Rejection):
-        return (), add_blocking_instances(plan, state, command, idle)
-    return evicted or (), plan
+    evicted, outcome = choose_plan_with_evictions(state, command, busy)
+    plan = require_fit(outcome, command)
+    if isinstance(plan, Rejection) and command.evict:
+        return (), add_blocking_instances(plan, find_blocking_instances(state, command, busy))
+    return evicted, plan
 
 
 def decide_keep_alive(state: State, command: SetKeepAlive) -> Decision:

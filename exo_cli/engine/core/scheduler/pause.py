@@ -8,7 +8,7 @@ with a replacement on other nodes, with the placement, or after `PAUSE_SECONDS`.
 from exo_cli.engine.core.events import DeleteReason, Event
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement.pools import MemoryPools
+from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
 from exo_cli.engine.core.scheduler.instances import deletion_events, runner_shutdown_event
 from exo_cli.engine.core.state import PendingPlacement, State
 
@@ -36,14 +36,14 @@ def is_memory_needed(state: State, node_id: str) -> bool:
     ]
     if not paused or node_id not in state.nodes:
         return False
-    pools = MemoryPools(state)
+    ledger = Ledger(state)
     is_starting = any(
         (runner := state.runners.get(shard.runner_id)) is None or runner.status.type in _NOT_LOADED
         for instance in state.instances.values()
         for shard in instance.shards
-        if shard.node_id in pools.neighbors(node_id)
+        if shard.node_id in ledger.neighbors(node_id)
     )
-    return is_starting and any(size > memory.usable_bytes for size, memory in pools.demands(node_id, paused))
+    return is_starting and any(ledger.check([ledger.read_claim(instance, shard) for instance, shard in paused]))
 
 
 _NOT_LOADED = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
@@ -54,11 +54,9 @@ def fits_again(state: State, pending: PendingPlacement) -> bool:
 
     Free memory does not matter on a node that has neither restarted nor been given to another instance.
     """
-    instance, pools = pending.instance, MemoryPools(state)
+    instance = pending.instance
     if instance.placement is not None and instance.placement.force:
         return True
-    for shard, before, now in zip(instance.shards, pending.incarnations, state.incarnations_of(instance), strict=False):
-        for size, memory in pools.demands(shard.node_id, [(instance, shard)]):
-            if size > memory.usable_bytes and (before != now or memory.reserved_bytes):
-                return False
-    return True
+    incarnations = zip(instance.node_ids, pending.incarnations, state.incarnations_of(instance), strict=False)
+    restarted = {node_id for node_id, before, now in incarnations if before != now}
+    return not any(each.node_id in restarted or each.reserved_bytes for each in find_overcommitments(state, instance))

@@ -7,7 +7,6 @@ instance.
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence, Set
-from dataclasses import replace
 
 from exo_cli.engine.core.desired_state import (
     DOWNLOAD_GRACE_SECONDS,
@@ -27,20 +26,17 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.instance import Instance, Placement, Shard, split_counts
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
-from exo_cli.engine.core.placement.capability_match import has_multimodal
-from exo_cli.engine.core.placement.disk import downloaded_fraction, has_full_disk
-from exo_cli.engine.core.placement.feasibility import CONTEXT_STEP, find_broken_links
-from exo_cli.engine.core.placement.impairments import list_impairments
-from exo_cli.engine.core.placement.replicas import Sharing, measure_sharing
-from exo_cli.engine.core.placement.throughput import ring_hops
+from exo_cli.engine.core.placement import Plan, Scope, choose_plan, without_instances
+from exo_cli.engine.core.placement.connectivity import find_broken_links, ring_hops
+from exo_cli.engine.core.placement.disk import has_full_disk
+from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
+from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
 from exo_cli.engine.core.scheduler.pause import fits_again
-from exo_cli.engine.core.state import PendingPlacement, State, is_serving
+from exo_cli.engine.core.state import PendingPlacement, State, is_serving, with_reachable_nodes
 
-LARGE_DOWNLOAD_BYTES = 1 << 30
 REJOIN_SECONDS = 15.0
 """How long the nodes of an instance that served through a partition have to join, before others replace them."""
 
@@ -56,22 +52,27 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
             replaced = state.instances.get(instance.replaces or "", instance)
             placement = Placement(placement_id=replaced.placement_id, min_nodes=len(instance.shards))
             return (PlacementAdopted(instance_id=instance.instance_id, placement=placement),)
-        case [instance] if _must_leave_broken_link(instance, {*find_broken_links(state, state.nodes)}):
-            others = without_instances(state, [instance])
-            plan = plan_rescheduling(others, instance, allow_download=command.allow_download)
-            return _move_events(state, instance, plan, command_id) if isinstance(plan, Plan) else ()
-        case [instance] if _has_lost_device(state, instance):
-            plan = plan_rescheduling(without_instances(state, [instance]), instance, allow_download=False)
-            return _move_events(state, instance, plan, command_id) if isinstance(plan, Plan) else ()
-        case [instance] if _is_out_of_disk(state, instance):
-            plan = plan_rescheduling(without_instances(state, [instance]), instance, allow_download=True)
-            if isinstance(plan, Plan) and not _lacks_disk(plan, instance.shards):
-                return _move_events(state, instance, plan, command_id)
-            return _fail_back(state, instance, command_id) if _is_stuck_downloading(state, instance) else ()
-        case [instance] if _is_stuck_downloading(state, instance):
-            return _fail_back(state, instance, command_id)
+        case [instance] if plan := _plan_move(state, instance, allow_download=command.allow_download):
+            return _move_events(state, instance, plan, command_id)
         case _:
             return ()
+
+
+def _plan_move(state: State, instance: Instance, *, allow_download: bool) -> Plan | None:
+    """Plan the replacement of an instance that cannot serve where it is, if there is room for one."""
+    others = without_instances(state, [instance])
+
+    def replan(*, allow_download: bool) -> Plan | None:
+        plan = plan_rescheduling(others, instance, allow_download=allow_download)
+        return plan if isinstance(plan, Plan) else None
+
+    if _must_leave_broken_link(instance, {*find_broken_links(state, state.nodes)}):
+        return replan(allow_download=allow_download)
+    if _has_lost_device(state, instance):
+        return replan(allow_download=False)
+    if _is_out_of_disk(state, instance) and (plan := replan(allow_download=True)) and not plan.shards_without_disk:
+        return plan
+    return _plan_fail_back(others, instance) if _is_stuck_downloading(state, instance) else None
 
 
 def _reconcile_pending(
@@ -80,8 +81,7 @@ def _reconcile_pending(
     """Resume a paused instance, replace it, or log what blocks that."""
     lost = follow_hosts(state, pending)
     is_complete = state.nodes.keys() >= {*lost.node_ids}
-    can_resume = pending.is_paused and is_complete and lost is pending.instance and fits_again(state, pending)
-    if can_resume and isinstance(_plan_layout(state, lost, lost.shards, lost.node_ids), Plan):
+    if is_complete and lost is pending.instance and _can_resume(state, pending):
         return creation_events(state, copy_with(lost, {"is_resumed": True}))
     if pending.reason is PendingReason.REJOINING and not (is_complete or command.is_rejoin_overdue):
         return ()
@@ -95,6 +95,12 @@ def _reconcile_pending(
         return creation_events(state, _build_replacement(lost, plan, command_id))
     is_unchanged = (plan.reason, plan.missing_bytes) == (pending.reason, pending.missing_bytes)
     return () if is_unchanged and not ends_pause else (copy_with(plan, {"ends_pause": ends_pause}),)
+
+
+def _can_resume(state: State, pending: PendingPlacement) -> bool:
+    """Return whether a paused instance, whose nodes are all members, may run on them as before."""
+    lost = pending.instance
+    return pending.is_paused and fits_again(state, pending) and isinstance(_plan_layout(state, lost, lost.shards), Plan)
 
 
 def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: str) -> Decision:
@@ -168,13 +174,10 @@ def _is_stuck_downloading(state: State, instance: Instance) -> bool:
     )
 
 
-def _fail_back(state: State, instance: Instance, command_id: str) -> tuple[Event, ...]:
-    """Move an instance back to its original nodes if they have returned."""
-    shards = _placement(instance).original_shards or ()
-    plan = _plan_layout(without_instances(state, [instance]), instance, shards, [shard.node_id for shard in shards])
-    if isinstance(plan, Rejection) or plan.missing_bytes or _lacks_disk(plan, shards):
-        return ()
-    return _move_events(state, instance, plan, command_id)
+def _plan_fail_back(state: State, instance: Instance) -> Plan | None:
+    """Plan an instance on its original nodes, if they have returned."""
+    plan = _plan_layout(state, instance, _placement(instance).original_shards or ())
+    return plan if isinstance(plan, Plan) and not plan.missing_bytes and not plan.shards_without_disk else None
 
 
 def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) -> tuple[Event, ...]:
@@ -211,103 +214,53 @@ def _plan_return(state: State, lost: Instance, *, allow_download: bool, may_shor
 
 
 def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> Plan | PlacementBlocked:
-    """Return the plan that needs the smallest download, or the reason to stay pending."""
-    placement = _placement(lost)
-    layouts = (placement.original_shards or lost.shards, lost.shards)
-    former = [_plan_layout(state, lost, shards, [shard.node_id for shard in shards]) for shards in layouts]
-    plans = [plan for plan in (*former, *_plan_alternatives(state, lost)) if isinstance(plan, Plan)]
-    # `--force` accepted overcommitting the original nodes, not whichever nodes are left.
-    feasible = [plan for plan in plans if not plan.missing_bytes or (placement.force and plan is former[0])]
-    if lost.model_card.supports("vision"):  # Rank 0 encodes the images.
-        feasible = [plan for plan in feasible if has_multimodal(state.nodes[plan.node_ids[0]].facts)] or feasible
-    if feasible:
-        former_shards = [shard for shards in layouts for shard in shards]
-        best = min(feasible, key=lambda plan: _rank_replacement(state, lost, plan, former_shards))
-        reason, missing_bytes = PendingReason.DOWNLOAD_DEFERRED, _estimate_download_bytes(state, best, former_shards)
-        if allow_download or missing_bytes <= LARGE_DOWNLOAD_BYTES:
-            return best
-    elif plans:
-        reason, missing_bytes = PendingReason.INSUFFICIENT_MEMORY, min(plan.missing_bytes for plan in plans)
-    else:
+    """Return the plan of a replacement, or the reason to stay pending."""
+    placement, plan = _placement(lost), _plan_replacement(state, lost)
+    if plan is None:
         reason, missing_bytes = PendingReason.INSUFFICIENT_NODES, 0
+    elif plan.missing_bytes and not _is_forced(placement, lost, plan):
+        reason, missing_bytes = PendingReason.INSUFFICIENT_MEMORY, plan.missing_bytes
+    elif plan.download_bytes > LARGE_DOWNLOAD_BYTES and not allow_download:
+        reason, missing_bytes = PendingReason.DOWNLOAD_DEFERRED, plan.download_bytes
+    else:
+        return plan
     return PlacementBlocked(placement_id=placement.placement_id, reason=reason, missing_bytes=missing_bytes)
 
 
-def _rank_replacement(
-    state: State, lost: Instance, plan: Plan, former_shards: Sequence[Shard]
-) -> tuple[bool, bool, bool, Sharing, int]:
-    """Order plans from best to worst. Avoiding an impaired node or a replica's host is worth only a small download."""
-    download_bytes = _estimate_download_bytes(state, plan, former_shards)
-    is_impaired = bool(list_impairments(state, plan.node_ids))
-    sharing = measure_sharing(state, replacement_command(lost), plan.node_ids)
-    return _lacks_disk(plan, former_shards), download_bytes > LARGE_DOWNLOAD_BYTES, is_impaired, sharing, download_bytes
+def _plan_replacement(state: State, lost: Instance) -> Plan | None:
+    """Return the best plan within a placement's constraints, even if it does not fit."""
+    placement = _placement(lost)
+    original = placement.original_shards or lost.shards
+    if placement.layers is not None or placement.force:
+        plan = _plan_layout(state, lost, original)
+        if isinstance(plan, Plan) and (placement.layers is not None or plan.missing_bytes):
+            return plan
+    allowed = tuple(node_id for node_id in placement.nodes if node_id in state.nodes)
+    if placement.layers is not None or (placement.nodes and not allowed):
+        return None
+    command = copy_with(replacement_command(lost), {"min_nodes": placement.min_nodes, "nodes": allowed})
+    plan = choose_plan(state, command, _describe_former(lost))
+    return plan if isinstance(plan, Plan) else None
 
 
-def _plan_layout(state: State, lost: Instance, shards: Sequence[Shard], node_ids: Sequence[str]) -> Plan | Rejection:
-    """Plan the same split as `shards` on `node_ids`."""
+def _is_forced(placement: Placement, lost: Instance, plan: Plan) -> bool:
+    """`--force` accepted overcommitting the original nodes, not whichever nodes are left."""
+    original = placement.original_shards or lost.shards
+    return placement.force and plan.node_ids == tuple(shard.node_id for shard in original)
+
+
+def _describe_former(lost: Instance) -> Scope:
+    return Scope(former=(_placement(lost).original_shards or lost.shards, lost.shards))
+
+
+def _plan_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> Plan | Rejection:
+    """Plan the same split as `shards`, on the same nodes."""
     strategy = lost.strategy
     if _placement(lost).is_auto:  # The original instance may have had another strategy.
         strategy = "tensor" if len(shards) > 1 and shards[0].partial_layers is None else "pipeline"
-    layers = split_counts(strategy, shards)
-    pins = {"strategy": strategy, "nodes": tuple(node_ids), "min_nodes": len(shards), "layers": layers}
-    return choose_plan(state, copy_with(replacement_command(lost), pins))
-
-
-def _plan_alternatives(state: State, lost: Instance) -> Iterator[Plan | Rejection]:
-    """Plan on all allowed nodes, on those that have the whole model, and with each spare in a lost node's place."""
-    placement = _placement(lost)
-    allowed = tuple(node_id for node_id in placement.nodes or state.nodes if node_id in state.nodes)
-    if placement.layers is not None or not allowed:
-        return
-    command = copy_with(replacement_command(lost), {"min_nodes": placement.min_nodes})
-    yield choose_plan(state, copy_with(command, {"nodes": allowed if placement.nodes else ()}))
-    if complete := tuple(node_id for node_id in allowed if downloaded_fraction(state, node_id, lost.model_card) == 1):
-        yield choose_plan(state, copy_with(command, {"nodes": complete}))
-    if sum(node_id not in state.nodes for node_id in lost.node_ids) == 1:
-        for spare in (node_id for node_id in allowed if node_id not in lost.node_ids):
-            node_ids = [node_id if node_id in state.nodes else spare for node_id in lost.node_ids]
-            yield _plan_layout(state, lost, lost.shards, node_ids)
-
-
-def _lacks_disk(plan: Plan, former_shards: Sequence[Shard]) -> bool:
-    """Return whether a shard will not fit on its disk. One that the node had before does, unless it failed to."""
-    state, card = plan.problem.state, plan.problem.card
-    former = {(shard.node_id, shard.layers) for shard in former_shards}
-    if plan.problem.is_offloaded:  # Its rank 0 had the whole file.
-        former = {(shard.node_id, range(card.n_layers)) for shard in former_shards[:1]}
-    return any(
-        has_full_disk(state, shard.node_id, card) or (shard.node_id, shard.layers) not in former
-        for shard in plan.shards_without_disk
-    )
-
-
-def _estimate_download_bytes(state: State, plan: Plan, former_shards: Sequence[Shard]) -> int:
-    """Estimate a plan's downloads. The state forgets a lost node's files, so its former shards count as present."""
-    card, n_missing = plan.problem.card, 0
-    if plan.problem.is_offloaded:
-        return card.storage_bytes * _count_llamacpp_transfers(state, plan, former_shards) // card.n_layers
-    for shard in plan.shards:
-        if downloaded_fraction(state, shard.node_id, card) == 1:
-            continue
-        present = [former.layers for former in former_shards if former.node_id == shard.node_id]
-        if progress := state.downloads.get(shard.node_id, {}).get(card.model_id):
-            present += [range(start, end) for start, end in progress.layers or ()]
-        n_missing += len(set(shard.layers).difference(*present))
-    return card.storage_bytes * n_missing // card.n_layers
-
-
-def _count_llamacpp_transfers(state: State, plan: Plan, former_shards: Sequence[Shard]) -> int:
-    """Count the layers that must be sent: all to a new rank 0, and to each other rank those that it has not cached."""
-    card, (first, *others) = plan.problem.card, plan.shards
-    was_first = any(former.node_id == first.node_id and not former.rank for former in former_shards)
-    n_layers = 0 if was_first or downloaded_fraction(state, first.node_id, card) == 1 else card.n_layers
-    cached = {former.node_id: former.layers for former in former_shards if former.rank}
-    return n_layers + sum(len({*shard.layers}.difference(cached.get(shard.node_id, ()))) for shard in others)
-
-
-def with_reachable_nodes(state: State, is_reachable: Callable[[str], bool]) -> State:
-    """Return a shallow copy of the state without the nodes that are about to time out."""
-    return replace(state, nodes={node_id: node for node_id, node in state.nodes.items() if is_reachable(node_id)})
+    node_ids, layers = tuple(shard.node_id for shard in shards), split_counts(strategy, shards)
+    pins = {"strategy": strategy, "nodes": node_ids, "min_nodes": len(shards), "layers": layers}
+    return choose_plan(state, copy_with(replacement_command(lost), pins), _describe_former(lost))
 
 
 class RescheduleTracker:

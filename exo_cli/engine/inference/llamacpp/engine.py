@@ -13,8 +13,6 @@ from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from pathlib import Path
 
 from exo_cli.engine.core.errors import UsageError
-from exo_cli.engine.core.fallbacks import FallbackKind
-from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.placement.gguf_memory import count_cache_bytes, count_weight_bytes
 from exo_cli.engine.core.sampling import Sampling
@@ -31,7 +29,6 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     Progress,
 )
-from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk, CompletionHandler
 from exo_cli.engine.inference.llamacpp.prefill_gate import PrefillGate
 from exo_cli.engine.inference.llamacpp.program import ProgramBackend
@@ -178,9 +175,6 @@ class LlamaCppEngine:
                 if isinstance(error, EngineError):
                     defer_to_rank(clients, error, cancelled)
             raise
-        if self._plan.n_slots == 1:
-            remedy = Hint.advice("place it with a shorter --context or with --kv-bits 8, which may leave room for more")
-            report_fallback(FallbackKind.BATCHING, "placement found room for the KV cache of only one context", remedy)
         for client in clients:
             client.finish_load()
         note = f"{'llama-server' if program else 'llama.cpp'}, weights as stored"

@@ -6,7 +6,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import quote
-from exo_cli.engine.core.placement.explain import format_model_argument
+from exo_cli.engine.core.placement.command_line import format_model_argument
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.names import resolve_model_source
 

@@ -23,12 +23,13 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
-from exo_cli.engine.core.placement.explain import suggest_context
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.scheduler.instances import replacement_command
+from exo_cli.engine.core.scheduler.placement_advice import suggest_context
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams, ImageParams, Migration
@@ -377,7 +378,7 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     changes = {"context_tokens": context_tokens, "new": False, "min_nodes": 1, "keep_alive_seconds": None}
     if instance.strategy == "pipeline":  # The default, which needs no flag.
         changes["strategy"] = None
-    nearest = suggest_context(state, copy_with(replacement_command(instance), changes))
+    nearest = suggest_context(state, PlacementRequest.for_command(copy_with(replacement_command(instance), changes)))
     if nearest is None:
         return Hint("exo models fit", "no longer context fits in memory: shorten the prompt or switch models")
     is_partial = not nearest.contexts or nearest.contexts[0].context_tokens < context_tokens

@@ -1,51 +1,35 @@
 """RPC handlers that place, delete and restart instances, and placement dry runs."""
 
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from functools import partial
-from pathlib import Path
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast
+from typing import TypeVar, cast
 
 import trio
-from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import desired_instances, placement_status
 from exo_cli.engine.core.errors import (
     BadStateError,
-    ConflictError,
     ExoError,
     InfeasibleError,
     NotFoundError,
     Rejection,
     UnavailableError,
-    UsageError,
     rejection_to_error,
 )
-from exo_cli.engine.core.events import By, DeleteReason
+from exo_cli.engine.core.events import By
 from exo_cli.engine.core.health import describe_condition
 from exo_cli.engine.core.hints import Hint, quote
-from exo_cli.engine.core.ids import validate_model_name
-from exo_cli.engine.core.instance import Draft, Instance, split_counts
+from exo_cli.engine.core.instance import Instance, split_counts
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.core.models.architectures import needs_split_check
-from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
-from exo_cli.engine.core.placement import Plan, choose_plan, explain_instance, explain_plan, list_plan_options
+from exo_cli.engine.core.placement import Plan, explain_instance, explain_plan, without_instances
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
-from exo_cli.engine.core.placement.engines import AUTO, ENGINES, engine_name, engine_profile, runs_on
-from exo_cli.engine.core.placement.explain import (
-    explain_speed,
-    place_params,
-)
+from exo_cli.engine.core.placement.command_line import place_params
+from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.impairments import list_impairments
+from exo_cli.engine.core.placement.reports import explain_speed
 from exo_cli.engine.core.placement_options import (
-    DRAFT_KEYWORDS,
     InstanceOptions,
-    PlacementOptions,
-    PresetOptions,
     option_values,
-    options_of,
 )
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import (
@@ -70,19 +54,23 @@ from exo_cli.engine.core.scheduler.instances import (
     plan_with_evictions,
     select_context,
 )
-from exo_cli.engine.core.scheduler.placement_policy import (
-    ModelFacts,
-    reads_gguf_natively,
-    resolve_command,
-    unmeasured_nodes,
+from exo_cli.engine.core.scheduler.placement_advice import add_advice, suggest_gpu_context
+from exo_cli.engine.core.scheduler.placement_candidates import list_plan_options
+from exo_cli.engine.core.scheduler.placement_request import (
+    PlacementRequest,
+    list_variants,
+    plan_request,
+    refuse_request,
 )
 from exo_cli.engine.core.state import State
-from exo_cli.engine.rpc.catalog_names import ResolvedName, find_entry, resolve_catalog_name
 from exo_cli.engine.rpc.context import RpcContext
-from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
-from exo_cli.engine.rpc.handlers.presets import warning_field
-from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
+from exo_cli.engine.rpc.handlers.placement_resolver import (
+    PlacementResolver,
+    ResolvedPlacement,
+    check_same_files,
+    plan_in_thread,
+)
 from exo_cli.engine.rpc.names import (
     expand_alias,
     find_preset,
@@ -91,61 +79,13 @@ from exo_cli.engine.rpc.names import (
     resolve_instance_or_host,
     resolve_item,
     resolve_model_name,
-    resolve_model_source,
-    resolve_node,
     serves_model,
 )
-from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, no_quorum_error, node_items
-from exo_cli.engine.store.ollama_files import check_gguf_format
+from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, no_quorum_error
 from exo_cli.engine.store.presets import Preset
-from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.random_ids import random_id
 
 _ItemT = TypeVar("_ItemT", bound=rpc.Outcome)
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
-_MAX_STAND_IN_CONTEXT = 1 << 17
-_OPTIONS = options_of(PlacementOptions)
-_PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
-_UNRESOLVED = {"draft": None, "adapter": None}
-
-
-def build_place_command(
-    params: Mapping[str, Any],
-    card: ModelCard,
-    engine: str,
-    nodes: list[rpc.Node],
-    keep_alive_seconds: int | None = None,
-) -> PlaceInstance:
-    """Build a placement command from RPC params, resolving node names to IDs.
-
-    `keep_alive_seconds` is the default for params that omit it. The caller resolves the draft and adapter.
-
-    Raises:
-        UsageError: an option is invalid; the message names its flag.
-        ConflictError: a node in a saved plan no longer exists.
-    """
-    fields = {key: option.default for key, option in _OPTIONS.items()} | {"keep_alive_seconds": keep_alive_seconds}
-    fields |= {key: params[key] for key in _PARAM_FLAGS if params.get(key) is not None}
-    fields["keep_alive_seconds"] = fields["keep_alive_seconds"] or None
-    if isinstance(node_names := fields.get("nodes"), list):
-        fields["nodes"] = [_resolve_node_id(str(name), nodes, fields) for name in cast("list[object]", node_names)]
-    context = fields.get("context_tokens")
-    if isinstance(context, int) and context > card.context_length:
-        raise UsageError(
-            f"--context: {card.model_id} supports at most {card.context_length} tokens, got {context}",
-            "exo place --help",
-            details={"context_length": card.context_length},
-        )
-    try:
-        return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine} | _UNRESOLVED)
-    except ValidationError as error:
-        problem = error.errors()[0]
-        option = _PARAM_FLAGS.get(str(problem["loc"][0]), str(problem["loc"][0]))
-        raise UsageError(
-            f"{option}: {problem['msg'].removeprefix('Value error, ')} (got {problem['input']!a:.60})",
-            "exo place --help",
-        ) from None
 
 
 def _unpinned_cards(command: PlaceInstance) -> dict[str, ModelCard]:
@@ -156,20 +96,8 @@ def _unpinned_cards(command: PlaceInstance) -> dict[str, ModelCard]:
     }
 
 
-def check_same_files(card: ModelCard, existing: Instance) -> None:
-    """Raise ConflictError if an instance runs another local path whose last component gave it the same name."""
-    placed = existing.served_card if card.lora else existing.model_card
-    with suppress(OSError):
-        if card.path and placed.path and card.origin == placed.origin and not Path(card.path).samefile(placed.path):
-            raise ConflictError(
-                f"a model named {card.model_id} is already placed from {placed.path}",
-                f"exo delete {existing.instance_id}",
-                Hint(f"exo models import {quote(card.path)} NAME", "to run both"),
-            )
-
-
 def _describe_instance(state: State, instance: Instance, *, has_secret: bool) -> rpc.Instance:
-    item = instance_item(state, instance)
+    item: rpc.Instance = {**instance_item(state, instance), **cast("rpc.Empty", explain_speed(state, instance))}
     if reason := _explain_unsaved_prefixes(state, instance):
         item["prefix_warning"] = f"prefixes of {instance.served_card.model_id} are not saved: {reason}"
     if warnings := list(list_gpu_warnings(state, instance)):
@@ -179,6 +107,8 @@ def _describe_instance(state: State, instance: Instance, *, has_secret: bool) ->
     if mapped_bytes := sum(shard.offload.mapped_bytes for shard in instance.shards if shard.offload):
         size = format_bytes(mapped_bytes)
         item["mmap_warning"] = f"{size} of experts do not fit in memory; reading them from disk is much slower"
+    if offload := instance.shards[0].offload:
+        item["max_concurrent_requests"] = offload.n_slots
     if any(shard.offload and shard.devices for shard in instance.shards):
         item["memory"] = cast("list[rpc.NodeFit]", explain_instance(state, instance).json_fields["memory"])
     return {**item, "encrypted": has_secret and instance.prefers_tls} if len(instance.shards) > 1 else item
@@ -195,19 +125,7 @@ def _explain_unsaved_prefixes(state: State, instance: Instance) -> str | None:
     return f"--save-prefixes is not set on {', '.join(others)}" if others else None
 
 
-def _resolve_node_id(name: str, nodes: list[rpc.Node], fields: dict[str, object]) -> str:
-    try:
-        return resolve_node(name, nodes)["node_id"]
-    except ExoError as error:
-        if (revision := fields.get("planned_at")) is not None:
-            reason = f"the plan from revision {revision} is stale: {error.message}"
-            raise ConflictError(reason, *error.hints) from None
-        option = "--layers" if fields["layers"] is not None else "--nodes"
-        code = error.code if isinstance(error, UsageError) else None
-        raise UsageError(f"{option}: {error.message}", *error.hints, code=code) from None
-
-
-def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bool = False) -> rpc.Instance:
+def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance) -> rpc.Instance:
     """Describe a dry run: the planned instance, its memory figures, and the params that apply it.
 
     Raises:
@@ -219,13 +137,14 @@ def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bo
     else:
         evicted, plan = plan_with_evictions(state, command)
         if isinstance(plan, Rejection):
-            raise rejection_to_error(plan)
+            raise _explain_refusal(state, resolved.request, rejection_to_error(plan))
         instance, fit = plan.to_instance("dry-run"), explain_plan(plan)
+    variants = list_variants(state, resolved.request)
     item: rpc.Instance = {
-        **_describe_instance(state, instance, has_secret=has_secret),
+        **_describe_instance(state, instance, has_secret=resolved.request.has_secret),
         "status": "planned",
         "changed": "unchanged" if existing else "created",
-        "matching_instances": [other.instance_id for other in matching_instances(state, command)],
+        "matching_instances": [each.instance_id for one in variants for each in matching_instances(state, one.command)],
         "shards": [
             {
                 "node_id": shard.node_id,
@@ -235,9 +154,11 @@ def plan_item(state: State, command: PlaceInstance, name: str, *, has_secret: bo
             }
             for shard in instance.shards
         ],
-        **cast("rpc.Empty", fit.json_fields | explain_speed(state, command, instance)),
-        "request": _pinned_params(instance, command, name),
+        **cast("rpc.Empty", fit.json_fields),
+        "request": _pinned_params(instance, command, resolved.name),
     }
+    if not existing:
+        _add_gpu_alternative(state, resolved.request, instance, item)
     return {**item, "evicted": [other.instance_id for other in evicted]} if evicted else item
 
 
@@ -264,31 +185,35 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Jso
     }
 
 
-def plan_alternative_items(state: State, command: PlaceInstance) -> list[rpc.PlanOption]:
-    """List each placement alternative and why it is infeasible, if so (`--dry-run --all`)."""
-    return [
-        cast(
-            "rpc.PlanOption",
-            {"model": (command.adapter or command.model_card).model_id, **kind.model_dump(mode="json")},
-        )
-        for kind in list_plan_options(state, command)
-    ]
+def _add_gpu_alternative(state: State, request: PlacementRequest, instance: Instance, item: rpc.Instance) -> None:
+    """Warn if a new instance uses no GPU only because of the context that was asked for."""
+    if request.command.context_tokens is None or any(shard.devices for shard in instance.shards):
+        return
+    if not any(node.facts.devices for node in state.nodes.values()):
+        return
+    if nearest := suggest_gpu_context(without_instances(state, [instance]), request):
+        message = f"{instance.served_card.model_id} runs on the CPU, but {nearest.what}"
+        item["gpu_warnings"] = [*item.get("gpu_warnings", ()), {"message": message, "hints": [nearest.command]}]
+        item["gpu_alternative"] = cast("rpc.Nearest", nearest.model_dump(mode="json"))
 
 
-def memory_shortfall_bytes(state: State, command: PlaceInstance) -> int:
-    """Return the bytes by which a forced placement overcommits memory, or 0."""
-    plan = choose_plan(state, command) if command.force else None
-    return plan.missing_bytes if isinstance(plan, Plan) else 0
+def _explain_refusal(state: State, request: PlacementRequest, error: ExoError) -> ExoError:
+    """Return the refusal of the variant that comes nearest to fitting, with what would make one fit."""
+    if error.code == "infeasible" and "in_use" not in error.details and not plan_request(state, request):
+        error = refuse_request(state, request)
+    return add_advice(error, state, request)
 
 
-class ResolvedPlacement(NamedTuple):
-    """A `place` request as a command. `params` include those of its `preset`, and `notes` are for the response."""
-
-    name: str
-    command: PlaceInstance
-    params: rpc.PlaceParams
-    preset: Preset | None
-    notes: rpc.PlacementNotes
+def _predict_side_effects(state: State, command: PlaceInstance) -> rpc.Empty:
+    """Return by how much a new instance would overcommit memory, and what it would evict."""
+    if not (command.force or command.evict) or find_existing_instance(state, command):
+        return {}
+    evicted, plan = choose_plan_with_evictions(state, command)
+    effects: dict[str, object] = {
+        "missing_bytes": plan.missing_bytes if isinstance(plan, Plan) else 0,
+        "evicted": [instance.instance_id for instance in evicted],
+    }
+    return cast("rpc.Empty", {key: value for key, value in effects.items() if value})
 
 
 class InstanceHandlers:
@@ -326,193 +251,68 @@ class InstanceHandlers:
             )
         return result
 
-    async def resolve_placement(self, params: rpc.PlaceParams) -> ResolvedPlacement:
-        """Resolve the names and defaults of a `place` request, and check that its models can be loaded."""
-        name = await resolve_model_source(self._node, params.get("model") or "")
-        if preset := await find_preset(self._node, name):
-            name = preset.model
-            defaults = option_values(preset, PresetOptions)
-            params = cast("rpc.PlaceParams", {**defaults, **params})
-        engine = self._node.engine_name(params.get("engine"))
-        name, note = await self._resolve_format(name, params, engine)
-        name, card, adapter = await resolve_adapter(
-            self._node,
-            name,
-            params.get("adapter"),
-            partial(self._resolve_card, engine=engine, context_tokens=params.get("context_tokens")),
-        )
-        for other in desired_instances(self._node.state):
-            if adapter and other.served_card.model_id == adapter.model_id:
-                await trio.to_thread.run_sync(check_same_files, adapter, other)
-        facts = await self._read_facts(card, engine)
-        warning = await warning_field(self._node, card)
-        state, default_keep_alive = self._node.state, self._node.options.keep_alive_seconds
-        last_deletion = state.latest_tombstone((adapter or card).model_id) if params.get("again") else None
-        if last_deletion is not None and last_deletion.reason is not DeleteReason.REQUESTED:
-            was_unloaded = last_deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
-            default_keep_alive = default_keep_alive if was_unloaded else last_deletion.keep_alive_seconds
-        command = build_place_command(params, card, engine, await self._known_nodes(params), default_keep_alive)
-        draft = await self._resolve_draft(params.get("draft"), engine, card)
-        requested = await self.plan_in_thread(
-            resolve_command,
-            command.model_copy(update={"draft": draft, "adapter": adapter}),
-            facts,
-            await self._read_facts(draft, engine) if isinstance(draft, ModelCard) else ModelFacts(),
-            has_secret=self._node.secret is not None,
-            capability=params.get("capability"),
-        )
-        requested = await self._check_models(requested, client_retries=bool(params.get("retry_hashing")))
-        unmeasured = await self._measure_nodes(requested, params)
-        notes: rpc.PlacementNotes = {"warning": warning["warning"]} if warning else {}
-        if note:
-            notes["format_note"] = note
-        if unmeasured:
-            notes["unmeasured_nodes"] = unmeasured
-        is_converted = requested.engine == "mlx" and facts.headers
-        is_native = reads_gguf_natively(state, requested)
-        if is_converted and (loss := describe_conversion_loss(card.model_id, facts.headers, native=is_native)):
-            notes["conversion_warning"] = loss
-        return ResolvedPlacement(name, requested, params, preset, notes)
-
     async def place(self, params: rpc.PlaceParams, _emit: object) -> rpc.Placement:
         """Place `model` and return the instance, with `changed` and the IDs of any `evicted` instances.
 
         A preset is resolved locally to its model and context size, so peers need not know it. A keep-alive also
         updates an existing instance.
         """
-        name, requested, params, preset, notes = await self.resolve_placement(params)
-        has_secret, unmeasured = self._node.secret is not None, notes.get("unmeasured_nodes")
-        command, state = await self.plan_in_thread(select_context, requested), self._node.state
-        if name.startswith("/") and (existing := find_existing_instance(state, command)):
-            await trio.to_thread.run_sync(check_same_files, requested.model_card, existing)
-
-        def respond(item: rpc.Instance) -> rpc.Placement:
-            return {"revision": self._node.state.index, "item": {**item, **notes}}
-
+        resolved = await PlacementResolver(self._node).resolve(params)
+        existing = find_existing_instance(self._node.state, resolved.command)
+        if existing and resolved.name.startswith("/"):
+            await trio.to_thread.run_sync(check_same_files, resolved.command.model_card, existing)
+        if params.get("dry_run") and params.get("all"):
+            return await self._list_candidates(resolved)
         if params.get("dry_run"):
-            if params.get("all"):
-                options: rpc.Placement = {
-                    "revision": state.index,
-                    "items": await self.plan_in_thread(plan_alternative_items, requested),
-                }
-                return {**options, "unmeasured_nodes": unmeasured} if unmeasured else options
-            return respond(await self.plan_in_thread(plan_item, command, name, has_secret=has_secret))
-        if _unpinned_cards(command) and self._may_have_peers() and not find_existing_instance(state, command):
-            requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
-            command, state = await self.plan_in_thread(select_context, requested), self._node.state
-        shortfall, evicted = (
-            memory_shortfall_bytes(state, command),
-            plan_with_evictions(state, command)[0] if command.evict else (),
+            command = await plan_in_thread(self._node, select_context, resolved.command)
+            item = await plan_in_thread(self._node, plan_item, resolved, command)
+            return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
+        try:
+            item = await self._create(resolved)
+        except InfeasibleError as error:
+            raise await plan_in_thread(self._node, _explain_refusal, resolved.request, error) from None
+        return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
+
+    async def _list_candidates(self, resolved: ResolvedPlacement) -> rpc.Placement:
+        revision, options = (
+            self._node.state.index,
+            await plan_in_thread(self._node, list_plan_options, resolved.request),
         )
-        storage_warning = await trio.to_thread.run_sync(self._node.store.describe_download_fallback, command.model_card)
+        items = [cast("rpc.PlanOption", option.model_dump(mode="json")) for option in options]
+        if unmeasured := resolved.notes.get("unmeasured_nodes"):
+            return {"revision": revision, "items": items, "unmeasured_nodes": unmeasured}
+        return {"revision": revision, "items": items}
+
+    async def _create(self, resolved: ResolvedPlacement) -> rpc.Instance:
+        """Submit a placement, and describe the instance that it creates or reuses."""
+        node, requested, params, preset = self._node, resolved.command, resolved.params, resolved.preset
+        if _unpinned_cards(requested) and self._may_have_peers() and not find_existing_instance(node.state, requested):
+            requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
+        command = await plan_in_thread(node, select_context, requested)
+        side_effects = await plan_in_thread(node, _predict_side_effects, command)
+        storage_warning = await trio.to_thread.run_sync(node.store.describe_download_fallback, command.model_card)
         result = await self._submit_placement(requested, command, params)
         instance = self._get_placed_instance(result)
-        if storage_warning and result.changed == "created" and instance.shard_on_node(self._node.node_id):
-            notes["storage_warning"] = storage_warning
-        item = _describe_instance(self._node.state, instance, has_secret=has_secret)
+        item = _describe_instance(node.state, instance, has_secret=node.secret is not None)
         item |= {"changed": result.changed, "replicated": result.replicated}
         item |= {"preset": preset.name} if preset else {}
-        if result.changed == "created":
-            if preset:
-                await trio.to_thread.run_sync(
-                    self._node.store.presets.record_placement, preset.name, instance.placement_id
-                )
-            item |= {"missing_bytes": shortfall} if shortfall else {}
-            item |= {"evicted": [other.instance_id for other in evicted]} if evicted else {}
-        elif "keep_alive_seconds" in params:
-            keep_alive_result = await self.submit(
-                SetKeepAlive(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds),
-                {"client": params.get("client"), "user": params.get("user")},
-            )
-            item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": keep_alive_result.changed}
-        return respond(item)
+        if result.changed != "created":
+            return await self._update_keep_alive(item, command, params) if "keep_alive_seconds" in params else item
+        if preset:
+            await trio.to_thread.run_sync(node.store.presets.record_placement, preset.name, instance.placement_id)
+        if storage_warning and instance.shard_on_node(node.node_id):
+            item["storage_warning"] = storage_warning
+        await plan_in_thread(node, _add_gpu_alternative, resolved.request, instance, item)
+        return {**item, **side_effects}
 
-    async def plan_in_thread(
-        self, plan: Callable[Concatenate[State, _P], _T], *args: _P.args, **kwargs: _P.kwargs
-    ) -> _T:
-        """Call `plan` on a copy of the state. A large split can take seconds, which must not delay heartbeats."""
-        return await trio.to_thread.run_sync(partial(plan, self._node.state.copy(), *args, **kwargs))
-
-    async def _check_models(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
-        """Refuse models that the mlx engine cannot load, unless the command would not create an instance anyway.
-
-        Return the command with the cuts and sizes that the check found.
-        """
-        if command.engine != "mlx":
-            return command
-        sized = select_context(state := self._node.state, command)
-        if find_existing_instance(state, sized):
-            return command
-        rejection = plan_with_evictions(state, sized)[1]
-        # The measured sizes may fit where the estimates do not.
-        if isinstance(rejection, Rejection) and not needs_split_check(command.model_card.family):
-            return command
-        try:
-            command = command.model_copy(update={"model_card": await self._node.store.check_model(command.model_card)})
-            if isinstance(command.draft, ModelCard):
-                await self._node.store.check_model(command.draft)
-        except UnavailableError:
-            if client_retries:
-                raise
-        return command
-
-    async def _measure_nodes(self, command: PlaceInstance, params: rpc.PlaceParams) -> list[str]:
-        """Measure the nodes whose speed matters, and return the names of those that remain unmeasured."""
-        node_ids = await self.plan_in_thread(unmeasured_nodes, command, lists_all=bool(params.get("all")))
-        # Clients written for 0.1.0 may wait only 15 seconds for the response.
-        timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
-        return await SpeedHandlers(self._node).measure_nodes(node_ids, timeout_seconds) if node_ids else []
-
-    async def _read_facts(self, card: ModelCard, engine: str) -> ModelFacts:
-        headers = await self._node.store.gguf_headers(card)
-        if engine == AUTO or engine_name(engine) in ENGINES:  # A plugin may run Ollama's own files.
-            check_gguf_format(card, headers)
-        return ModelFacts(headers, supports_architecture(card.family))
-
-    async def _resolve_format(self, name: str, params: rpc.PlaceParams, engine: str) -> ResolvedName:
-        """Resolve a catalog name for the options of a placement."""
-        if engine not in {AUTO, "llamacpp"} or params.get("adapter") is not None:
-            return ResolvedName(name)
-
-        async def build_command(card: ModelCard) -> PlaceInstance:
-            # Only the files tell the longest context, and a draft from the catalog can follow either format.
-            options = {**params, "context_tokens": None}
-            command = build_place_command(options, card, engine, await self._known_nodes(params))
-            draft = await self._resolve_draft(params.get("draft"), engine, None)
-            context_tokens = max(0, params.get("context_tokens") or 0) or None
-            return command.model_copy(update={"draft": draft, "context_tokens": context_tokens})
-
-        return await resolve_catalog_name(self._node, name, build_command)
-
-    async def _resolve_draft(self, name: str | None, engine: str, target: ModelCard | None) -> Draft | None:
-        """Resolve a draft source. A catalog name takes the format of the `target`, and is None without one."""
-        if name is None or name in DRAFT_KEYWORDS:
-            return cast("Draft | None", name)
-        name = await resolve_model_name(self._node, name)
-        if (entry := await find_entry(self._node, name)) and entry.gguf:
-            if target is None:
-                return None
-            has_llamacpp = any(runs_on("llamacpp", node.facts) for node in self._node.state.nodes.values())
-            name = entry.gguf if target.source == "gguf" and engine != "mlx" and has_llamacpp else name
-        return await self._resolve_card(name, engine)
-
-    async def _known_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
-        """List the members and the lost nodes that `nodes` names, since an existing placement may refer to those."""
-        state, items, requested = self._node.state, node_items(self._node), params.get("nodes")
-        if not isinstance(requested, list) or params.get("planned_at") is not None:
-            return items
-        missing = {str(name) for name in cast("list[object]", requested)} - {item["name"] for item in items}
-        names = await self._node.discovery.known_peers.lost_peers() if missing - state.nodes.keys() else {}
-        for pending in state.pending_placements.values():
-            names |= zip(pending.instance.node_ids, pending.node_names, strict=False)
-        pinned = {
-            node_id for placed in desired_instances(state) if placed.placement for node_id in placed.placement.nodes
-        }
-        return items + [
-            {"node_id": node_id, "name": name}
-            for node_id, name in names.items()
-            if node_id in pinned and node_id not in state.nodes and missing & {node_id, name}
-        ]
+    async def _update_keep_alive(
+        self, item: rpc.Instance, command: PlaceInstance, params: rpc.PlaceParams
+    ) -> rpc.Instance:
+        result = await self.submit(
+            SetKeepAlive(instance_id=item["instance_id"], keep_alive_seconds=command.keep_alive_seconds),
+            {"client": params.get("client"), "user": params.get("user")},
+        )
+        return {**item, "keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
 
     def _may_have_peers(self) -> bool:
         return len(self._node.state.nodes) > 1 or self._node.secret is not None
@@ -560,17 +360,6 @@ class InstanceHandlers:
             lag_reason = f"this node has not replicated it yet{reason and f': it cannot write its log ({reason})'}"
             raise UnavailableError(f"instance {instance_id} was placed, but {lag_reason}", "exo status", code="behind")
         raise BadStateError(f"instance {instance_id} was placed but has already been deleted", "exo runners")
-
-    async def _resolve_card(self, name: str, engine: str, context_tokens: int | None = None) -> ModelCard:
-        if (stand_in := engine_profile(engine).stand_in_card) is not None:
-            if error := validate_model_name(name):
-                raise UsageError(error, "exo place smollm2")
-            context_length = max(stand_in.context_length, min(context_tokens or 0, _MAX_STAND_IN_CONTEXT))
-            return stand_in.model_copy(update={"model_id": name, "context_length": context_length})
-        card = await self._node.store.resolve(name)
-        if card.revision:
-            return card
-        return card.model_copy(update={"origin": self._node.node_id})
 
     async def delete(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance]:
         """Delete `instance_id` and return the instance with status `deleting`."""

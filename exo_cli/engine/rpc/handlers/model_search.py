@@ -6,15 +6,16 @@ from typing import Any
 
 import trio
 
-from exo_cli.engine.core.errors import ExoError, Rejection, UnavailableError, UsageError, rejection_to_error
+from exo_cli.engine.core.errors import ExoError, UnavailableError, UsageError
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.placement_request import Outcome, plan_variants
 from exo_cli.engine.core.state import State
-from exo_cli.engine.rpc.catalog_names import plan_entry
+from exo_cli.engine.rpc.catalog_names import build_entry_request, list_placed_ids
 from exo_cli.engine.rpc.context import ModelHost
-from exo_cli.engine.rpc.recommendations import PURPOSES, Recommender, estimate_entry_speed
+from exo_cli.engine.rpc.recommendations import PURPOSES, Recommender
 from exo_cli.engine.store.catalogue import CatalogEntry, list_model_ids, load_catalog
 
 HUB_SEARCH_SECONDS = 15
@@ -66,7 +67,8 @@ class ModelSearchHandlers:
         matches = (entry for entry in load_catalog().values() if _matches_query(entry, query))
         entries = sorted(matches, key=lambda entry: -entry.card.storage_bytes)
         state, engine = self._copy_state(), self._node.engine_name(None)
-        items = await trio.to_thread.run_sync(_fit_items, state, entries, engine, await self._list_stored())
+        stored_ids = await self._list_stored() | list_placed_ids(state)
+        items = await trio.to_thread.run_sync(_fit_items, state, entries, engine, stored_ids)
         items = [item for item in items if query or not item["why_not"]]
         response: rpc.ListResult[rpc.ModelFit] = {"revision": state.index, "items": items}
         if n_gguf := sum(":" in item["model"] for item in items):
@@ -83,12 +85,7 @@ class ModelSearchHandlers:
             return {"revision": state.index, "items": await trio.to_thread.run_sync(recommender.list_choices, purpose)}
         items, note = await trio.to_thread.run_sync(recommender.recommend_all)
         notes = [note, "these figures assume that the placed models are deleted first" if state.instances else None]
-        notes += [
-            f"no engine can use {device.device_id} on {node.facts.name}; exo doctor there says what to install"
-            for node in state.nodes.values()
-            for device in node.facts.devices
-            if device.is_idle and not device.shares_ram
-        ]
+        notes += await trio.to_thread.run_sync(lambda: list(recommender.describe_unused_cards()))
         response: rpc.ListResult[rpc.Recommendation] = {"revision": state.index, "items": items}
         return {**response, "note": "\n".join(filter(None, notes))} if any(notes) else response
 
@@ -104,33 +101,36 @@ class ModelSearchHandlers:
 
 
 def _fit_items(state: State, entries: Sequence[CatalogEntry], engine: str, stored_ids: set[str]) -> list[rpc.ModelFit]:
-    plans = [(entry, plan_entry(state, entry, engine, stored_ids)) for entry in entries]
-    rejections = [plan for _, plan in plans if isinstance(plan, Rejection)]
-    if rejections and len(rejections) == len(plans):
-        raise rejection_to_error(rejections[0])
-    items = [_fit_item(entry, plan) for entry, plan in plans]
-    return sorted(items, key=lambda item: item["why_not"] is not None)
+    outcomes = list[Outcome]()
+    for entry in entries:
+        request = build_entry_request(entry, PlaceInstance(model_card=entry.card, engine=engine), stored_ids)
+        outcomes.append(plan_variants(state, request)[0])
+    errors = [outcome.error for outcome in outcomes if outcome.error]
+    if errors and len(errors) == len(outcomes):
+        raise errors[0]
+    return sorted(map(_fit_item, entries, outcomes), key=lambda item: item["why_not"] is not None)
 
 
-def _fit_item(entry: CatalogEntry, plan: Plan | Rejection) -> rpc.ModelFit:
+def _fit_item(entry: CatalogEntry, outcome: Outcome) -> rpc.ModelFit:
     item: rpc.ModelFit = {
         "model": entry.repository, "name": entry.name, "total_bytes": entry.card.storage_bytes, "needed_bytes": None,
         "usable_bytes": None, "n_nodes": None, "context_tokens": None, "tokens_per_second": None, "why_not": None,
         "released": entry.released, "purposes": list(entry.purposes),
     }  # fmt: skip
-    if isinstance(plan, Rejection):
-        return {**item, "why_not": plan.reason}
-    plan = default_context_plan(plan)
-    problem, shortfall, speed = plan.problem, plan.missing_bytes, estimate_entry_speed(entry, plan)
+    if error := outcome.error:
+        return {**item, "why_not": error.message}
+    assert outcome.candidate is not None, "an outcome has a plan or an error"
+    plan = default_context_plan(outcome.candidate.plan)
+    problem, shortfall = plan.problem, plan.missing_bytes
     return {
         **item,
         "model": problem.card.model_id,
         "total_bytes": problem.card.storage_bytes,
         "needed_bytes": sum(part.memory_bytes for part in plan.shards),
-        "usable_bytes": sum(plan.problem.memory[part.node_id].usable_bytes for part in plan.shards),
+        "usable_bytes": sum(problem.memory[part.node_id].usable_bytes for part in plan.shards),
         "n_nodes": len(plan.shards),
         "context_tokens": plan.context_tokens,
-        "tokens_per_second": round(speed, 1) if speed and not shortfall else None,
+        "tokens_per_second": plan.tokens_per_second,
         "why_not": f"needs {format_bytes(shortfall)} more memory" if shortfall else None,
     }
 

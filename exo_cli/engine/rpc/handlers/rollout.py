@@ -7,21 +7,21 @@ from typing import cast
 import trio
 
 from exo_cli.engine.core.desired_state import placement_id_of, placement_instances
-from exo_cli.engine.core.errors import InfeasibleError, rejection_to_error
+from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, plan_rollout
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
-from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver
 
 
 class RolloutHandlers:
     """Resolves placement requests as `place` does, and simulates them in order."""
 
-    def __init__(self, node: RpcContext, instances: InstanceHandlers) -> None:
-        self._node, self._instances = node, instances
+    def __init__(self, node: RpcContext) -> None:
+        self._node, self._resolver = node, PlacementResolver(node)
 
     async def plan(self, params: rpc.RolloutParams, _emit: object) -> rpc.ListResult[rpc.RolloutStep]:
         """Return a step for each of `create`, with those of `delete` that cannot wait until it is ready.
@@ -29,14 +29,14 @@ class RolloutHandlers:
         Raises:
             InfeasibleError: one does not fit; `position` in the details is its index in `create`.
         """
-        commands = await self._resolve_commands(cast("list[rpc.PlaceParams]", params.get("create", [])))
+        requests = await self._resolve_requests(cast("list[rpc.PlaceParams]", params.get("create", [])))
         state = self._node.state.copy()
         requested = {placement_id_of(state, instance_id): instance_id for instance_id in params.get("delete", [])}
         obsolete = [instance for key in requested for instance in placement_instances(state, key)]
         # Hundreds of replicas take seconds, which must not delay heartbeats.
-        steps = await trio.to_thread.run_sync(plan_rollout, state, commands, obsolete)
+        steps = await trio.to_thread.run_sync(plan_rollout, state, requests, obsolete)
         if isinstance(steps, RolloutFailure):
-            error = rejection_to_error(steps.rejection)
+            error = await trio.to_thread.run_sync(steps.to_error, requests[steps.position])
             error.details["position"] = steps.position
             raise error
         if any(step.evicted for step in steps):
@@ -51,15 +51,14 @@ class RolloutHandlers:
             items.append({"delete_first": evicted})
         return {"revision": state.index, "items": items}
 
-    async def _resolve_commands(self, requests: Sequence[rpc.PlaceParams]) -> list[PlaceInstance]:
+    async def _resolve_requests(self, requests: Sequence[rpc.PlaceParams]) -> list[PlacementRequest]:
         """Resolve each distinct request once. Forcing it makes the load check run although memory is short for now."""
         keys = [json.dumps(request, sort_keys=True) for request in requests]
-        commands = dict[str, PlaceInstance]()
+        resolved = dict[str, PlacementRequest]()
         for key, request in dict(zip(keys, requests, strict=True)).items():
             forced: rpc.PlaceParams = {**request, "force": True}
-            resolved = await self._instances.resolve_placement(forced)
-            commands[key] = resolved.command.model_copy(update={"force": False})
-        return [commands[key] for key in keys]
+            resolved[key] = (await self._resolver.resolve(forced)).request.amend(force=False)
+        return [resolved[key] for key in keys]
 
     async def _check_disks(self, steps: Sequence[RolloutStep]) -> None:
         """Refuse a download that cannot fit. `place` just tries it, but here working models would be gone by then."""

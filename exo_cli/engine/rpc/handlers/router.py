@@ -40,6 +40,7 @@ from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.on_demand_context import select_shared_context
+from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, plan_in_thread
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
@@ -261,10 +262,8 @@ class RequestRouter:
         }
         try:
             if params.pop("context_is_minimum", False) and (min_tokens := params.pop("context_tokens", None)):
-                command = (await self._commands.resolve_placement(params)).command
-                params["context_tokens"] = await self._commands.plan_in_thread(
-                    select_shared_context, command, min_tokens
-                )
+                request = (await PlacementResolver(self._node).resolve(params)).request
+                params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, request, min_tokens)
             return (await self._commands.place(params, None))["item"]
         except UnavailableError as error:
             if error.code != "hashing":

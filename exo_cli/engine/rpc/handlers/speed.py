@@ -5,12 +5,46 @@ from contextlib import suppress
 import trio
 
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.eligibility import is_in_use
+from exo_cli.engine.core.placement.engines import runs_on
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 
 _POLL_SECONDS = 0.25
+MIN_MODEL_BYTES = 1 << 30
+"""A smaller model loads in about the time that a measurement takes, so its default split does not wait for one."""
+
+
+def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
+    """Return the nodes whose speed is unknown and matters to a placement, or to the list of its alternatives."""
+    unmeasured = [node_id for node_id in state.nodes if _can_measure(state, command, node_id)]
+    if command.engine not in {"mlx", "llamacpp"} or not unmeasured:
+        return []
+    if lists_all:
+        return unmeasured if command.engine == "mlx" or len(state.nodes) > 1 else []
+    if command.layers or find_existing_instance(state, command):
+        return []
+    if command.strategy == AUTO_STRATEGY:
+        return unmeasured
+    if command.model_card.storage_bytes < MIN_MODEL_BYTES:
+        return []
+    return [node_id for node_id in _list_split_nodes(state, command) if node_id in unmeasured]
+
+
+def _list_split_nodes(state: State, command: PlaceInstance) -> tuple[str, ...]:
+    plan = plan_with_evictions(state, command)[1]
+    return plan.node_ids if isinstance(plan, Plan) and len(plan.shards) > 1 else ()
+
+
+def _can_measure(state: State, command: PlaceInstance, node_id: str) -> bool:
+    facts, is_allowed = state.nodes[node_id].facts, not command.nodes or node_id in command.nodes
+    return facts.speed is None and runs_on("mlx", facts) and is_allowed and node_id not in state.cordons
 
 
 class SpeedHandlers:

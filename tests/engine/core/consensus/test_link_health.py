@@ -11,7 +11,7 @@ from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.link_health import LinkHealth
 from exo_cli.engine.core.health import ConditionKind, describe_condition
 from exo_cli.engine.core.links import best_link
-from exo_cli.engine.core.placement.feasibility import find_broken_links, format_broken_link_suffix
+from exo_cli.engine.core.placement.connectivity import find_broken_links, format_broken_link_suffix
 from exo_cli.engine.core.protocol.link_json import link_items
 from exo_cli.engine.core.protocol.messages import LinkProbe
 from exo_cli.engine.core.scheduler.link_diagnosis import CHECK_SECONDS, LinkFault, PathSample, classify_sample

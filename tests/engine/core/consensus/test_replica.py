@@ -290,7 +290,8 @@ def test_oversized_rejection_hint_is_omitted():
     """The hint contains the model path. A rejection that cannot be encoded would crash the master."""
     for length, has_hint in ((3000, True), (9000, False)):
         card = make_card("m", source="folder", path="/" * length + "m")
-        (response,) = ReplicaHarness("a").start().submit(make_place_command(card, min_nodes=2)).responses
+        stale_plan = make_place_command(card, min_nodes=2, planned_at=0)
+        (response,) = ReplicaHarness("a").start().submit(stale_plan).responses
         assert response.result.refusal is not None
         assert (response.result.refusal.hint is not None) == has_hint
 

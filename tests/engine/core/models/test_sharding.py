@@ -5,7 +5,7 @@ import pytest
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.sharding import tensor_parallel_sizes
 from exo_cli.engine.core.models.split_report import SplitReport
-from exo_cli.engine.core.placement.feasibility import validate_sharding
+from exo_cli.engine.core.placement.proposers.single_pool import validate_sharding
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from tests.support.tiny_architectures import ALL_CONFIGS, CONFIGS
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from exo_cli.engine.core.placement import list_plan_options
 from exo_cli.engine.core.placement.memory import estimate_memory, shard_bytes
 from exo_cli.engine.core.scheduler.instances import decide_place, select_context
 from tests.support.builders import make_card, make_instance, make_node_facts, make_place_command, make_state
+from tests.support.machines import list_options
 
 CARD = make_card(context_length=100_000)
 
@@ -34,7 +34,7 @@ def test_default_context_grows_with_memory_without_adding_nodes(size, expected):
     state, command = make_cluster(size), make_place_command(CARD)
     [created] = decide_place(state, select_context(state, command), "x", ())
     assert (created.instance.context_tokens, len(created.instance.shards)) == (expected, 1)
-    assert next(list_plan_options(state, command)).context_tokens == expected
+    assert list_options(state, command)[0].context_tokens == expected
 
 
 def test_explicit_context_is_kept():

@@ -2,10 +2,10 @@
 
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.errors import Rejection
-from exo_cli.engine.core.placement import Plan, plan_placement
+from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.memory import estimate_memory
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
-from tests.support.machines import make_card_device, make_machine, plan_real_model
+from tests.support.machines import make_card_device, make_machine, plan_real_model, plan_with_advice
 
 CONFIG = {
     "model_type": "llama", "num_hidden_layers": 32, "hidden_size": 4096, "intermediate_size": 14336,
@@ -14,15 +14,15 @@ CONFIG = {
 CARD = card_from_config("llama", CONFIG, 16 << 30)
 
 
-def make_cluster(context_tokens, card=CARD, protocol=5):
+def make_cluster(context_tokens, card=CARD):
     """Build a node on which exactly this context fits."""
     size = estimate_memory(card, "mlx", context_tokens).total_bytes(card.n_layers, is_first=True)
-    facts = make_node_facts(memory_bytes=0, memory_available_bytes=size, protocol=protocol)
+    facts = make_node_facts(memory_bytes=0, memory_available_bytes=size)
     return make_state(nodes={"a": facts})
 
 
 def plan(state, context_tokens, card=CARD, **options):
-    return plan_placement(state, make_place_command(card, context_tokens=context_tokens, **options))
+    return plan_with_advice(state, make_place_command(card, context_tokens=context_tokens, **options))
 
 
 def test_refusal_offers_longest_context_and_a_cache_that_holds_all():
@@ -57,8 +57,3 @@ def test_offer_replaces_an_instance_that_is_in_the_way():
     instance = plan(state, 8192).to_instance("x")
     state.instances[instance.instance_id] = instance
     assert plan(state, 65_536).hint == f"exo delete {instance.instance_id} && exo place llama --context 44032"
-
-
-def test_older_recordings_keep_their_suggestion():
-    nearest = plan(make_cluster(44_032, protocol=4), 65_536).details["nearest"]
-    assert nearest == {"what": "it fits with 8192 tokens of context", "command": "exo place llama --context 8192"}

@@ -3,12 +3,19 @@
 import pytest
 
 from exo_cli.engine.core.errors import Rejection
-from exo_cli.engine.core.placement import choose_plan, list_plan_options, suggest_alternative
+from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.placement.engines import PLUGIN_PROFILE, engine_profile, runs_on
 from exo_cli.engine.core.placement.memory import estimate_memory
-from exo_cli.engine.core.placement.pools import node_memory
-from exo_cli.engine.core.scheduler.placement_policy import select_engine
 from tests.support.builders import MIB, make_card, make_instance, make_node_facts, make_place_command, make_state
+from tests.support.machines import (
+    list_options,
+    make_card_device,
+    make_machine,
+    make_unified_machine,
+    plan_with_advice,
+    resolve_engine,
+    resolve_real_model,
+)
 
 CARD = make_card(source="gguf", path="/m.gguf")
 ALL_ENGINES = ("llamacpp", "mlx", "scripted")
@@ -20,7 +27,9 @@ def make_nodes(**backends):
 
 
 def choose_engine(nodes, request, *instances):
-    return select_engine(make_state(nodes=nodes, instances=instances), request).engine
+    return resolve_engine(
+        make_state(nodes=nodes, instances=instances), request.model_copy(update={"engine": "auto"})
+    ).engine
 
 
 def test_unsharded_gguf_uses_llamacpp_on_cpu_nodes():
@@ -34,33 +43,16 @@ def test_unsharded_gguf_uses_llamacpp_on_cpu_nodes():
 
 
 @pytest.mark.parametrize(
-    ("backends", "engine"),
+    ("machine", "engine"),
     [
-        (("mlx_metal", "mlx_cpu"), "llamacpp"),
-        (("mlx_cuda", "mlx_cpu", "llamacpp_gpu"), "llamacpp"),
-        (("mlx_cuda", "mlx_cpu", "llamacpp_cpu"), "mlx"),
-        (("llamacpp_cpu",), "llamacpp"),
+        (make_unified_machine("a", 32, 24), "llamacpp"),
+        (make_machine("a", 32, make_card_device(24, runs_mlx=True)), "llamacpp"),
+        (make_machine("a", 32, make_card_device(24, runs_mlx=True, llamacpp_name=None)), "mlx"),
+        (make_machine("a", 32, backends=("llamacpp_cpu",)), "llamacpp"),
     ],
 )
-def test_llamacpp_is_preferred_where_it_can_use_the_hardware(backends, engine):
-    state = make_state(nodes={"a": make_node_facts(backends=backends, engines=ALL_ENGINES)})
-    assert select_engine(state, make_place_command(CARD)).engine == engine
-    assert select_engine(state, make_place_command(CARD), mlx_supported=False).engine == "llamacpp"
-
-
-@pytest.mark.parametrize(("build", "uses_vram"), [("llamacpp_cpu", False), ("llamacpp_gpu", True)])
-def test_only_a_gpu_build_of_llamacpp_is_charged_against_vram(build, uses_vram):
-    vram, ram = 2048 * MIB, 4096 * MIB
-    nodes = {
-        "a": make_node_facts(
-            backends=("mlx_cuda", build), engines=ALL_ENGINES, model_memory_bytes=vram, memory_available_bytes=ram
-        )
-    }
-    plan = choose_plan(make_state(nodes=nodes), make_place_command(CARD, engine="llamacpp"))
-    assert plan.problem.memory["a"].free_bytes == (vram if uses_vram else ram)
-    state, size = make_state(nodes=nodes, instances=[plan.to_instance("x")]), plan.shards[0].memory_bytes
-    assert node_memory(state, "llamacpp")["a"].reserved_bytes == size
-    assert node_memory(state, "mlx")["a"].reserved_bytes == (size if uses_vram else 0)
+def test_llamacpp_is_preferred_where_it_can_use_the_hardware(machine, engine):
+    assert resolve_real_model(make_state(nodes={"a": machine}), "qwen3-8b").engine == engine
 
 
 @pytest.mark.parametrize("split", [{"min_nodes": 2}, {"strategy": "tensor"}, {"nodes": ("a", "b"), "layers": (6, 6)}])
@@ -106,14 +98,14 @@ def test_engine_without_sharding_is_limited_to_one_node():
     request = make_place_command(CARD, engine="llamacpp")
     state = make_state(nodes=make_nodes(a="mlx_cpu", b="mlx_cpu"))
     assert "cannot split" in choose_plan(state, request.model_copy(update={"min_nodes": 2})).reason
-    reasons = {(option.strategy, option.n_nodes): option.why_not for option in list_plan_options(state, request)}
+    reasons = {(option.strategy, option.n_nodes): option.why_not for option in list_options(state, request)}
     assert reasons["pipeline", 1] is None
     assert "cannot split" in reasons["pipeline", 2]
 
 
 def test_option_with_too_few_nodes_has_a_blocker():
     state = make_state(nodes=make_nodes(a="mlx_cpu", b="mlx_cpu"))
-    options = list_plan_options(state, make_place_command(CARD, min_nodes=2))
+    options = list_options(state, make_place_command(CARD, min_nodes=2))
     reasons = {option.n_nodes: option.why_not for option in options if option.strategy == "pipeline"}
     assert reasons == {1: "--min-nodes is 2", 2: None}
 
@@ -133,8 +125,8 @@ def test_llamacpp_kv_cache_estimate_covers_three_contexts():
 
 def test_suggested_alternative_keeps_engine():
     request = make_place_command(CARD, engine="llamacpp", min_nodes=2)
-    alternative = suggest_alternative(make_state(nodes=make_nodes(a="mlx_cpu")), request)
-    assert alternative.command == "exo place tiny --engine llamacpp"
+    rejection = plan_with_advice(make_state(nodes=make_nodes(a="mlx_cpu")), request)
+    assert rejection.hint == "exo place tiny --engine llamacpp"
 
 
 def test_cpu_working_memory_has_a_floor_for_short_contexts():

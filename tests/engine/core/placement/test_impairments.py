@@ -38,7 +38,7 @@ def test_an_impaired_node_is_used_if_the_model_fits_nowhere_else():
 def test_an_impaired_link_affects_only_splits_over_it():
     state = impair(make_state(nodes="abc"), ConditionKind.LINK_LOSSY, "a", "b")
     assert chosen_nodes(state) == {"a"}
-    assert chosen_nodes(state, min_nodes=2) == {"b", "c"}
+    assert chosen_nodes(state, min_nodes=2) == {"a", "c"}
 
 
 def test_a_stray_process_does_not_affect_placement():

@@ -22,7 +22,7 @@ def as_logged_before_format_5(card):
 
 
 def list_mlp_widths(result, card):
-    return [card.tensor_units.widths[2] * shard.tensor_slice.mlp for shard in result.shards]
+    return [card.tensor_units.widths[2] * each.mlp for each in card.tensor_slices(result.shares)]
 
 
 @pytest.mark.parametrize(
@@ -48,13 +48,13 @@ def test_heads_are_aligned_with_the_mlp():
     """Four of the 128 heads fill 512 inputs of the output projection."""
     card = load_catalog()["deepseek-v3.1"].card
     result = plan(make_gpu_cluster(METAL, (23, 10)), card)
-    assert [128 * shard.tensor_slice.attention for shard in result.shards] == [96, 32]
+    assert [128 * each.attention for each in card.tensor_slices(result.shares)] == [96, 32]
     assert list_mlp_widths(result, card) == [1536, 512]
 
 
 def test_shares_suit_both_backends_of_a_mixed_group():
     card = load_catalog()["llama3.1-8b"].card
-    state = make_cluster(*(make_node(backends=(backend,)) for backend in (CUDA, METAL, METAL)))
+    state = make_cluster(*(make_node(speed=10, backends=(backend,)) for backend in (CUDA, METAL, METAL)))
     assert list_mlp_widths(plan(state, card, min_nodes=3), card) == [5120, 4608, 4608]
 
 

@@ -6,16 +6,12 @@ import pytest
 from gguf import GGMLQuantizationType as Type
 
 from exo_cli.engine.core.placement import choose_plan
-from exo_cli.engine.core.scheduler.placement_policy import (
-    ModelFacts,
-    reads_gguf_natively,
-    resolve_command,
-    resolve_engine,
-)
+from exo_cli.engine.core.placement.score import reads_gguf_natively
+from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.store.inventory import read_gguf
 from tests.engine.inference.mlx.test_gguf_conversion import write_llama_gguf
 from tests.support.builders import make_instance, make_node_facts, make_place_command, make_state
-from tests.support.machines import make_card_device, make_machine
+from tests.support.machines import make_card_device, make_machine, resolve_engine
 
 CPU = {"backends": ("mlx_cpu", "llamacpp_cpu"), "engines": ("mlx", "llamacpp"), "fast_kernels": True}
 NATIVE_CPU = CPU | {"gguf_kernels": True}
@@ -32,7 +28,7 @@ def create_state(facts, *instances):
 
 
 def resolve(state, card, headers, engine="auto"):
-    return resolve_engine(state, make_place_command(card, engine=engine), ModelFacts(headers))
+    return resolve_engine(state, make_place_command(card, engine=engine), headers)
 
 
 @pytest.mark.parametrize(
@@ -66,8 +62,8 @@ def test_llamacpp_keeps_its_instances_its_projectors_and_what_mlx_cannot_map(tmp
 def test_default_engine_can_also_run_the_draft_model(tmp_path, metadata, engine):
     (card, headers), (draft, draft_headers) = read_model(tmp_path), read_model(tmp_path / "draft", metadata=metadata)
     command = make_place_command(card, engine="auto", draft=draft.model_copy(update={"model_id": "draft"}))
-    facts = ModelFacts(headers), ModelFacts(draft_headers)
-    assert resolve_command(create_state(NATIVE_CPU), command, *facts, has_secret=False).engine == engine
+    draft_format = ModelFormat(command.draft, draft_headers)
+    assert resolve_engine(create_state(NATIVE_CPU), command, headers, draft=draft_format).engine == engine
 
 
 def test_only_a_node_with_the_kernels_reserves_the_size_of_the_file(tmp_path):
@@ -76,4 +72,4 @@ def test_only_a_node_with_the_kernels_reserves_the_size_of_the_file(tmp_path):
     command = resolve(native, stored, headers, "mlx")
     small, large = (choose_plan(state, command).shards[0].memory_bytes for state in (native, converting))
     assert large - small == command.model_card.storage_bytes - stored.storage_bytes > 0
-    assert [reads_gguf_natively(state, command) for state in (native, converting)] == [True, False]
+    assert [reads_gguf_natively(choose_plan(state, command)) for state in (native, converting)] == [True, False]

@@ -6,7 +6,7 @@ from exo_cli.commands.node.options import parse_max_memory
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.events import InstanceCreated, NodeDownloadProgress
 from exo_cli.engine.core.placement import plan_placement
-from exo_cli.engine.core.placement.pools import node_memory
+from exo_cli.engine.core.placement.ledger import node_memory
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.scheduler.instances import decide_place

@@ -3,10 +3,11 @@
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError, Rejection
-from exo_cli.engine.core.placement import explain_plan, plan_placement, select_evictions
+from exo_cli.engine.core.placement import explain_plan, plan_placement
+from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
 from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES
-from exo_cli.engine.core.placement.pools import MemoryPools
 from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.instances import plan_with_evictions
 from tests.support.builders import make_state
 from tests.support.machines import (
     GIB,
@@ -51,8 +52,7 @@ def test_model_gets_the_context_of_an_agent_within_every_pool(machine, name):
     assert instance.engine == "llamacpp"
     assert instance.context_tokens >= 32768
     assert bool(instance.shards[0].devices) == (machine != "cpu")
-    demands = MemoryPools(state_of(machine)).demands("a", [(instance, instance.shards[0])])
-    assert all(size <= memory.usable_bytes for size, memory in demands)
+    assert not find_overcommitments(state_of(machine), instance)
 
 
 def test_card_holds_all_dense_weights_and_as_many_experts_as_fit():
@@ -62,7 +62,7 @@ def test_card_holds_all_dense_weights_and_as_many_experts_as_fit():
     in_ram = shard.offload.cpu_expert_layers
     assert in_ram == tuple(range(len(in_ram)))
     assert 0 < len(in_ram) < 48
-    left = MemoryPools(state_of("12+64", [instance])).device("a", MACHINES["12+64"].devices[0]).usable_bytes
+    left = Ledger(state_of("12+64", [instance])).device("a", MACHINES["12+64"].devices[0]).usable_bytes
     assert left < expert_bytes
 
 
@@ -130,8 +130,7 @@ def test_experts_stay_on_disk_only_on_request(machine):
     instance = place(machine, "qwen3-235b-a22b", mmap_experts=True)
     shard = instance.shards[0]
     assert shard.memory_bytes + shard.offload.mapped_bytes > instance.model_card.storage_bytes
-    demands = MemoryPools(state_of(machine)).demands("a", [(instance, shard)])
-    assert all(size <= memory.usable_bytes for size, memory in demands)
+    assert not find_overcommitments(state_of(machine), instance)
     assert place(machine, "gpt-oss-20b", mmap_experts=True).shards[0].offload.mapped_bytes == 0
 
 
@@ -154,13 +153,19 @@ def test_engine_that_fits_is_taken():
     assert (plan.problem.command.engine, len(plan.shards)) == ("mlx", 2)
 
 
-def test_node_whose_gpus_hold_the_most_is_preferred_unless_nodes_are_listed():
+def test_node_whose_gpu_holds_the_whole_model_is_preferred():
     state = make_state(
         nodes={"pc": make_machine("pc", 128, make_card_device(12)), "mac": make_unified_machine("mac", 48, 36)}
     )
     assert plan_real_model(state, "qwen3-30b-a3b").node_ids == ("mac",)
     assert plan_real_model(state, "qwen3-30b-a3b", strategy="auto").node_ids == ("mac",)
-    assert plan_real_model(state, "qwen3-30b-a3b", nodes=("pc", "mac")).node_ids == ("pc",)
+    assert plan_real_model(state, "qwen3-30b-a3b", nodes=("pc", "mac")).node_ids == ("mac",)
+
+
+def list_evictions(state, command):
+    [idle] = state.instances.values()
+    state.runners = make_state(runners=dict.fromkeys(idle.runner_ids, "Ready")).runners
+    return plan_with_evictions(state, command.model_copy(update={"evict": True}))[0]
 
 
 def test_idle_model_is_evicted_from_the_card_although_the_ram_has_room():
@@ -168,9 +173,9 @@ def test_idle_model_is_evicted_from_the_card_although_the_ram_has_room():
     state = state_of("12+64", [idle])
     command = resolve_real_model(state, "gemma3-12b", context_tokens=8192)
     assert not plan_placement(state, command).missing_bytes
-    assert select_evictions(state, command, [idle]) == (idle,)
+    assert list_evictions(state, command) == (idle,)
     roomy = state_of(make_machine("a", 64, make_card_device(48)), [idle])
-    assert select_evictions(roomy, command, [idle]) == ()
+    assert list_evictions(roomy, command) == ()
 
 
 def test_dry_run_divides_the_layers_and_bytes_among_the_pools():
@@ -186,7 +191,7 @@ def test_dry_run_divides_the_layers_and_bytes_among_the_pools():
 @pytest.mark.parametrize("name", ["qwen3-32b", "qwen3-30b-a3b"])
 def test_split_over_gpus_beats_one_node_with_layers_in_ram(name):
     plan = plan_real_model(make_state(nodes={key: make_unified_machine(key, 24, 16) for key in "ab"}), name)
-    assert (plan.problem.command.engine, plan.is_wholly_on_gpus) == ("mlx", True)
+    assert (plan.problem.command.engine, plan.gpu_fraction) == ("mlx", 1)
 
 
 def test_engine_with_room_for_only_a_few_tokens_is_not_taken():

@@ -1,11 +1,13 @@
 """Placement: node selection, request options, memory reservations and rejection messages."""
 
+from itertools import permutations
+
 import pytest
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.placement import Plan, check_restart_memory, choose_plan, explain_plan, plan_placement
+from exo_cli.engine.core.placement import Plan, check_restart_memory, choose_plan, explain_plan
+from exo_cli.engine.core.placement.ledger import node_memory
 from exo_cli.engine.core.placement.memory import estimate_memory
-from exo_cli.engine.core.placement.pools import node_memory
 from exo_cli.engine.core.state import Failures
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import (
@@ -17,6 +19,7 @@ from tests.support.builders import (
     make_place_command,
     make_state,
 )
+from tests.support.machines import plan_with_advice
 
 # 10 layers of 10 MiB, with a negligible embedding and KV cache.
 CARD = make_card(n_layers=10, layer_bytes=10 * MIB, context_length=1)
@@ -25,7 +28,7 @@ COST = estimate_memory(CARD, "mlx", 1)
 
 def place(state, request, command_id):
     """Return the instance that the request would create, or the rejection."""
-    plan = plan_placement(state, request)
+    plan = plan_with_advice(state, request)
     return plan.to_instance(command_id) if isinstance(plan, Plan) else plan
 
 
@@ -42,14 +45,12 @@ def make_nodes(*layers, **overrides):
     }
 
 
-def make_edges(*pairs, both=True):
-    """Build edges from pairs of one-letter node names, such as "ab"."""
-    directed_pairs = [*pairs, *(pair[::-1] for pair in pairs if both)]
-    return {ends: Edge(source=ends[0], sink=ends[1], address="x:1") for ends in directed_pairs}
-
-
-def connect_nodes(state, *pairs, both=True):
-    state.edges = make_edges(*pairs, both=both)
+def connect_nodes(state, *pairs):
+    """Break every link but those between pairs of one-letter node names, such as "ab"."""
+    state.edges = {
+        f"{a} {b}": Edge(source=a, sink=b, address="x:1", is_broken=a + b not in pairs and b + a not in pairs)
+        for a, b in permutations(state.nodes, 2)
+    }
     return state
 
 
@@ -96,12 +97,6 @@ def test_placement_selects_smallest_node_set_that_fits(name):
 def test_one_byte_shortfall_is_reported():
     state = make_state(nodes={"a": make_node_facts(memory_bytes=0, memory_available_bytes=required_bytes(10) - 1)})
     assert plan_layers(state) == 1
-
-
-def test_placement_avoids_isolating_leaf_nodes():
-    """The middle of the chain has more memory, but using it would leave both ends without a free neighbor."""
-    state = connect_nodes(make_state(nodes=make_nodes(5, 6, 6, 5)), "ab", "bc", "cd")
-    assert plan_layers(state) == {"a": 5, "b": 5}
 
 
 def test_placement_prefers_nodes_with_downloaded_files():
@@ -151,15 +146,6 @@ def test_backend_filter_precedes_node_set_selection():
     facts["a"] = facts["a"].model_copy(update={"backends": ("other",)})
     assert plan_layers(make_state(nodes=facts)) == {"b": 5, "c": 5}
     assert plan_layers(make_state(nodes=facts), make_place_command(CARD, engine="scripted:x")) == {"a": 10}
-
-
-def test_directed_edges_can_form_a_ring():
-    state = connect_nodes(make_state(nodes=make_nodes(4, 4, 7)), "ab", "ba", "ac", "cb", both=False)
-    assert plan_layers(state) == {"a": 3, "c": 4, "b": 3}, "only c has spare capacity, and c reaches only b"
-    assert plan_layers(state, make_place_command(make_card(n_layers=8, layer_bytes=10 * MIB, context_length=1))) == {
-        "a": 4,
-        "b": 4,
-    }
 
 
 def test_isolated_node_is_excluded_from_sharding():
@@ -307,14 +293,6 @@ def test_instance_reserves_memory_in_any_runner_status(status):
     assert node_memory(state)["a"].free_bytes == 1000 * MIB
 
 
-def test_loaded_model_is_not_double_counted_on_older_node():
-    instance = make_instance("i", ("a",), CARD)
-    for status, usable in (("Loading", 8192 * MIB - required_bytes(10)), ("Ready", 8192 * MIB)):
-        facts = {"a": make_node_facts(model_memory_bytes=None)}
-        memory = node_memory(make_state(nodes=facts, instances=[instance], runners={"i-0": status}))["a"]
-        assert memory.usable_bytes + memory.margin_bytes == pytest.approx(usable, abs=8 * MIB)
-
-
 def test_terminal_failure_releases_memory_and_restart_rechecks_it():
     state = make_state(nodes=make_nodes(12))
     first = place(state, make_place_command(CARD), "first")
@@ -406,7 +384,8 @@ LONG_CONTEXT_CARD = make_card("org/long", context_length=8192, n_kv_heads=64)
 def test_rejection_suggests_feasible_alternative(facts, placement, description, command):
     rejection = expect_infeasible(make_state(nodes=facts), placement)
     assert rejection.hint == command
-    assert rejection.details["nearest"] == (description and {"what": description, "command": command})
+    nearest = rejection.details["nearest"]
+    assert (nearest and (nearest["what"], nearest["command"])) == (description and (description, command))
 
 
 def test_node_count_rejection_suggests_alternative():

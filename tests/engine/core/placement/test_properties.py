@@ -7,49 +7,70 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from exo_cli.engine.core.cards import card_from_config
+from exo_cli.engine.core.devices import Host
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import choose_plan
+from exo_cli.engine.core.placement.ledger import find_overcommitments, node_memory
 from exo_cli.engine.core.placement.memory import estimate_memory
-from exo_cli.engine.core.placement.pools import node_memory
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
+from tests.support.households import make_client, make_gpu, make_mac, make_pc
+
+
+def make_llama_card(n_layers, layer_mib, context_length, n_kv_heads, bits):
+    config = {
+        "model_type": "llama", "num_hidden_layers": n_layers, "hidden_size": 1024, "intermediate_size": 4096,
+        "num_attention_heads": 8, "num_key_value_heads": n_kv_heads, "vocab_size": 1000,
+        "max_position_embeddings": context_length, "quantization": bits and {"bits": bits},
+    }  # fmt: skip
+    return card_from_config("tiny", config, (4 + n_layers * layer_mib) * MIB)
+
 
 CARDS = st.builds(
-    make_card,
-    n_layers=st.integers(1, 200),
-    layer_bytes=st.integers(1, 400).map(lambda mib: mib * MIB),
-    embedding_bytes=st.integers(0, 1).map(lambda mib: mib * MIB),
-    context_length=st.integers(1, 100_000),
-    n_kv_heads=st.sampled_from([1, 2, 8]),
-    bits=st.sampled_from([None, 4, 8]),
+    make_llama_card,
+    st.integers(1, 200),
+    st.integers(1, 400),
+    st.integers(1, 100_000),
+    st.sampled_from([1, 2, 8]),
+    st.sampled_from([None, 4, 8]),
 )
-BACKENDS = st.sampled_from([("mlx_cpu",), ("mlx_metal", "mlx_cpu"), ("mlx_cuda", "mlx_cpu"), ()])
-FACTS = st.builds(
-    make_node_facts,
-    memory_bytes=st.integers(0, 64_000).map(lambda mib: mib * MIB),
-    backends=BACKENDS,
-    bytes_per_second=st.sampled_from([None, 1e10, 4e11]),
-    link_megabits=st.sampled_from([None, 1000, 10_000]),
+MACHINES = st.sampled_from(
+    [
+        make_pc,
+        make_mac,
+        make_client,
+        lambda name, gib: make_pc(name, gib, fast_kernels=None),
+        lambda name, gib: make_pc(name, gib, make_gpu(12, runs_mlx=True)),
+    ]
 )
 
 
 @st.composite
 def clusters(draw, max_nodes=100):
-    """Draw a cluster of overlapping subnets, each fully connected except for a few broken links."""
-    machines = draw(st.lists(st.tuples(FACTS, st.sets(st.integers(0, 2), min_size=1)), min_size=1, max_size=max_nodes))
-    state = make_state(nodes={f"n{index}": facts for index, (facts, _) in enumerate(machines)})
-    networks = {f"n{index}": networks for index, (_, networks) in enumerate(machines)}
-    if draw(st.booleans()):
-        broken_links = draw(st.sets(st.tuples(st.sampled_from([*networks]), st.sampled_from([*networks])), max_size=8))
-        connected = ((a, b) for a, b in permutations(networks, 2) if networks[a] & networks[b])
-        state.edges = make_edges(*(pair for pair in connected if pair not in broken_links))
-    for node_id in draw(st.sets(st.sampled_from([*networks]), max_size=3)):
+    """Draw a cluster in which some hosts have several nodes, and a few links are broken."""
+    hosts = draw(st.lists(st.tuples(MACHINES, st.integers(3, 64), st.booleans()), min_size=1, max_size=max_nodes))
+    nodes, facts = {}, None
+    for index, (make_machine, gib, is_neighbor) in enumerate(hosts):
+        nodes[f"n{index}"] = facts = facts if facts and is_neighbor else make_machine(f"n{index}", gib)
+    state, names = make_state(nodes=nodes), st.sampled_from([*nodes])
+    state.edges = break_links(pair for pair in draw(st.sets(st.tuples(names, names), max_size=8)) if len({*pair}) > 1)
+    for node_id in draw(st.sets(names, max_size=3)):
         state.downloads[node_id] = {"tiny": make_download(node_id)}
     return state
 
 
-def make_edges(*pairs):
-    return {f"{a} {b}": Edge(source=a, sink=b, address="x:1") for a, b in pairs}
+def break_links(pairs):
+    return {f"{a} {b}": Edge(source=a, sink=b, address="x:1", is_broken=True) for a, b in pairs}
+
+
+def is_connected(state, node_ids):
+    return not any(f"{a} {b}" in state.edges for a, b in permutations(node_ids, 2))
+
+
+def make_bare_node(name, size_bytes):
+    """Build a node with exactly this budget."""
+    return make_node_facts(name, memory_bytes=0, memory_available_bytes=size_bytes)
 
 
 REQUESTS = st.builds(
@@ -71,17 +92,15 @@ def check_plan_is_valid_and_deterministic(state, request):
     if isinstance(plan, Rejection):
         assert plan.hint
         return
-    card, memory = request.model_card, node_memory(state)
+    card = request.model_card
     assert [layer for shard in plan.shards for layer in shard.layers] == list(range(card.n_layers))
     assert all(shard.layers for shard in plan.shards)
     names = [shard.node_id for shard in plan.shards]
     assert len({*names}) == len(names) >= request.min_nodes
     assert all(state.nodes[name].facts.backends for name in names)
-    if state.edges and len(names) > 1:
-        assert all(f"{a} {b}" in state.edges for a, b in zip(names, [*names[1:], names[0]], strict=True))
-    for shard in plan.shards:
-        assert shard.missing_bytes == max(0, shard.memory_bytes - memory[shard.node_id].usable_bytes)
+    assert is_connected(state, names)
     instance = plan.to_instance("c")
+    assert bool(find_overcommitments(state, instance)) == bool(plan.missing_bytes)
     assert sum(shard.memory_bytes for shard in instance.shards) == sum(shard.memory_bytes for shard in plan.shards)
     repeated = choose_plan(state, request)
     assert (repeated.shards, repeated.context_tokens) == (plan.shards, plan.context_tokens), "same input, same plan"
@@ -91,15 +110,13 @@ def check_feasibility_is_monotonic_in_memory(state, request, data):
     before = choose_plan(state, request)
     name = data.draw(st.sampled_from([*state.nodes]))
     extra_bytes = data.draw(st.integers(1, 8000)) * MIB
-    facts = state.nodes[name].facts
-    larger_facts = facts.model_copy(
-        update={
-            "memory_bytes": facts.memory_bytes + extra_bytes,
-            "memory_available_bytes": facts.memory_available_bytes + extra_bytes,
-            "model_memory_bytes": facts.model_memory_bytes + extra_bytes,
-        }
-    )
-    state.nodes[name] = state.nodes[name].model_copy(update={"facts": larger_facts})
+    host_id = state.nodes[name].facts.host.host_id
+    for key, node in state.nodes.items():
+        if (facts := node.facts).host.host_id == host_id:
+            host = Host(host_id=host_id, free_bytes=facts.host.free_bytes + extra_bytes)
+            # The headroom grows with the RAM, by less than what is added.
+            larger = facts.model_copy(update={"memory_bytes": facts.memory_bytes + extra_bytes, "host": host})
+            state.nodes[key] = node.model_copy(update={"facts": larger})
     after = choose_plan(state, request)
     assert isinstance(after, Rejection) == isinstance(before, Rejection)
     if not isinstance(before, Rejection) and before.missing_bytes == 0:
@@ -117,11 +134,9 @@ def test_feasibility_is_monotonic_in_memory_with_truncated_search():
 
     def fits():
         sizes = {name: cost.total_bytes(n_layers, is_first=True) for name, n_layers in capacities.items()}
-        facts = {
-            name: make_node_facts(name, memory_bytes=0, memory_available_bytes=size) for name, size in sizes.items()
-        }
+        facts = {name: make_bare_node(name, size) for name, size in sizes.items()}
         state = make_state(nodes=facts)
-        state.edges = make_edges(*(pair for pair in permutations(names, 2) if pair not in disconnected))
+        state.edges = break_links(disconnected)
         return choose_plan(state, make_place_command(card)).missing_bytes == 0
 
     did_fit = fits()
@@ -137,8 +152,7 @@ def brute_force_min_nodes(state, request, context_tokens):
     card, memory = request.model_card, node_memory(state)
     for size in range(request.min_nodes, min(len(state.nodes), card.n_layers) + 1):
         for ranks in permutations(state.nodes, size):
-            pairs = zip(ranks, [*ranks[1:], ranks[0]], strict=True)
-            if size > 1 and state.edges and not all(f"{a} {b}" in state.edges for a, b in pairs):
+            if not is_connected(state, ranks):
                 continue
             costs = [estimate_memory(card, "mlx", context_tokens)] * size
             max_layers = [
@@ -157,11 +171,11 @@ def check_plan_matches_exhaustive_search(capacities, pairs, min_nodes, embedding
     request = make_place_command(card, min_nodes=min_nodes, context_tokens=512)
     overhead_bytes = estimate_memory(card, "mlx", 512).total_bytes(0, is_first=False)
     facts = {
-        name: make_node_facts(name, memory_bytes=0, memory_available_bytes=overhead_bytes + capacity * 9 * MIB)
-        for name, capacity in zip("abcde", capacities, strict=False)
+        name: make_bare_node(name, overhead_bytes + capacity * 9 * MIB)
+        for name, capacity in zip("abcdefg", capacities, strict=False)
     }
     state = make_state(nodes=facts)
-    state.edges = make_edges(*((a, b) for a, b in pairs if a in facts and b in facts))
+    state.edges = break_links((a, b) for a, b in pairs if a in facts and b in facts)
     plan = choose_plan(state, request)
     expected = brute_force_min_nodes(state, request, 512)
     if expected is None:
@@ -176,29 +190,26 @@ def check_plan_prefers_node_with_files(pairs, size):
     card = make_card(n_layers=10, layer_bytes=10 * MIB, context_length=512)
     node_bytes = estimate_memory(card, "mlx", 512).total_bytes(-(-10 // size), is_first=True)
     state = make_state(
-        nodes={name: make_node_facts(name, memory_bytes=0, memory_available_bytes=node_bytes) for name in "abcdefg"},
+        nodes={name: make_bare_node(name, node_bytes) for name in "abcdefg"},
         downloads=[make_download("d")],
     )
-    state.edges = make_edges(*pairs, *((b, a) for a, b in pairs))
+    state.edges = break_links(pairs)
     plan = choose_plan(state, make_place_command(card))
     if isinstance(plan, Rejection) or plan.missing_bytes:
         return
-    connected = {(a, b) for a, b in pairs} | {(b, a) for a, b in pairs}
     with_files = [
-        ranks
-        for ranks in permutations("abcdefg", len(plan.shards))
-        if "d" in ranks and all(pair in connected for pair in zip(ranks, [*ranks[1:], ranks[0]], strict=True))
+        each for each in combinations("abcdefg", len(plan.shards)) if "d" in each and is_connected(state, each)
     ]
     assert ("d" in {shard.node_id for shard in plan.shards}) == bool(with_files)
 
 
 SMALL_CLUSTER_ARGS = (
-    st.lists(st.integers(0, 12), min_size=1, max_size=5),
-    st.sets(st.sampled_from([*permutations("abcde", 2)])),
+    st.lists(st.integers(0, 12), min_size=1, max_size=6),
+    st.sets(st.sampled_from([*permutations("abcdef", 2)]), max_size=6),
     st.integers(1, 3),
     st.integers(0, 25),
 )
-LINKS = st.sets(st.sampled_from([*combinations("abcdefg", 2)]), min_size=1)
+LINKS = st.sets(st.sampled_from([*combinations("abcdefg", 2)]))
 PROPERTIES = {
     check_plan_is_valid_and_deterministic: (clusters(), REQUESTS),
     check_feasibility_is_monotonic_in_memory: (clusters(), REQUESTS, st.data()),

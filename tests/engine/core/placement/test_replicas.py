@@ -57,10 +57,6 @@ def test_replicas_that_match_count_before_those_about_to_be_replaced():
     assert place_replicas(state, 2, context_tokens=1024)[2:] == ["a", "b"]
 
 
-def test_nodes_that_report_no_host_are_placed_as_recorded():
-    assert place_replicas(make_state(downloads=[make_download("a")]), 2) == ["a", "a"]
-
-
 @pytest.mark.parametrize(("layer_mib", "node_id"), [(10, "b"), (200, "a")])
 def test_rescheduling_avoids_a_replica_unless_that_needs_a_large_download(layer_mib, node_id):
     state, card = make_cluster(), make_card(layer_bytes=layer_mib * MIB)

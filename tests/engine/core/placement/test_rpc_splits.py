@@ -5,10 +5,11 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.errors import Rejection
-from exo_cli.engine.core.placement.pools import MemoryPools
+from exo_cli.engine.core.placement.ledger import find_overcommitments
 from exo_cli.engine.core.topology import LlamaRpcFacts, NodeSpeed
 from exo_cli.engine.inference.llamacpp.settings import list_served_devices, plan_settings, server_arguments
 from tests.support.builders import make_state
+from tests.support.households import without_engine
 from tests.support.machines import make_card_device, make_machine, make_unified_machine, plan_real_model
 
 RPC = {"llama_rpc": LlamaRpcFacts(build="b9222")}
@@ -26,10 +27,10 @@ def place(state, name, **options):
     """Return the instance, after checking that it covers the model and fits every pool."""
     result = plan(state, name, **options)
     assert not isinstance(result, Rejection), result.reason
-    instance, pools = result.to_instance("c"), MemoryPools(state)
+    instance = result.to_instance("c")
+    assert not find_overcommitments(state, instance)
     assert [layer for shard in instance.shards for layer in shard.layers] == [*range(instance.model_card.n_layers)]
     for shard in instance.shards:
-        assert all(size <= pool.usable_bytes for size, pool in pools.demands(shard.node_id, [(instance, shard)]))
         assert [layer for part in shard.split_layers_by_device() for layer in part] == [*shard.layers]
     return instance
 
@@ -119,15 +120,15 @@ def test_nodes_on_one_host_gain_nothing_by_splitting():
             "on a, after installing llama.cpp b10000",
         ),
         (LlamaRpcFacts(build="f5e6915"), "the builds must match, but b has f5e6915 and a has b9222", "full git clone"),
+        (LlamaRpcFacts(build="unknown"), "b does not report its build", "installing a release"),
         (LlamaRpcFacts(build="b9222", is_exposed=True), "every user of b", "--trust-local-users"),
         (LlamaRpcFacts(build="b9222", has_secret=False), "cluster secret", "exo cluster init"),
     ],
 )
 @pytest.mark.parametrize("options", [{}, {"min_nodes": 2}, {"nodes": ("a", "b"), "layers": (32, 32)}])
 def test_refusal_names_the_host(rpc, reason, hint, options):
-    rejection = plan(
-        make_cluster(make_machine("a", 18, **RPC), make_machine("b", 18, llama_rpc=rpc)), "qwen3-32b", **options
-    )
+    machines = make_machine("a", 18, **RPC), make_machine("b", 18, llama_rpc=rpc)
+    rejection = plan(make_cluster(*(without_engine(each, "mlx") for each in machines)), "qwen3-32b", **options)
     assert reason in rejection.reason
     assert hint in rejection.hint
 

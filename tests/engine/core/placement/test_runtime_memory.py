@@ -75,8 +75,8 @@ def test_one_node_without_fast_kernels_keeps_the_float32_reservation():
         nodes = {
             name: make_node_facts(name, fast_kernels=flag, **sizes) for name, flag in zip("ab", flags, strict=True)
         }
-        command = make_place_command(make_4bit_card("Qwen/Qwen3-32B", 18 * GIB), context_tokens=32_768)
-        return plan_placement(make_state(nodes=nodes), command).shards[0].memory_bytes
+        command = make_place_command(make_4bit_card("Qwen/Qwen3-32B", 18 * GIB), context_tokens=32_768, min_nodes=2)
+        return sum(shard.memory_bytes for shard in plan_placement(make_state(nodes=nodes), command).shards)
 
     assert reserve(True, True) + 8 * GIB < reserve(True, None) == reserve(None, None)
 

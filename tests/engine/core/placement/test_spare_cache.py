@@ -1,7 +1,7 @@
 """The memory that prefix caches may use beyond their reservation."""
 
+from exo_cli.engine.core.placement.ledger import spare_cache_bytes
 from exo_cli.engine.core.placement.memory import shard_bytes
-from exo_cli.engine.core.placement.pools import spare_cache_bytes
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
 
 GIB = 1 << 30

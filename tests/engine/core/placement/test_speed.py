@@ -6,14 +6,14 @@ from random import Random
 import pytest
 
 from exo_cli.engine.core.cards import card_from_config
-from exo_cli.engine.core.placement import Plan, choose_plan, list_plan_options, plan_placement
+from exo_cli.engine.core.placement import Plan, choose_plan, plan_placement
 from exo_cli.engine.core.placement.context_length import extend_context
-from exo_cli.engine.core.placement.fastest import TOLERANCE
-from exo_cli.engine.core.placement.memory import weights_per_second
-from exo_cli.engine.core.placement.throughput import DecodeModel
+from exo_cli.engine.core.placement.score import AUTO_TOLERANCE
+from exo_cli.engine.core.placement.speed import weights_per_second
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.topology import Edge, NodeSpeed
 from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
+from tests.support.machines import list_options
 from tests.support.published_configs import PUBLISHED_CONFIGS
 
 CARD = make_card(layer_bytes=1000 * MIB, hidden_size=4096)
@@ -47,13 +47,11 @@ def layout(result):
 
 
 def seconds(result):
-    model = DecodeModel(result.problem.state, result.problem.command)
-    return model.token_seconds(result.node_ids, [shard.layers for shard in result.shards], result.shares)
+    return result.token_seconds
 
 
 def speculative_seconds(result):
-    model = DecodeModel(result.problem.state, result.problem.command)
-    return model.speculative_seconds(result.node_ids, [shard.layers for shard in result.shards], result.shares)
+    return result.problem.speed.speculative_seconds(result.shards)
 
 
 @pytest.mark.parametrize(("bits", "rate"), [(3, 200), (4, 200), (5, 160), (8, 100), (16, 60)])
@@ -120,8 +118,8 @@ def test_speed_does_not_inflate_a_shortfall():
         (make_cluster(5, 5, bytes_per_second=1_250_000), ("pipeline", {"a": 12})),
         (make_cluster(50, 51, rtt_seconds=0.02), ("pipeline", {"a": 12})),
         (make_cluster(1, 3, memory_mib=(LARGE, 12_000)), ("pipeline", {"a": 1, "b": 11})),
-        (make_cluster(None, 1), ("pipeline", {"b": 12})),
-        (make_cluster(None, None), ("pipeline", {"a": 12})),
+        (make_cluster(None, 9), ("pipeline", {"b": 12})),
+        (make_cluster(None, None, rtt_seconds=0.1), ("pipeline", {"a": 12})),
         (make_cluster(1, 1, 1, 1, 9, 1, 1, 9), ("tensor", {"e": 12, "h": 12})),
         (make_cluster(*[1] * 6, 8, 9, memory_mib=[6900] * 8, rtt_seconds=0.02), ("pipeline", {"g": 6, "h": 6})),
     ],
@@ -164,7 +162,7 @@ def test_no_explicit_plan_beats_auto(seed):
             layers = [end - start for start, end in pairwise((0, *cuts, 12))]
             plans.append(choose_plan(state, make_place_command(CARD, nodes=order, layers=layers)))
     best = min(speculative_seconds(each) for each in plans if isinstance(each, Plan) and not each.missing_bytes)
-    assert best <= speculative_seconds(plan(state, strategy="auto")) <= TOLERANCE * best
+    assert best <= speculative_seconds(plan(state, strategy="auto")) <= AUTO_TOLERANCE * best
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -174,7 +172,7 @@ def test_no_plan_spans_a_broken_link(seed):
     broken = rng.sample(list(permutations(state.nodes, 2)), len(state.nodes))
     for pair in broken:
         connect(state, *pair, is_broken=True)
-    options = list(list_plan_options(state, make_place_command(CARD)))
+    options = list(list_options(state, make_place_command(CARD)))
     assert sum(option.is_auto for option in options) == 1
     assert not [option for option in options for pair in broken if {*pair} <= {*option.nodes}]
 
@@ -186,7 +184,7 @@ def test_link_is_broken_only_if_every_address_is():
     for options in ({}, {"strategy": "auto"}, {"min_nodes": 2, "force": True}, {"nodes": ("a", "b"), "layers": (6, 6)}):
         assert "node b cannot reach a" in plan(state, **options).reason
     connect(state, "b", "a", "cable:1")
-    [option] = [each for each in list_plan_options(state, make_place_command(CARD)) if each.is_auto]
+    [option] = [each for each in list_options(state, make_place_command(CARD)) if each.is_auto]
     assert [link.address for link in option.links] == ["cable:1"]
 
 

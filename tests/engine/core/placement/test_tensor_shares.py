@@ -4,10 +4,10 @@ from itertools import product
 
 import pytest
 
+from exo_cli.engine.core.devices import Host
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.models.tensor_split import SplitDimension, TensorUnits
 from exo_cli.engine.core.placement import choose_plan, plan_placement
-from exo_cli.engine.core.placement.throughput import DecodeModel
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.scheduler.rescheduler import _build_replacement, plan_rescheduling
 from exo_cli.engine.core.topology import NodeSpeed
@@ -92,14 +92,13 @@ def test_unequal_machines_pool_their_memory():
 
 
 def test_prediction_and_auto_use_the_shares():
-    state = make_cluster(make_node(speed=3, addresses=("h:1",), **MAC), make_node(speed=1, addresses=("h:2",), **MAC))
+    host = Host(host_id="h", free_bytes=64 * GIB)
+    state = make_cluster(make_node(speed=3, host=host, **MAC), make_node(speed=1, host=host, **MAC))
     auto, even = plan(state, strategy="auto"), plan(state, nodes=("a", "b"), layers=(1, 1))
     assert (auto.node_ids, auto.shares) == (("a", "b"), (3, 1))
-    model = DecodeModel(state, auto.problem.command)
     fixed_seconds, billions = 0.525 / 3 + 0.045, 6.98  # The LM head and the messages; the weights of the layers.
     for result, seconds in ((auto, billions / 4), (even, billions / 2)):
-        predicted = model.token_seconds(("a", "b"), [range(32)] * 2, result.shares)
-        assert predicted == pytest.approx(fixed_seconds + seconds, rel=0.02)
+        assert result.token_seconds == pytest.approx(fixed_seconds + seconds, rel=0.02)
 
 
 def test_explicit_shares_are_reused_and_rescheduled():

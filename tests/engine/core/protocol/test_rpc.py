@@ -4,11 +4,12 @@ import pytest
 from pydantic import ValidationError
 
 from exo_cli.engine.core import chunks, tasks, topology
-from exo_cli.engine.core.placement import explain
+from exo_cli.engine.core.placement import reports
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.benchmark import Workload
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases
 from exo_cli.engine.core.protocol.rpc.validation import validate_params
+from exo_cli.engine.core.scheduler import placement_candidates
 from exo_cli.engine.runner.protocol import Memory
 
 
@@ -45,9 +46,9 @@ def test_validation_drops_nulls_and_keeps_undeclared_keys():
         (rpc.ImageRequest, tasks.ImageParams),
         (rpc.EmbeddingRequest, tasks.EmbeddingParams),
         (rpc.BenchParams, Workload),
-        (rpc.PlanOption, explain.KindOfPlan),
-        (rpc.NodeFit, explain.NodeFit),
-        (rpc.Nearest, explain.Nearest),
+        (rpc.PlanOption, placement_candidates.PlanOption),
+        (rpc.NodeFit, reports.NodeFit),
+        (rpc.Nearest, reports.Nearest),
         (rpc.Usage, chunks.Usage),
         (rpc.Memory, Memory),
         (rpc.Edge, topology.Edge),

@@ -24,7 +24,9 @@ from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.ids import derive_instance_id
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement import check_restart_memory, choose_plan
+from exo_cli.engine.core.placement import Scope, check_restart_memory
+from exo_cli.engine.core.placement.ledger import find_overcommitments
+from exo_cli.engine.core.placement.pipeline import choose_unfinished_plan
 from exo_cli.engine.core.protocol import commands
 from exo_cli.engine.core.protocol.messages import (
     PROTOCOL_VERSION,
@@ -66,28 +68,29 @@ def replace_everywhere(monkeypatch, function, replacement):
 
 
 def plan_differently(monkeypatch):
-    def choose(state, command):
-        return choose_plan(state, copy_with(command, {"context_tokens": 77}))
+    def choose(state, command, _scope):
+        return choose_unfinished_plan(state, copy_with(command, {"context_tokens": 77}), Scope())
 
-    replace_everywhere(monkeypatch, choose_plan, choose)
+    replace_everywhere(monkeypatch, choose_unfinished_plan, choose)
 
 
 def refuse_everything(monkeypatch):
-    replace_everywhere(monkeypatch, choose_plan, lambda *_: REFUSAL)
+    replace_everywhere(monkeypatch, choose_unfinished_plan, lambda *_: REFUSAL)
     replace_everywhere(monkeypatch, check_restart_memory, lambda *_: REFUSAL)
     replace_everywhere(monkeypatch, fits_again, lambda *_: False)
     replace_everywhere(monkeypatch, is_memory_needed, lambda *_: True)
 
 
 def accept_everything(monkeypatch):
-    def choose(state, command):
+    def choose(state, command, _scope):
         nodes = {key: copy_with(node, {"facts": make_facts(key, 1 << 30)}) for key, node in state.nodes.items()}
         unconstrained = copy_with(command, {"min_nodes": 1, "nodes": (), "layers": None})
-        return choose_plan(replace(state, nodes=nodes, cordons={}), unconstrained)
+        return choose_unfinished_plan(replace(state, nodes=nodes, cordons={}), unconstrained, Scope())
 
-    replace_everywhere(monkeypatch, choose_plan, choose)
+    replace_everywhere(monkeypatch, choose_unfinished_plan, choose)
     replace_everywhere(monkeypatch, check_restart_memory, lambda *_: None)
     replace_everywhere(monkeypatch, fits_again, lambda *_: True)
+    replace_everywhere(monkeypatch, find_overcommitments, lambda *_: [])
     replace_everywhere(monkeypatch, is_memory_needed, lambda *_: False)
 
 

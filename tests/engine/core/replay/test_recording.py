@@ -204,7 +204,7 @@ def test_input_mappings_keep_key_order():
 
 def test_header_holds_all_replica_arguments():
     arguments = {"last_vote" if name == "voted" else name for name in RecordingHeader.model_fields}
-    assert arguments - {"kind", "format"} == signature(Replica).parameters.keys()
+    assert arguments - {"kind", "format"} == signature(Replica).parameters.keys() - {"scheduler"}
     header = RecordingHeader(
         version="1",
         node_id="n",

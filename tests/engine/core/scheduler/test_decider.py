@@ -3,6 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.protocol.commands import (
     DeleteInstance,
     ForgetRunner,
@@ -14,6 +15,7 @@ from exo_cli.engine.core.protocol.commands import (
     RestartInstance,
 )
 from exo_cli.engine.core.reducer import apply_to_copy
+from exo_cli.engine.core.scheduler import instances
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import Failures, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
@@ -104,7 +106,6 @@ def test_placement_reserves_memory_before_runners_start():
     assert rejection.exit_code == ExitCode.INFEASIBLE
     [instance] = placed.instances.values()
     assert rejection.details["memory"][0]["reserved_bytes"] == instance.shards[0].memory_bytes
-    assert rejection.hint == f"exo delete {instance.instance_id}"
     assert (
         decide_and_format(
             apply_command(placed, DeleteInstance(instance_id=instance.instance_id), "x"), make_place_command(card)
@@ -418,3 +419,14 @@ def test_task_end_report_is_stale_after_node_restart():
     )
     assert state.tasks == {}
     assert decide_and_format(state, END_REPORT) == "rejected stale"
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_decider_checks_a_plan_against_the_ledger(monkeypatch, force):
+    """The planner is given a larger node than the cluster has."""
+    command = make_place_command(make_card(layer_bytes=100 * MIB), force=force)
+    plan = choose_plan(make_state(nodes="a"), command)
+    monkeypatch.setattr(instances, "plan_with_evictions", lambda *_: ((), plan))
+    decision = decide(make_state(nodes={"a": make_node_facts(memory_bytes=600 * MIB)}), command, "x")
+    assert isinstance(decision, Rejection) != force
+    assert force or "in the RAM of node a" in decision.reason

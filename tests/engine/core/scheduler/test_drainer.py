@@ -12,7 +12,6 @@ from exo_cli.engine.core.events import (
     NodeTimedOut,
     NodeUncordoned,
 )
-from exo_cli.engine.core.placement import list_plan_options
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_draining
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, MoveInstance, UncordonNode
 from exo_cli.engine.core.reducer import apply_to_copy
@@ -34,6 +33,7 @@ from tests.support.builders import (
     make_task,
     wall_time,
 )
+from tests.support.machines import list_options
 from tests.support.replica_harness import ReplicaHarness
 
 ORIGINAL = make_instance("i", ("a",), keep_alive_seconds=600)
@@ -99,10 +99,10 @@ def test_placement_skips_cordoned_nodes_and_reports_reason():
     rejection = decide(state, make_place_command(make_card(layer_bytes=1000 * MIB)), "c")
     assert "nodes b, c are cordoned" in rejection.reason.splitlines()[0]
     reasons = {
-        (option.strategy, option.n_nodes): option.why_not for option in list_plan_options(state, make_place_command())
+        (option.strategy, option.n_nodes): option.why_not for option in list_options(state, make_place_command())
     }
     assert reasons["pipeline", 1] is None
-    assert reasons["pipeline", 2] == "2 nodes required, but nodes b, c are cordoned"
+    assert reasons["pipeline", 2] == "2 nodes requested, but 1 can run tiny; nodes b, c are cordoned"
     assert ("pipeline", 4) not in reasons
 
 

@@ -24,6 +24,7 @@ from tests.support.builders import (
     make_task,
     wall_time,
 )
+from tests.support.machines import plan_with_advice
 from tests.support.replica_harness import ReplicaHarness
 
 KEEP_ALIVE_INSTANCE = make_instance("i", ("a",), keep_alive_seconds=600)
@@ -255,9 +256,8 @@ def test_busy_instances_are_not_evicted_and_are_named_in_rejection():
 
 
 def test_rejection_hint_preserves_keep_alive_and_evict_flags():
-    rejection = plan_evictions(
-        make_state_with_idle_instances(x=1), busy={"x"}, layer_bytes=10 * MIB, min_nodes=2, keep_alive_seconds=5400
-    )
+    command = make_place_command(make_card("new"), evict=True, min_nodes=2, keep_alive_seconds=5400)
+    rejection = plan_with_advice(make_state_with_idle_instances(x=1), command)
     assert rejection.hint == "exo place new --keep-alive 90m --evict"
 
 

@@ -3,8 +3,8 @@
 from exo_cli.engine.core.events import DeleteReason, NodeTimedOut, PendingReason, PlacementBlocked
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.ledger import headroom_bytes
 from exo_cli.engine.core.placement.memory import shard_bytes
-from exo_cli.engine.core.placement.pools import headroom_bytes
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.pause import fits_again, pause_events

@@ -3,15 +3,15 @@
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
-from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_command
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
+from tests.support.machines import resolve_engine
 
 STATE = make_state(nodes={name: make_node_facts(name, engines=("mlx", "llamacpp")) for name in "ab"})
 
 
 def resolve(*, has_secret=True, **options):
     command = make_place_command(make_card(source="gguf"), **{"engine": "auto", **options})
-    return resolve_command(STATE, command, ModelFacts(), ModelFacts(), has_secret=has_secret)
+    return resolve_engine(STATE, command, has_secret=has_secret)
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ def resolve(*, has_secret=True, **options):
     [
         ({}, "llamacpp", None),
         ({"transport": "tcp"}, "llamacpp", None),
-        ({"transport": "tls"}, "mlx", None),
+        ({"transport": "tls"}, "llamacpp", None),
         ({"transport": "tls", "strategy": "auto"}, "mlx", "auto"),
         ({"transport": "rdma"}, "mlx", "tensor"),
         ({"draft": make_card("small")}, "mlx", None),

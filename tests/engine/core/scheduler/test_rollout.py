@@ -1,6 +1,7 @@
 """Rollout planning: the verdict on a whole placement file, and the order of its deletions."""
 
 from exo_cli.engine.core.placement import choose_plan
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.rollout import plan_rollout
 from exo_cli.engine.core.state import Runner
 from tests.support.builders import MIB, make_card, make_place_command, make_state, make_status
@@ -23,15 +24,17 @@ def make_cluster(gib_by_node, **placed):
 
 
 def plan(state, *commands):
-    steps = plan_rollout(state, commands, list(state.instances.values()))
+    steps = plan_rollout(state, [*map(PlacementRequest.for_command, commands)], list(state.instances.values()))
     return [(*(each.instance_id for each in step.evicted), *step.plan.node_ids) for step in steps]
 
 
 def test_models_that_fit_one_by_one_but_not_together_are_refused():
     state = make_cluster({"a": 10}, x=make_command("x"), y=make_command("y"))
-    failure = plan_rollout(state, [make_command("new")] * 5, list(state.instances.values()))
-    assert (failure.position, failure.rejection.code) == (2, "infeasible")
-    assert "delete" not in f"{failure.rejection}"  # Only planned instances are left to delete.
+    request = PlacementRequest.for_command(make_command("new"))
+    failure = plan_rollout(state, [request] * 5, list(state.instances.values()))
+    error = failure.to_error(request)
+    assert (failure.position, error.code) == (2, "infeasible")
+    assert "delete" not in f"{error} {error.hints} {error.details}"  # Only planned instances are left to delete.
     assert list(state.instances) == ["x", "y"]
 
 

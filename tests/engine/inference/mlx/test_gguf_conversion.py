@@ -14,16 +14,16 @@ from tokenizers import Tokenizer
 
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.models.gguf_header import TENSOR_TYPES, card_from_headers
-from exo_cli.engine.core.scheduler.placement_policy import ModelFacts, resolve_engine
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.disk_cache.legacy import read_legacy_prefixes
 from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, convert_gguf_cached
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
-from exo_cli.engine.rpc.handlers import instances
+from exo_cli.engine.rpc.handlers import instances, placement_resolver
 from exo_cli.engine.store.inventory import gguf_matches_card, read_gguf
 from tests.compat.test_prefix_cache import released_folder_key
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
 from tests.support.gguf_files import write_gguf
+from tests.support.machines import resolve_engine
 
 METADATA = {
     "llama.block_count": 1,
@@ -68,7 +68,7 @@ def resolve(file, engine, engines=("mlx", "llamacpp")):
     return resolve_engine(
         make_state(nodes={"a": make_node_facts(engines=engines)}),
         make_place_command(card, engine=engine),
-        ModelFacts(headers),
+        headers,
     )
 
 
@@ -246,7 +246,7 @@ async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkey
     state = make_state(nodes={"a": make_node_facts("a", engines=("mlx", "llamacpp"))})
     options = SimpleNamespace(keep_alive_seconds=None)
     node = SimpleNamespace(state=state, store=store, options=options, engine_name=str, secret=None, node_id="a")
-    monkeypatch.setattr(instances, "node_items", lambda _node: [])
+    monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     reply = await instances.InstanceHandlers(node).place({"model": "m", "engine": engine, "dry_run": True}, None)
     assert (reply["item"].get("conversion_warning", "").partition(";")[0] or None) == expected
 
@@ -356,4 +356,4 @@ def test_embedding_models_are_rejected_before_placement(tmp_path, engine):
 
 def test_llamacpp_rejects_safetensors_before_placement():
     with pytest.raises(InfeasibleError, match="only GGUF"):
-        resolve_engine(make_state(), make_place_command(make_card(), engine="llamacpp"), ModelFacts())
+        resolve_engine(make_state(), make_place_command(make_card(), engine="llamacpp"))

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core import placement
 from exo_cli.engine.core.errors import ConflictError, UnavailableError
+from exo_cli.engine.core.placement import evictions
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.instances import decide_place
-from exo_cli.engine.rpc.handlers import instances
+from exo_cli.engine.rpc.handlers import instances, placement_resolver
 from exo_cli.engine.store.hashing import hashing_error
 from exo_cli.engine.store.models import ModelStore
 from tests.engine.store.test_locations import make_store
@@ -66,7 +66,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
         SimpleNamespace(state=state, store=store, options=options, engine_name=str, secret=None)
     )
     monkeypatch.setattr(handlers, "submit", submit)
-    monkeypatch.setattr(instances, "node_items", lambda _node: [])
+    monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     item = (await handlers.place({"model": "tiny", "engine": "mlx", **params}, None))["item"]
     assert [instance.context_tokens for instance in state.instances.values()] == contexts
     assert (item["context_tokens"], item["changed"]) == (contexts[-1], "created" if params else "unchanged")
@@ -94,7 +94,7 @@ async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path, 
     node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str, secret=None)
     handlers, params = instances.InstanceHandlers(node), {"model": "tiny", "engine": "mlx"}
     monkeypatch.setattr(handlers, "submit", submit)
-    monkeypatch.setattr(instances, "node_items", lambda _node: [])
+    monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     with pytest.raises(UnavailableError, match="hashing"):
         await handlers.place(params | {"retry_hashing": True}, None)
     assert not state.instances
@@ -110,7 +110,7 @@ async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_na
         SimpleNamespace(keep_alive_seconds=None),
     )
     node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str, secret=None)
-    monkeypatch.setattr(instances, "node_items", lambda _node: [])
+    monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     place, params = instances.InstanceHandlers(node).place, {"engine": "mlx", "dry_run": True}
     assert (await place(params | {"model": first}, None))["item"]["changed"] == "unchanged"
     with pytest.raises(ConflictError, match=f"already placed from {first}"):
@@ -119,12 +119,12 @@ async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_na
 
 async def test_planning_does_not_block_the_event_loop(monkeypatch, tmp_path):
     state, threads = make_state(nodes={"a": make_node_facts("a", memory_available_bytes=1 << 40)}), set()
-    choose_plan = placement.choose_plan
+    choose_plan = evictions.choose_unfinished_plan
 
-    def record_thread(planned_state, command):
+    def record_thread(planned_state, *arguments):
         threads.add(threading.current_thread())
         assert planned_state is not state
-        return choose_plan(planned_state, command)
+        return choose_plan(planned_state, *arguments)
 
     async def resolve(_name):
         return make_card()
@@ -132,8 +132,8 @@ async def test_planning_does_not_block_the_event_loop(monkeypatch, tmp_path):
     store, options = make_store(tmp_path), SimpleNamespace(keep_alive_seconds=None)
     node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str, secret=None)
     monkeypatch.setattr(store, "resolve", resolve)
-    monkeypatch.setattr(placement, "choose_plan", record_thread)
-    monkeypatch.setattr(instances, "node_items", lambda _node: [])
+    monkeypatch.setattr(evictions, "choose_unfinished_plan", record_thread)
+    monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     await instances.InstanceHandlers(node).place({"model": "tiny", "engine": "scripted", "dry_run": True}, None)
     assert threads
     assert threading.current_thread() not in threads

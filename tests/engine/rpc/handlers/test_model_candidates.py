@@ -47,10 +47,17 @@ async def test_fit_fails_without_backend():
         await fit_models({"a": {"backends": ()}})
 
 
-def test_moe_model_has_small_active_fraction():
-    assert load_catalog()["qwen3-8b"].active_fraction == 1
-    assert 0.05 < load_catalog()["qwen3-30b-a3b"].active_fraction < 0.15
-    assert load_catalog()["deepseek-v3.1"].active_fraction == pytest.approx(37 / 671, rel=0.1)
+def test_both_formats_of_a_mixture_of_experts_know_its_active_weights():
+    entry = load_catalog()["deepseek-v3.1"]
+    active_bytes = (
+        sum(layer.active_bytes for layer in entry.card.layout.layers),
+        sum(
+            layer.dense_bytes + layer.expert_bytes - layer.inactive_bytes
+            for layer in entry.gguf_card.gguf_layout.layers
+        ),
+    )
+    for card, size in zip((entry.card, entry.gguf_card), active_bytes, strict=True):
+        assert size / card.storage_bytes == pytest.approx(37 / 671, rel=0.1)
 
 
 async def test_search_gives_up_on_a_silent_hub_and_keeps_the_catalog(autojump_clock):

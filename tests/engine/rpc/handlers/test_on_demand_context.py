@@ -2,6 +2,7 @@
 
 import pytest
 
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.rpc.handlers.on_demand_context import select_shared_context
 from tests.engine.core.placement.test_context_length import CARD, required_bytes
 from tests.support.builders import make_node_facts, make_place_command, make_state
@@ -21,4 +22,9 @@ from tests.support.builders import make_node_facts, make_place_command, make_sta
 )
 def test_context_is_at_least_the_default_and_leaves_room_to_grow(fitting_tokens, min_tokens, expected):
     facts = make_node_facts("a", memory_bytes=0, memory_available_bytes=required_bytes(fitting_tokens))
-    assert select_shared_context(make_state(nodes={"a": facts}), make_place_command(CARD), min_tokens) == expected
+    assert (
+        select_shared_context(
+            make_state(nodes={"a": facts}), PlacementRequest.for_command(make_place_command(CARD)), min_tokens
+        )
+        == expected
+    )

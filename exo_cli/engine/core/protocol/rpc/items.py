@@ -419,7 +419,11 @@ class Residency(TypedDict, total=False):
 
 
 class Instance(Outcome, PlacementNotes, Residency, total=False):
-    """A placed model, or a planned one with its estimates. `request` holds the parameters that apply the plan."""
+    """A placed model, or a planned one with its estimates. `request` holds the parameters that apply the plan.
+
+    `gpu_alternative` has the shorter contexts with which a new instance on CPUs would use a GPU.
+    `max_concurrent_requests` is set for llama.cpp, where the plan fixes it.
+    """
 
     instance_id: Required[str]
     model: str
@@ -453,7 +457,10 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     request: JsonObject
     matching_instances: list[str]
     tokens_per_second: float | None
+    speed_source: str | None
     links: list[Edge]
+    gpu_alternative: Nearest
+    max_concurrent_requests: int
     prefix_warning: str
     gpu_warnings: list[GpuWarning]
     health_warnings: list[str]
@@ -463,12 +470,16 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
 
 
 class PlanOption(TypedDict):
-    """The best plan for one strategy and node count (null: every count), or the reason that none is feasible.
+    """A candidate plan, or the reason (`why_not`) that a strategy or node count (null: every count) has none.
 
-    `tokens_per_second` is the predicted decode rate of one request. `is_auto` marks the choice of `--strategy auto`.
+    The first item with a strategy and node count is the best one in the chosen format. `is_chosen` marks the plan that
+    `place` would use, and `lost_because` says of another that fits why it is not. `tokens_per_second` is the predicted
+    decode rate of one request, whose `speed_source` is `measured` or `estimated`. `is_auto` marks the choice of
+    `--strategy auto`.
     """
 
     model: str
+    engine: NotRequired[str]
     strategy: str
     n_nodes: int | None
     nodes: list[str]
@@ -481,6 +492,9 @@ class PlanOption(TypedDict):
     tokens_per_second: float | None
     links: list[Edge]
     is_auto: bool
+    speed_source: NotRequired[str | None]
+    is_chosen: NotRequired[bool]
+    lost_because: NotRequired[str | None]
 
 
 class WaitTarget(TypedDict, total=False):

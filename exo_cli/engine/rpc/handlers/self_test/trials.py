@@ -34,7 +34,8 @@ from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
-from exo_cli.engine.rpc.handlers.instances import InstanceHandlers, build_place_command
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.placement_resolver import build_place_command
 from exo_cli.engine.rpc.handlers.self_test.privacy import label_node, redact_message
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.handlers.watch import WatchHandlers

@@ -6,13 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.engine.core.placement import list_plan_options, plan_placement
+from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.strategies import STRATEGIES
 from tests.engine.inference.rank_groups import RunnerGroup, generate_single_rank
 from tests.engine.inference.tiny_models import LAYERS
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
 from tests.support.even_split_strategy import STRATEGY_MODULES
+from tests.support.machines import list_options
 from tests.support.tiny_architectures import write_tiny_model
 
 MIB = 1 << 20
@@ -34,9 +35,7 @@ def test_custom_strategy_is_placed_and_listed():
         counts[instance.strategy] = [len(shard.layers) for shard in instance.shards]
     assert counts == {"evenly": [3, 3], "pipeline": [5, 1]}
     assert [
-        option.n_nodes
-        for option in list_plan_options(state, request)
-        if option.strategy == "evenly" and not option.why_not
+        option.n_nodes for option in list_options(state, request) if option.strategy == "evenly" and not option.why_not
     ] == [2]  # A plan for one node is blocked by min_nodes.
 
 

@@ -2,7 +2,7 @@
 
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import plan_placement
-from exo_cli.engine.core.placement.pools import DEVICE_HEADROOM_BYTES, device_memory, node_memory
+from exo_cli.engine.core.placement.ledger import DEVICE_HEADROOM_BYTES, Ledger, node_memory
 from exo_cli.engine.core.topology import is_significant_change
 from tests.support.builders import make_card, make_instance, make_place_command, make_state
 from tests.support.machines import (
@@ -71,7 +71,7 @@ def test_card_that_two_nodes_and_both_engines_see_counts_once():
     first = plan(nodes, 16, nodes=("a",)).to_instance("x")
     state = make_state(nodes=nodes, instances=[first])
     left = 24 * GIB - DESKTOP_BYTES - DEVICE_HEADROOM_BYTES - first.shards[0].memory_bytes
-    assert device_memory(state)["b"]["gpu0"].usable_bytes == left
+    assert Ledger(state).device("b", nodes["b"].devices[0]).usable_bytes == left
     [reservation] = plan_real_model(state, "qwen3-30b-a3b", nodes=("b",)).shards[0].devices
     assert left - GIB < reservation.memory_bytes <= left
 
@@ -88,7 +88,7 @@ def test_unified_memory_limits_the_gpu_and_is_shared_with_the_cpu():
 def test_shard_of_an_older_release_is_charged_to_its_engines_card():
     nodes = {"a": make_machine("a", 64, make_card_device(24, runs_mlx=True))}
     state = make_state(nodes=nodes, instances=[make_instance(node_ids="a", engine="mlx")])
-    assert device_memory(state)["a"]["gpu0"].reserved_bytes > 0
+    assert Ledger(state).device("a", nodes["a"].devices[0]).reserved_bytes > 0
     assert node_memory(state, "scripted")["a"].reserved_bytes == 0
 
 

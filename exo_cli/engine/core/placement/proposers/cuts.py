@@ -1,11 +1,7 @@
 """Fit a pipeline to a model that can be cut only before some layers, because the others share state."""
 
-from collections.abc import Iterator, Sequence
-from itertools import islice, pairwise, permutations
-
-from exo_cli.engine.core.placement.feasibility import NodeCapacity, PlacementProblem, layer_limits
-
-_MAX_ORDERS = 120
+from collections.abc import Sequence
+from itertools import pairwise
 
 
 def align_to_cuts(layers: Sequence[range], cuts: Sequence[int] | None, limits: Sequence[int]) -> list[range] | None:
@@ -20,20 +16,3 @@ def align_to_cuts(layers: Sequence[range], cuts: Sequence[int] | None, limits: S
                 distance, boundaries = min(options)
                 best[end] = distance + (end - wanted.stop) ** 2, [*boundaries, end]
     return next(([range(*pair) for pair in pairwise(boundaries)] for _, boundaries in best.values()), None)
-
-
-def order_for_cuts(
-    problem: PlacementProblem, ranks: Sequence[NodeCapacity], *, is_ring: bool
-) -> list[NodeCapacity] | None:
-    """Return the order of the ranks, preferably the given one, in which they can hold the uncut blocks of layers."""
-    if (cuts := problem.cuts) is None:
-        return list(ranks)
-    whole = [range(problem.card.n_layers)] * len(ranks)
-    orders = _iter_orders(list(ranks), is_ring=is_ring)
-    return next((order for order in orders if align_to_cuts(whole, cuts, layer_limits(order))), None)
-
-
-def _iter_orders(ranks: list[NodeCapacity], *, is_ring: bool) -> Iterator[list[NodeCapacity]]:
-    yield from (ranks[index:] + ranks[:index] for index in range(len(ranks)))
-    if not is_ring:
-        yield from map(list, islice(permutations(ranks), 1, _MAX_ORDERS))

@@ -8,10 +8,8 @@ from collections.abc import Mapping, Sequence
 from fractions import Fraction
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.lib.apportionment import apportion
-from exo_cli.engine.core.models.layout import ModelLayout
+from exo_cli.engine.core.lib.apportionment import apportion, water_fill
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE
-from exo_cli.engine.core.placement.feasibility import water_fill
 
 Penalties = Mapping[int, float]
 """By alignment, the relative time that a block loses if its width is not a multiple of that."""
@@ -48,7 +46,7 @@ def align_shares(
     units, layout = card.tensor_units, card.layout
     if units is None or units.widths is None or layout is None or not any(penalties):
         return shares
-    widths, block_bytes = units.widths, _count_block_bytes(layout)
+    widths, block_bytes = units.widths, layout.count_block_bytes()
 
     def estimate(candidate: Sequence[int]) -> tuple[float, float]:
         """Return the relative time of a layer, in which each block waits for its slowest rank, and the penalties."""
@@ -84,15 +82,3 @@ def _list_totals(widths: Sequence[int], n_units: Sequence[int], alignments: set[
         counts = [count for count in counts if count >= n_ranks]
         totals.update(counts, [math.gcd(*counts)])
     return sorted(total for total in totals if n_ranks <= total <= MAX_SHARE)
-
-
-def _count_block_bytes(layout: ModelLayout) -> tuple[int, int, int]:
-    """Return the divided weights that a token reads in each kind of block, in the order of a `TensorSlice`."""
-    specs = layout.layers
-    attention = sum(spec.mixer_bytes for spec in specs if spec.attention)
-    recurrent = sum(spec.mixer_bytes for spec in specs if not spec.attention)
-    return (
-        attention,
-        recurrent,
-        sum(spec.active_bytes - spec.replicated_bytes for spec in specs) - attention - recurrent,
-    )

@@ -4,43 +4,43 @@ import math
 from collections.abc import Sequence
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.lib.apportionment import apportion
-from exo_cli.engine.core.placement.feasibility import MIN_SPEED_RATIO, NodeCapacity, PlacementProblem, water_fill
-from exo_cli.engine.core.placement.kernel_alignment import align_shares, list_penalties
+from exo_cli.engine.core.lib.apportionment import apportion, water_fill
+from exo_cli.engine.core.placement.engines import runs_on_cpu
 from exo_cli.engine.core.placement.memory import bits_per_weight
+from exo_cli.engine.core.placement.plan import PlacementProblem
+from exo_cli.engine.core.placement.proposers.capacity import RankCapacity
+from exo_cli.engine.core.placement.proposers.kernel_alignment import align_shares, list_penalties
 
 _CPU_LAYER_OVERHEAD_WEIGHTS = 5_000_000
 """The weights that a CPU could multiply in the time of a layer's norms and all-reduces."""
 
 
-def split_shares(problem: PlacementProblem, ranks: Sequence[NodeCapacity]) -> tuple[int, ...]:
-    """Return each rank's share, or nothing for a pipeline.
-
-    Ranks that are unmeasured or of similar speed count as equally fast. If the model does not fit, memory decides.
-    """
+def split_shares(problem: PlacementProblem, ranks: Sequence[RankCapacity]) -> tuple[int, ...]:
+    """Return each rank's share, or nothing for a pipeline. If the model does not fit, memory decides."""
     if not problem.is_sliced(len(ranks)):
         return ()
-    even = (1,) * len(ranks)
     if (units := problem.card.tensor_units) is None:
-        return even
-    total = units.total_share
-    fractions = [each.share_limit(is_first=rank == 0) for rank, each in enumerate(ranks)]
+        return (1,) * len(ranks)
+    total, fractions = units.total_share, [rank.max_share for rank in ranks]
     limits = [int(total * fraction) for fraction in fractions]
     if min(limits) < 1 or sum(limits) < total:
-        first, *others = ranks
-        spare = [max(1, first.spare_bytes - first.embedding_bytes), *(max(1, each.spare_bytes) for each in others)]
-        return _reduce(_divide(total, spare, [total] * len(ranks)))
-    speeds = [capacity.speed for capacity in ranks]
-    if not 0 < MIN_SPEED_RATIO * min(speeds) <= max(speeds):
-        weights = [1.0] * len(ranks)
-        shares = even if min(limits) * len(ranks) >= total else _divide(total, weights, limits)
-    else:
-        fixed = _estimate_fixed_work(problem.card, on_cpu=problem.on_cpu(ranks[0].node_id))
-        # All ranks finish together if share plus fixed work is proportional to speed.
-        weights = [max(1 / total, (1 + len(ranks) * fixed) * speed / sum(speeds) - fixed) for speed in speeds]
-        shares = _divide(total, weights, limits)
-    penalties = [list_penalties(problem.card, problem.state.nodes[each.node_id].facts.backends) for each in ranks]
+        return _reduce(_divide(total, [max(1, rank.spare_bytes) for rank in ranks], [total] * len(ranks)))
+    node_ids = [rank.node_id for rank in ranks]
+    weights = _weigh_by_speed(problem, node_ids, total)
+    is_even = len({*weights}) == 1 and min(limits) * len(ranks) >= total
+    shares = (1,) * len(ranks) if is_even else _divide(total, weights, limits)
+    penalties = [list_penalties(problem.card, problem.state.nodes[node_id].facts.backends) for node_id in node_ids]
     return _reduce(align_shares(problem.card, shares, weights, fractions, penalties))
+
+
+def _weigh_by_speed(problem: PlacementProblem, node_ids: Sequence[str], total: int) -> list[float]:
+    """Return the relative shares with which all ranks finish together. Ranks of similar speed count as equal."""
+    if (speeds := problem.speed.list_distinct_speeds(node_ids)) is None:
+        return [1.0] * len(node_ids)
+    on_cpu = runs_on_cpu(problem.command.engine, problem.state.nodes[node_ids[0]].facts)
+    fixed = _estimate_fixed_work(problem.card, on_cpu=on_cpu)
+    # A rank's share plus the fixed work must be proportional to its speed.
+    return [max(1 / total, (1 + len(node_ids) * fixed) * speed / sum(speeds) - fixed) for speed in speeds]
 
 
 def _divide(total: int, weights: Sequence[float], limits: Sequence[int]) -> tuple[int, ...]:

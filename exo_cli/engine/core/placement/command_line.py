@@ -1,0 +1,41 @@
+"""A placement command as the `exo place` command line and the RPC parameters that would make it."""
+
+import shlex
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.placement.engines import AUTO, engine_profile
+from exo_cli.engine.core.placement_options import PlacementOptions, option_values, options_of
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+
+
+def format_model_argument(card: ModelCard) -> str:
+    """Return the command-line argument that names a model."""
+    # A model given by path is named after its last component; a model bundled in a package is not.
+    basename = (card.path or "").rpartition("/")[2].removesuffix(".gguf")
+    return card.path if card.path and basename == card.model_id else card.model_id
+
+
+def place_params(command: PlaceInstance) -> dict[str, object]:
+    """Return the options that a command sets, as parameters of the `place` RPC."""
+    return {
+        key: format_model_argument(value) if isinstance(value, ModelCard) else value
+        for key, value in option_values(command, PlacementOptions).items()
+    }
+
+
+def format_place_command(command: PlaceInstance, name: str | None = None) -> str:
+    """Format a placement command as an `exo place` command line, by default for its own card.
+
+    A hint never repeats `--force`.
+    """
+    params = place_params(command) | {"force": None}
+    if command.is_default_context:
+        params["context_tokens"] = None
+    if command.engine == AUTO or not engine_profile(command.engine).is_optional:
+        del params["engine"]
+    if command.layers is not None:
+        shares = [f"{name}={count}" for name, count in zip(command.nodes, command.layers, strict=True)]
+        params |= {"layers": shares, "nodes": None}
+    options = options_of(PlacementOptions)
+    arguments = [word for key, value in params.items() if value is not None for word in options[key].format(value)]
+    return shlex.join(["exo", "place", name or format_model_argument(command.model_card), *arguments])

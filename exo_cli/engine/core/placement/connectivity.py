@@ -1,0 +1,88 @@
+"""The sets of nodes that can reach each other. A pair without a measured link is presumed to be connected."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+
+from exo_cli.engine.core.links import best_link, describe_blocked_port, describe_impairment
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import edge_key
+
+NodeSet = tuple[str, ...]
+_MAX_CLIQUES = 200
+
+
+def ring_hops(node_ids: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the (source, sink) pairs that carry activations, in rank order."""
+    return list(zip(node_ids, (*node_ids[1:], node_ids[0]), strict=True)) if len(node_ids) > 1 else []
+
+
+def find_broken_links(state: State, node_ids: Collection[str]) -> list[tuple[str, str]]:
+    """Return the (source, sink) pairs among `node_ids` whose every address is unreachable or has blocked ring ports."""
+    members, edges = {*node_ids}, state.edges.values()
+    broken = {(edge.source, edge.sink) for edge in edges if not edge.carries_ring}
+    if broken:
+        broken.difference_update((edge.source, edge.sink) for edge in edges if edge.carries_ring)
+    return sorted(pair for pair in broken if members.issuperset(pair) and _has_advertised_edge(state, *pair))
+
+
+def _has_advertised_edge(state: State, source: str, sink: str) -> bool:
+    """Return whether the sink's advertised address has been probed. Until then, it is presumed to work."""
+    endpoints = state.nodes[sink].facts.endpoints if sink in state.nodes else ()
+    return not endpoints or edge_key(source, sink, endpoints[0].address) in state.edges
+
+
+def format_broken_link_suffix(state: State, node_ids: Collection[str]) -> str:
+    """Return a suffix for a rejection that names a broken link among `node_ids`; empty if there is none."""
+    if not (broken := find_broken_links(state, node_ids)):
+        return ""
+    source, sink = broken[0]
+    edge = best_link(state, source, sink)
+    if edge and not edge.is_broken:
+        return f"; {describe_blocked_port(state, edge)}"
+    if edge and edge.impairment:
+        return f"; {describe_impairment(state, edge)}"
+    return f"; node {source} cannot reach {sink}"
+
+
+def find_groups(node_ids: NodeSet, excluded_links: Iterable[tuple[str, str]]) -> list[NodeSet]:
+    """Return the largest sets of nodes that have none of these links between them, in the order of `node_ids`.
+
+    A ring of working links is not enough, because rank 0 also dials every other rank.
+    """
+    pairs = [pair for pair in excluded_links if {*pair} <= {*node_ids}]
+    affected = sorted({node_id for pair in pairs for node_id in pair})
+    neighbors = {node_id: {*affected} - {node_id} for node_id in affected}
+    for source, sink in pairs:
+        neighbors[source].discard(sink)
+        neighbors[sink].discard(source)
+    return [
+        tuple(node_id for node_id in node_ids if node_id in clique or node_id not in neighbors)
+        for clique in _find_cliques(neighbors)
+    ]
+
+
+def find_meshes(group: NodeSet, links: Mapping[str, Collection[str]]) -> Iterator[NodeSet]:
+    """Narrow a group to the sets of nodes that have one of the mutual `links` between every pair."""
+    for mesh in _find_cliques({node_id: {*links[node_id]} & {*group} for node_id in group}):
+        yield tuple(node_id for node_id in group if node_id in mesh)
+
+
+def _find_cliques(neighbors: Mapping[str, set[str]]) -> Iterator[set[str]]:
+    """Yield up to `_MAX_CLIQUES` maximal cliques (Bron-Kerbosch), which are all of them for up to 14 nodes."""
+    count = 0
+    stack: list[tuple[set[str], list[str], set[str]]] = [(set(), list(neighbors), set())]
+    while stack and count < _MAX_CLIQUES:
+        clique, candidates, excluded = stack.pop()
+        if not candidates:
+            if not excluded:
+                count += 1
+                yield clique
+            continue
+        pivot = max(candidates, key=lambda node_id: len(neighbors[node_id].intersection(candidates)))
+        remaining, excluded = list(candidates), set(excluded)
+        for node_id in candidates:
+            if node_id in neighbors[pivot]:
+                continue
+            adjacent = [other for other in remaining if other in neighbors[node_id]]
+            stack.append(({*clique, node_id}, adjacent, excluded & neighbors[node_id]))
+            remaining.remove(node_id)
+            excluded.add(node_id)

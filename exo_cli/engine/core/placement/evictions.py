@@ -1,0 +1,90 @@
+"""The idle instances to evict so that a model fits."""
+
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Sequence
+
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.eligibility import least_recently_used
+from exo_cli.engine.core.placement.ledger import without_instances
+from exo_cli.engine.core.placement.pipeline import can_fit, choose_unfinished_plan, finish_plan
+from exo_cli.engine.core.placement.plan import Plan, Scope
+from exo_cli.engine.core.placement.score import keeps_gpus
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.state import State
+
+
+def choose_plan_with_evictions(
+    state: State, command: PlaceInstance, busy: Collection[str] = ()
+) -> tuple[tuple[Instance, ...], Plan | Rejection]:
+    """Return the instances to evict, least recently used first, and the outcome of `choose_plan` without them.
+
+    If evicting every idle instance is not enough, nothing is evicted. The plan then has the shortfall that would
+    remain, or with `--force` the one that there is.
+    """
+    idle = least_recently_used(state, busy) if command.evict else []
+    evicted, plan = _select_evictions(state, command, idle, Scope(memo={}))
+    return evicted, finish_plan(plan) if isinstance(plan, Plan) else plan
+
+
+def _select_evictions(
+    state: State, command: PlaceInstance, idle: Sequence[Instance], scope: Scope
+) -> tuple[tuple[Instance, ...], Plan | Rejection]:
+    current = choose_unfinished_plan(state, command, scope)
+    if not idle or isinstance(current, Rejection) or (current.gpu_fraction == 1 and not current.missing_bytes):
+        return (), current
+    best = choose_unfinished_plan(without_instances(state, idle), command, scope)
+    if isinstance(best, Rejection) or best.missing_bytes:
+        return (), current if command.force else best
+    # A model that could run from RAM must get nearly as much of the GPUs as it would after all evictions.
+    if keeps_gpus(current, best):
+        return (), current
+    evicted = _find_needed_evictions(state, idle, best)
+    return evicted, choose_unfinished_plan(without_instances(state, evicted), command, scope)
+
+
+def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -> tuple[Instance, ...]:
+    """Return the fewest idle instances without which a plan is about as good as `best`, the one without them all."""
+    command, scope = best.problem.command, best.problem.scope
+    if len(best.shards) > 1:  # Searching all splits again for every set of evictions would hold up the master.
+        command = command if command.layers else copy_with(command, {"nodes": best.node_ids})
+        scope = scope._replace(strategy=best.problem.strategy, n_nodes=len(best.shards))
+        hosts = {node_id for key in best.node_ids for node_id in best.problem.ledger.neighbors(key)}
+        idle = [instance for instance in idle if not hosts.isdisjoint(instance.node_ids)]
+
+    def is_enough(evicted: Sequence[Instance]) -> bool:
+        if len(evicted) in (0, len(idle)):
+            return bool(evicted)
+        plan = choose_unfinished_plan(without_instances(state, evicted), command, scope)
+        return isinstance(plan, Plan) and keeps_gpus(plan, best)
+
+    return find_minimal_evictions(idle, is_enough) or ()
+
+
+def find_minimal_evictions(
+    candidates: Sequence[Instance], is_enough: Callable[[Sequence[Instance]], bool]
+) -> tuple[Instance, ...] | None:
+    """Return a minimal set of candidates that `is_enough`, preferring earlier ones, or None if there is none."""
+    if is_enough(()):
+        return ()
+    # Evicting more never hurts, so bisect for the shortest sufficient prefix. Its last instance is needed.
+    count = bisect_left(range(len(candidates) + 1), True, lo=1, key=lambda count: is_enough(candidates[:count]))
+    if count > len(candidates):
+        return None
+    evicted = list(candidates[:count])
+    for instance in reversed(candidates[: count - 1]):
+        if is_enough(remaining := [other for other in evicted if other is not instance]):
+            evicted = remaining
+    return tuple(evicted)
+
+
+def find_blocking_instances(state: State, command: PlaceInstance, busy: Collection[str]) -> tuple[Instance, ...]:
+    """Return the instances in use that would have to be evicted, besides all idle ones, for the model to fit."""
+    state = without_instances(state, least_recently_used(state, busy))
+    in_use, scope = list(state.instances.values()), Scope(memo={})
+
+    def is_enough(evicted: Sequence[Instance]) -> bool:
+        return bool(evicted) and can_fit(without_instances(state, evicted), command, scope)
+
+    return (find_minimal_evictions(in_use, is_enough) or ()) if is_enough(in_use) else ()

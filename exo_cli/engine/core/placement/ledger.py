@@ -1,0 +1,331 @@
+"""The ledger: the one account of what fits in each memory pool, in bytes.
+
+A pool is a host's RAM, one of its GPUs, or a node's `--max-memory`. Nodes on one host share its RAM and GPUs, and a GPU
+that uses the RAM counts in both pools. An instance reserves its full cost, including an empty KV cache, from placement
+until deletion or permanent failure, loaded or not. A pool's budget therefore includes what the runners use now.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.devices import Device, DeviceReservation
+from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.lib.apportionment import water_fill
+from exo_cli.engine.core.placement.engines import default_device, is_offloaded
+from exo_cli.engine.core.placement.memory import shard_bytes
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts
+
+# Each pool keeps headroom because free memory is an estimate and changes below 1/16 are not reported.
+HEADROOM_DIVISOR, MAX_HEADROOM_BYTES = 32, 1 << 30
+DEVICE_HEADROOM_BYTES = 640 << 20
+"""On a card, it also absorbs the needs of a desktop, and MLX's CUDA context."""
+RAM, NODE_LIMIT = "", "--max-memory"
+"""The names of the pools that are not devices."""
+
+Budget = Mapping[str, int]
+"""The bytes that a new shard may take, by pool. `NODE_LIMIT` is absent on a node that has no limit."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeMemory:
+    """A node's budget in one pool (`free_bytes`), with its headroom (`margin_bytes`) and its own reservations."""
+
+    free_bytes: int
+    margin_bytes: int
+    reserved_bytes: int
+
+    @property
+    def usable_bytes(self) -> int:
+        """The memory available to a new placement."""
+        return max(0, self.free_bytes - self.margin_bytes - self.reserved_bytes)
+
+    def limited_to(self, limit_bytes: int | None) -> "NodeMemory":
+        """Apply a limit on the node's reservations. Memory beyond the limit serves as headroom."""
+        if limit_bytes is None or limit_bytes >= self.free_bytes:
+            return self
+        margin_bytes = max(0, self.margin_bytes - (self.free_bytes - limit_bytes))
+        return replace(self, free_bytes=max(0, limit_bytes), margin_bytes=margin_bytes)
+
+
+class Claim(NamedTuple):
+    """The memory that one shard needs. `devices` has the parts of `memory_bytes` that are on GPUs."""
+
+    node_id: str
+    memory_bytes: int
+    devices: Sequence[DeviceReservation] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Overcommitment:
+    """A pool that cannot hold a shard. `pool` is a device ID, `RAM` or `NODE_LIMIT`.
+
+    `reserved_bytes` is what other instances have reserved in the pool, on any node that shares it.
+    """
+
+    node_id: str
+    pool: str
+    needed_bytes: int
+    usable_bytes: int
+    reserved_bytes: int
+
+    @property
+    def missing_bytes(self) -> int:
+        return self.needed_bytes - self.usable_bytes
+
+    def describe(self) -> str:
+        """Name the pool for a message, e.g. `gpu0 of node n-1`."""
+        return f"{self.pool or 'the RAM'} of node {self.node_id}"
+
+
+class _Account(NamedTuple):
+    """A pool as one node sees it. `unreserved_bytes` is what all its nodes may still take, whatever their limits."""
+
+    memory: NodeMemory
+    unreserved_bytes: int
+
+
+class Ledger:
+    """The budgets and reservations in one state."""
+
+    def __init__(self, state: State) -> None:
+        self._facts = {node_id: node.facts for node_id, node in state.all_nodes().items()}
+        self._hosts = defaultdict[str, list[str]](list)
+        for node_id in self._facts:
+            self._hosts[self.host_id(node_id)].append(node_id)
+        self._reserved = {node_id: Counter[str]() for node_id in self._facts}
+        for instance, shard in _reserved_shards(state):
+            if shard.node_id in self._facts:
+                self._reserved[shard.node_id].update(self.list_charges(self.read_claim(instance, shard)))
+        self._accounts = dict[str, dict[str, _Account]]()
+        self._budgets = dict[str, Budget]()
+
+    def host_id(self, node_id: str) -> str:
+        """Return the ID of a node's host. In a log from before format 5, every node is a host of its own."""
+        host = self._facts[node_id].host
+        return node_id if host is None else host.host_id
+
+    def neighbors(self, node_id: str) -> list[str]:
+        """Return the nodes on a node's host, including itself."""
+        return self._hosts[self.host_id(node_id)]
+
+    # What a shard needs
+
+    def read_claim(self, instance: Instance, shard: Shard) -> Claim:
+        """Return the reservation of a shard on a member."""
+        total_bytes, devices = shard_bytes(instance, shard), shard.devices
+        device = default_device(instance.engine, self._facts[shard.node_id])
+        if device and not devices and shard.offload is None:  # A shard from before format 5 names no device.
+            devices = (DeviceReservation(device_id=device.device_id, memory_bytes=total_bytes, n_layers=0),)
+        return Claim(shard.node_id, total_bytes, devices)
+
+    def list_charges(self, claim: Claim) -> dict[str, int]:
+        """Return the bytes that a claim takes from each pool."""
+        charges = {RAM: claim.memory_bytes, NODE_LIMIT: claim.memory_bytes}
+        for reservation in claim.devices:
+            charges[reservation.device_id] = reservation.memory_bytes
+            if not self._shares_ram(claim.node_id, reservation.device_id):
+                charges[RAM] -= reservation.memory_bytes
+        return charges
+
+    def _shares_ram(self, node_id: str, pool: str) -> bool:
+        return pool == RAM or any(each.shares_ram for each in self._facts[node_id].devices if each.device_id == pool)
+
+    # What a node has
+
+    def ram(self, node_id: str) -> NodeMemory:
+        """Return a node's budget in its host's RAM."""
+        return self._get_accounts(node_id)[RAM].memory
+
+    def device(self, node_id: str, device: Device) -> NodeMemory:
+        """Return a node's budget on one of its devices. If that shares the RAM, `ram` limits it too."""
+        return self._get_accounts(node_id)[device.device_id].memory
+
+    def list_pools(self, node_id: str, engine: str, card: ModelCard | None = None) -> list[str]:
+        """Return the RAM and the devices from which an engine's shard on a node can take memory."""
+        facts = self._facts[node_id]
+        if card is not None and is_offloaded(engine, card):
+            return [RAM, *(device.device_id for device in facts.devices if device.llamacpp_name)]
+        if (device := default_device(engine, facts)) is None:
+            return [RAM]
+        return [device.device_id, RAM] if device.shares_ram else [device.device_id]
+
+    def for_engine(self, node_id: str, engine: str, card: ModelCard | None = None) -> NodeMemory:
+        """Return a node's budget for one shard, over all the pools that `list_pools` names."""
+        accounts, pools = self._get_accounts(node_id), self.list_pools(node_id, engine, card)
+        if card is None or not is_offloaded(engine, card):
+            return min((accounts[pool].memory for pool in pools), key=lambda memory: memory.usable_bytes)
+        parts = [accounts[pool].memory for pool in pools if pool == RAM or not self._shares_ram(node_id, pool)]
+        total = NodeMemory(
+            free_bytes=sum(part.free_bytes for part in parts),
+            margin_bytes=sum(part.margin_bytes for part in parts),
+            reserved_bytes=sum(part.reserved_bytes for part in parts),
+        )
+        return self._apply_node_limit(node_id, total)
+
+    def _get_accounts(self, node_id: str) -> dict[str, _Account]:
+        if node_id not in self._accounts:
+            facts = self._facts[node_id]
+            accounts = {RAM: self._open_account(node_id, RAM, self._measure_ram(node_id), headroom_bytes(facts))}
+            for device in facts.devices:
+                accounts[device.device_id] = self._open_device_account(node_id, device)
+            self._accounts[node_id] = accounts
+        return self._accounts[node_id]
+
+    def _measure_ram(self, node_id: str) -> int:
+        facts = self._facts[node_id]
+        if facts.host is None:
+            return facts.memory_available_bytes if facts.model_memory_bytes is None else facts.model_memory_bytes
+        # Nodes report at different times. The lowest free figure is the one that has seen every load.
+        reports = [host for other in self.neighbors(node_id) if (host := self._facts[other].host)]
+        size_bytes = min(each.free_bytes for each in reports) + sum(each.runner_bytes for each in reports)
+        return min(size_bytes, facts.memory_bytes)
+
+    def _open_device_account(self, node_id: str, device: Device) -> _Account:
+        size_bytes, margin_bytes = device.memory_bytes, headroom_bytes(self._facts[node_id])
+        if not device.shares_ram:
+            devices = (each for other in self.neighbors(node_id) for each in self._facts[other].devices)
+            reports = [each for each in devices if each.device_id == device.device_id]
+            free_bytes = min(each.free_bytes for each in reports) + sum(each.runner_bytes for each in reports)
+            size_bytes, margin_bytes = min(free_bytes, size_bytes), DEVICE_HEADROOM_BYTES
+        account = self._open_account(node_id, device.device_id, size_bytes, margin_bytes)
+        return account._replace(memory=account.memory.limited_to(device.max_memory_bytes))
+
+    def _open_account(self, node_id: str, pool: str, size_bytes: int, margin_bytes: int) -> _Account:
+        own_bytes, all_bytes = self._reserved[node_id][pool], self._count_reserved(node_id, pool)
+        memory = NodeMemory(max(0, size_bytes - (all_bytes - own_bytes)), margin_bytes, own_bytes)
+        return _Account(self._apply_node_limit(node_id, memory), max(0, size_bytes - margin_bytes - all_bytes))
+
+    def _count_reserved(self, node_id: str, pool: str) -> int:
+        sharing = [node_id] if pool == NODE_LIMIT else self.neighbors(node_id)
+        return sum(self._reserved[other][pool] for other in sharing)
+
+    def _find_allowance(self, node_id: str) -> int | None:
+        """Return what `--max-memory` still lets a node reserve, which is negative after `--force`."""
+        limit_bytes = self._facts[node_id].max_memory_bytes
+        return limit_bytes - self._reserved[node_id][NODE_LIMIT] if limit_bytes else None
+
+    def _apply_node_limit(self, node_id: str, memory: NodeMemory) -> NodeMemory:
+        allowance = self._find_allowance(node_id)
+        return memory if allowance is None else memory.limited_to(allowance + memory.reserved_bytes)
+
+    # What fits
+
+    def budget(self, node_id: str, earlier: Iterable[Claim] = ()) -> Budget:
+        """Return what a shard may take on a node, after the `earlier` ranks of its instance have taken their part."""
+        accounts, neighbors = self._get_accounts(node_id), self.neighbors(node_id)
+        if node_id not in self._budgets:
+            usable = {pool: account.memory.usable_bytes for pool, account in accounts.items()}
+            if (allowance := self._find_allowance(node_id)) is not None:
+                usable[NODE_LIMIT] = max(0, allowance)
+            self._budgets[node_id] = usable
+        if len(neighbors) == 1:
+            return self._budgets[node_id]
+        budget, taken = dict(self._budgets[node_id]), Counter[str]()
+        for claim in earlier:
+            if claim.node_id in neighbors:
+                taken.update(self.list_charges(claim))
+        for pool, account in accounts.items():
+            budget[pool] = max(0, min(budget[pool], account.unreserved_bytes - taken[pool]))
+        return budget
+
+    def share(self, pools_by_node: Mapping[str, Collection[str]]) -> dict[str, Budget]:
+        """Return budgets that fit together, for ranks that use these pools.
+
+        Ranks on one host divide a pool equally. What one cannot use, because of its own limit, goes to the others.
+        """
+        budgets = {node_id: self.budget(node_id) for node_id in pools_by_node}
+        users = defaultdict[tuple[str, str], list[str]](list)
+        for node_id, pools in pools_by_node.items():
+            if len(self.neighbors(node_id)) > 1:
+                for pool in pools:
+                    users[self.host_id(node_id), pool].append(node_id)
+        for (_, pool), node_ids in users.items():
+            total_bytes = min(self._get_accounts(node_id)[pool].unreserved_bytes for node_id in node_ids)
+            limits = [budgets[node_id][pool] for node_id in node_ids]
+            for node_id, size in zip(node_ids, water_fill(total_bytes, [1.0] * len(limits), limits), strict=True):
+                budgets[node_id] = {**budgets[node_id], pool: int(size)}
+        return budgets
+
+    def check(self, claims: Sequence[Claim]) -> list[list[Overcommitment]]:
+        """Return the pools that each of an instance's claims would exceed. It fits if all the lists are empty."""
+        results = list[list[Overcommitment]]()
+        for rank, claim in enumerate(claims):
+            budget, exceeded = self.budget(claim.node_id, claims[:rank]), list[Overcommitment]()
+            for pool, needed_bytes in self.list_charges(claim).items():
+                # A device that the node no longer lists has no room.
+                usable_bytes = budget.get(pool, needed_bytes if pool == NODE_LIMIT else 0)
+                if needed_bytes > usable_bytes:
+                    reserved_bytes = self._count_reserved(claim.node_id, pool)
+                    exceeded.append(Overcommitment(claim.node_id, pool, needed_bytes, usable_bytes, reserved_bytes))
+            results.append(exceeded)
+        return results
+
+    def count_missing_bytes(self, exceeded: Iterable[Overcommitment]) -> int:
+        """Return how much more memory one claim needs. Bytes that count in two pools are missing only once."""
+        on_cards = in_ram = over_limit = 0
+        for each in exceeded:
+            if each.pool == NODE_LIMIT:
+                over_limit = each.missing_bytes
+            elif self._shares_ram(each.node_id, each.pool):
+                in_ram = max(in_ram, each.missing_bytes)
+            else:
+                on_cards += each.missing_bytes
+        return max(on_cards + in_ram, over_limit)
+
+
+def find_overcommitments(state: State, instance: Instance) -> list[Overcommitment]:
+    """Return the pools that a new instance would exceed, beside the reservations in `state`."""
+    ledger = Ledger(state)
+    claims = [ledger.read_claim(instance, shard) for shard in instance.shards if shard.node_id in state.nodes]
+    return [each for exceeded in ledger.check(claims) for each in exceeded]
+
+
+def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
+    """Return each node's budget for an engine, as `Ledger.for_engine` does."""
+    ledger = Ledger(state)
+    return {node_id: ledger.for_engine(node_id, engine) for node_id in state.nodes}
+
+
+def spare_cache_bytes(state: State, instance: Instance) -> tuple[int, ...]:
+    """Return how much memory each rank's prefix cache may use beyond its reservation.
+
+    A host's runners share half of what is neither reserved nor used by other programs. The other half absorbs changes
+    that are not yet in the state. A budget includes what the runners hold, so placement sees this as free.
+    """
+    ledger, n_runners = Ledger(state), Counter(shard.node_id for _, shard in _reserved_shards(state))
+
+    def divide_spare_bytes(node_id: str) -> int:
+        n_sharing = sum(n_runners[other] for other in ledger.neighbors(node_id))
+        return ledger.for_engine(node_id, instance.engine).usable_bytes // (2 * max(1, n_sharing))
+
+    return tuple(divide_spare_bytes(node_id) if node_id in state.nodes else 0 for node_id in instance.node_ids)
+
+
+def headroom_bytes(facts: NodeFacts) -> int:
+    """Return the RAM that placement leaves unused on a host."""
+    return min(MAX_HEADROOM_BYTES, facts.memory_bytes // HEADROOM_DIVISOR)
+
+
+def without_instances(state: State, removed: Collection[Instance]) -> State:
+    """Return a copy of the state in which these instances reserve nothing."""
+    names = {instance.instance_id for instance in removed}
+    return replace(state, instances={name: instance for name, instance in state.instances.items() if name not in names})
+
+
+def _reserved_shards(state: State) -> Iterator[tuple[Instance, Shard]]:
+    for instance in state.instances.values():
+        if not has_failed_permanently(state, instance):
+            yield from ((instance, shard) for shard in instance.shards)
+
+
+def has_failed_permanently(state: State, instance: Instance) -> bool:
+    """Return whether an instance or its download has failed and will not be retried without a manual restart."""
+    failures = state.failures.get(instance.instance_id)
+    if failures is not None and failures.terminal:
+        return True
+    return any(download.kind == DownloadKind.FAILED and download.permanent for download in state.downloads_of(instance))

@@ -1,0 +1,101 @@
+"""The placement pipeline for a command with one engine and format: filter, propose, check and score."""
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.placement.ledger import RAM
+from exo_cli.engine.core.placement.node_filter import filter_nodes
+from exo_cli.engine.core.placement.plan import PlacementProblem, Plan, Scope
+from exo_cli.engine.core.placement.proposers import create_proposer
+from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT, CONTEXT_STEP
+from exo_cli.engine.core.placement.score import Candidate, choose_best
+from exo_cli.engine.core.placement.search import Search
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
+
+
+def choose_plan(state: State, command: PlaceInstance, scope: Scope = Scope()) -> Plan | Rejection:  # noqa: B008
+    """Return the best plan, with `missing_bytes` set if none fits, or a rejection if more memory would not help."""
+    plan = choose_unfinished_plan(state, command, scope if scope.memo is not None else scope._replace(memo={}))
+    return finish_plan(plan) if isinstance(plan, Plan) else plan
+
+
+def choose_unfinished_plan(state: State, command: PlaceInstance, scope: Scope) -> Plan | Rejection:
+    """Like `choose_plan`, but leave out the step that spends spare memory, which changes no comparison."""
+    searches = _start_searches(state, command, scope)
+    if isinstance(searches, Rejection):
+        return searches
+    return choose_best([Candidate(plan) for plan in _list_plans(searches, list_context_lengths(command))]).plan
+
+
+def finish_plan(plan: Plan) -> Plan:
+    """Let the engine spend the spare memory of a chosen plan. A given or former split keeps its layers."""
+    problem = plan.problem
+    return create_proposer(problem).finish(plan, may_move_layers=not (problem.command.layers or problem.scope.former))
+
+
+def can_fit(state: State, command: PlaceInstance, scope: Scope) -> bool:
+    """Return whether `choose_plan` would find a plan that fits, which is quicker than finding the best."""
+    searches = _start_searches(state, command, scope)
+    if isinstance(searches, Rejection):
+        return False
+    shortest = list_context_lengths(command)[0]
+    if any(_list_fitting(searches, shortest)):
+        return True
+    return any(not plan.missing_bytes for search in searches for plan in search.list_overcommitted(shortest))
+
+
+def list_context_lengths(command: PlaceInstance) -> list[int]:
+    """Return the requested context length, or ascending steps up to the default, capped at the model's limit."""
+    if command.context_tokens is not None:
+        return [min(command.context_tokens, command.model_card.context_length)]
+    max_tokens = min(CONTEXT_DEFAULT, command.model_card.context_length)
+    return [*range(CONTEXT_STEP, max_tokens, CONTEXT_STEP), max_tokens]
+
+
+def _start_searches(state: State, command: PlaceInstance, scope: Scope) -> list[Search] | Rejection:
+    """Return a search for each strategy that has candidates, or else why the first has none."""
+    node_ids = filter_nodes(state, command)
+    if isinstance(node_ids, Rejection):
+        return node_ids
+    strategies = [scope.strategy or command.strategy or "pipeline"]
+    if strategies == [AUTO_STRATEGY]:
+        strategies = ["pipeline"] if command.layers else list(STRATEGIES)
+    searches = [Search(PlacementProblem(state, command, strategy, node_ids, scope)) for strategy in strategies]
+    rejections = [search.check() for search in searches]
+    viable = [search for search, rejection in zip(searches, rejections, strict=True) if rejection is None]
+    return viable or next(filter(None, rejections))
+
+
+def _list_fitting(searches: Sequence[Search], context_tokens: int) -> Iterator[Plan]:
+    for search in searches:
+        yield from search.list_fitting(context_tokens)
+
+
+def _list_plans(searches: Sequence[Search], lengths: Sequence[int]) -> list[Plan]:
+    """Return the plans at the longest context at which any fits, or else the nearest misses at the shortest.
+
+    If all of them run on CPUs, add those at the longest context that would leave room on a GPU.
+    """
+    plans = list(_list_fitting(searches, lengths[-1])) or _list_longest(searches, lengths[:-1], bool)
+    if not plans:
+        return [plan for search in searches for plan in search.list_overcommitted(lengths[0])]
+    has_gpus = any(pool != RAM for pools in searches[0].problem.pools.values() for pool in pools)
+    if has_gpus and not any(plan.uses_gpu for plan in plans):
+        shorter = [length for length in lengths if length < plans[0].context_tokens]
+        plans += _list_longest(searches, shorter, lambda plan: plan.relies_on_gpus)
+    return plans
+
+
+def _list_longest(searches: Sequence[Search], lengths: Sequence[int], accepts: Callable[[Plan], bool]) -> list[Plan]:
+    """Return the accepted plans at the longest of `lengths` that has any."""
+
+    def is_too_long(context_tokens: int) -> bool:
+        return not any(map(accepts, _list_fitting(searches, context_tokens)))
+
+    if not lengths or is_too_long(lengths[0]):
+        return []
+    longest = lengths[bisect_left(lengths, True, lo=1, key=is_too_long) - 1]
+    return list(filter(accepts, _list_fitting(searches, longest)))

@@ -1,0 +1,100 @@
+"""Proposals for llama.cpp, whose shards may each span a machine's GPUs and RAM.
+
+Plans are compared with the smallest settings, which leave the most GPU memory to the weights. The chosen one then gets
+as many slots and saved states as its spare memory allows.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.lib.apportionment import apportion
+from exo_cli.engine.core.placement.connectivity import NodeSet
+from exo_cli.engine.core.placement.disk import downloaded_fraction, storable_layers
+from exo_cli.engine.core.placement.gguf_memory import count_weight_bytes
+from exo_cli.engine.core.placement.offload import SETTINGS, Settings
+from exo_cli.engine.core.placement.plan import PlacementProblem, Plan
+from exo_cli.engine.core.placement.proposers.contract import Layout
+from exo_cli.engine.core.placement.proposers.rpc_builds import group_by_build, reject_rpc_nodes
+from exo_cli.engine.core.placement.proposers.rpc_stages import StagePlanner
+
+MAX_DEVICES = 15
+"""llama.cpp's scheduler takes 16 backends, one of which is rank 0's CPU."""
+_MAX_NODES = MAX_DEVICES // 2
+
+
+class LlamaCppProposer:
+    """Implements `Proposer` for a card that has a GGUF layout."""
+
+    def __init__(self, problem: PlacementProblem) -> None:
+        self._problem, self._card, self._stages = problem, problem.card, StagePlanner(problem)
+        self.min_bytes = count_weight_bytes(self._card, range(self._card.n_layers))
+
+    def check_node_count(self, n_nodes: int) -> str | None:
+        problem = self._problem
+        if n_nodes > 1 and (problem.strategy != "pipeline" or problem.command.transport in {"tcp", "rdma"}):
+            return "the llamacpp engine splits a model only as an encrypted pipeline"
+        if n_nodes > _MAX_NODES:
+            return f"the llamacpp engine splits a model over at most {_MAX_NODES} nodes"
+        return problem.rules.validate(self._card, n_nodes)
+
+    def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
+        return iter(group_by_build(self._problem.state, group))
+
+    def reject_nodes(self, node_ids: NodeSet) -> Rejection | None:
+        return reject_rpc_nodes(self._problem.state, node_ids)
+
+    def propose(self, node_ids: NodeSet, context_tokens: int) -> Iterator[Plan]:
+        if len(node_ids) == 1:
+            yield self.build(Layout(node_ids, [range(self._card.n_layers)]), context_tokens)
+        elif self._count_backends(node_ids) <= MAX_DEVICES:
+            for first in self._list_first_ranks(node_ids):
+                order = (first, *(node_id for node_id in node_ids if node_id != first))
+                if layers := self._stages.divide(order, context_tokens, SETTINGS[-1]):
+                    yield self.build(Layout(order, layers), context_tokens)
+
+    def _count_backends(self, node_ids: NodeSet) -> int:
+        """Count the GPUs of all ranks, and the CPUs of those after the first."""
+        return sum(len(self._problem.pools[node_id]) for node_id in node_ids) - 1
+
+    def _list_first_ranks(self, node_ids: NodeSet) -> list[str]:
+        """Return the nodes to try as rank 0, which needs the whole file and the most memory."""
+        problem, card = self._problem, self._card
+
+        def rate_files(node_id: str) -> tuple[bool, float]:
+            lacks_disk = storable_layers(problem.state, node_id, card) < card.n_layers
+            return lacks_disk, 0 if problem.command.nodes else -downloaded_fraction(problem.state, node_id, card)
+
+        preferred = sorted(node_ids, key=rate_files)[: 2 if len(node_ids) == 2 else 1]
+        largest = max(node_ids, key=lambda node_id: problem.memory[node_id].usable_bytes)
+        return preferred if largest in preferred else [*preferred, largest]
+
+    def overcommit(self, group: NodeSet, sizes: Sequence[int], context_tokens: int) -> Plan:
+        """Split in proportion to memory over as many nodes as allowed."""
+        n_layers, memory = self._card.n_layers, self._problem.memory
+        node_ids = tuple(sorted(group, key=lambda node_id: -memory[node_id].usable_bytes)[: sizes[-1]])
+        weights = [1.0 + memory[node_id].usable_bytes for node_id in node_ids]
+        layers = apportion(n_layers, weights, [n_layers] * len(node_ids))
+        assert layers is not None, "`check_node_count` allows no more nodes than layers"
+        return self.build(Layout(node_ids, layers), context_tokens)
+
+    def build(self, layout: Layout, context_tokens: int) -> Plan:
+        return self._stages.fit(layout, context_tokens, SETTINGS[-1])
+
+    def finish(self, plan: Plan, *, may_move_layers: bool) -> Plan:
+        """Return the plan with the most useful settings that fit and move no weights off the GPUs."""
+        if plan.missing_bytes or plan.mapped_bytes:
+            return plan
+        layout, best, too_large = Layout(plan.node_ids, [shard.layers for shard in plan.shards]), plan, list[Settings]()
+        for settings in SETTINGS[:-1]:
+            if roomier := self._stages.improve(plan, layout, settings):
+                best = roomier
+                break
+            too_large.append(settings)
+        if not may_move_layers or len(plan.shards) == 1:
+            return best
+        for settings in reversed(too_large):  # Another division may leave every rank the room for more.
+            layers = self._stages.divide(plan.node_ids, plan.context_tokens, settings)
+            if not layers or not (roomier := self._stages.improve(plan, Layout(plan.node_ids, layers), settings)):
+                break
+            best = roomier
+        return best

@@ -1,0 +1,57 @@
+"""Which nodes llama.cpp can split a model over: those with one build whose RPC server may be used."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.placement.connectivity import NodeSet
+from exo_cli.engine.core.placement.node_filter import reject_infeasible
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import UNKNOWN_BUILD
+
+
+def group_by_build(state: State, node_ids: NodeSet) -> list[NodeSet]:
+    """Return the sets of nodes that have the same build and may run it."""
+    by_build = defaultdict[str, list[str]](list)
+    for node_id in node_ids:
+        rpc = state.nodes[node_id].facts.llama_rpc
+        if rpc is not None and reject_rpc_nodes(state, [node_id]) is None:
+            by_build[rpc.build].append(node_id)
+    return [tuple(members) for members in by_build.values()]
+
+
+def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
+    """Return why llama.cpp cannot split a model over all of these nodes, or None if it can."""
+    builds = dict[str, str]()
+    for facts in (state.nodes[node_id].facts for node_id in node_ids):
+        name, rpc = " ".join(facts.name.split())[:40], facts.llama_rpc
+        if rpc is None:
+            reason = f"the llama.cpp of {name} has no RPC server"
+            hint: str = Hint("exo node restart --llama-server PROGRAM", f"on {name}, from a build with -DGGML_RPC=ON")
+        elif not rpc.has_secret:
+            reason, hint = "its tunnels need a cluster secret", "exo cluster init"
+        elif rpc.is_exposed:
+            reason = f"every user of {name} could reach its RPC port and run code as you"
+            hint = Hint("exo node restart --trust-local-users", f"on {name}, if you trust them all")
+        elif rpc.build == UNKNOWN_BUILD:
+            reason = f"the llama.cpp of {name} does not report its build, so it may not match the others"
+            hint = Hint("exo node restart", f"on {name}, after installing a release or building from a git clone")
+        else:
+            builds.setdefault(rpc.build, name)
+            continue
+        return reject_infeasible(f"llama.cpp cannot split the model: {reason}", hint)
+    if len(builds) < 2:
+        return None
+    oldest, *_, newest = sorted(builds, key=_build_number)
+    if _build_number(oldest):
+        reason = f"upgrade it on {builds[oldest]}, which has build {oldest}, while {builds[newest]} has {newest}"
+        hint = Hint("exo node restart", f"on {builds[oldest]}, after installing llama.cpp {newest} there")
+    else:  # A commit does not tell which is older, nor whether it is the other's build.
+        reason = f"the builds must match, but {builds[oldest]} has {oldest} and {builds[newest]} has {newest}"
+        hint = Hint("exo node restart", f"on {builds[oldest]}, after building the same tag from a full git clone")
+    return reject_infeasible(f"llama.cpp cannot split the model: {reason}", hint)
+
+
+def _build_number(build: str) -> int:
+    return int(build[1:]) if build[0] == "b" and build[1:].isdecimal() and len(build) < 7 else 0

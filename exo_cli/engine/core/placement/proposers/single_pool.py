@@ -1,0 +1,326 @@
+"""Proposals for MLX and every other engine that keeps a whole shard in one place: a node's GPU, or else its RAM."""
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from fractions import Fraction
+from functools import cache
+from itertools import islice, permutations
+from typing import NamedTuple
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.devices import DeviceReservation
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.instance import Precision
+from exo_cli.engine.core.lib.apportionment import to_ranges
+from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
+from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
+from exo_cli.engine.core.placement.adapter import estimate_adapter_bytes
+from exo_cli.engine.core.placement.capability_match import has_multimodal
+from exo_cli.engine.core.placement.connectivity import NodeSet, find_meshes
+from exo_cli.engine.core.placement.cpu_kernels import have_fast_kernels
+from exo_cli.engine.core.placement.disk import storable_layers
+from exo_cli.engine.core.placement.draft import estimate_mtp_bytes
+from exo_cli.engine.core.placement.engines import default_device, engine_profile, runs_on_cpu
+from exo_cli.engine.core.placement.memory import MemoryCost, estimate_draft_bytes, estimate_memory
+from exo_cli.engine.core.placement.node_filter import reject_infeasible
+from exo_cli.engine.core.placement.plan import PlacementProblem, Plan, PlannedShard
+from exo_cli.engine.core.placement.proposers.capacity import RankCapacity, can_hold_model, split_layers
+from exo_cli.engine.core.placement.proposers.contract import Layout
+from exo_cli.engine.core.placement.proposers.cuts import align_to_cuts
+from exo_cli.engine.core.placement.proposers.tensor_shares import split_shares
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.rdma import MAX_RDMA_RANKS, explain_incomplete_mesh, rdma_links
+from exo_cli.engine.core.strategies import load_strategy
+
+_MAX_PERMUTED_NODES = 3
+"""`--strategy auto` tries every rank order of a split that has at most this many nodes."""
+_MAX_ORDERS_FOR_CUTS = 120
+
+
+def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> str | None:
+    """Return why the strategy cannot shard the model across `n_nodes`, regardless of memory, or None."""
+    profile = engine_profile(command.engine)
+    if n_nodes > 1 and (not profile.can_shard or command.engine == "llamacpp"):
+        return f"the {command.engine} engine cannot split a model"
+    if command.transport == "rdma" and (strategy != "tensor" or n_nodes > MAX_RDMA_RANKS):
+        return f"RDMA requires the tensor strategy and at most {MAX_RDMA_RANKS} nodes"
+    checks_architecture = n_nodes > 1 and profile.shards_known_architectures_only
+    if checks_architecture and (reason := _validate_architecture(command.model_card, strategy)):
+        return reason
+    return load_strategy(strategy).validate(command.model_card, n_nodes)
+
+
+def _validate_architecture(card: ModelCard, strategy: str) -> str | None:
+    if card.split_refusal is not None and strategy == "pipeline":
+        return f"{card.model_id} cannot be split by layer: {card.split_refusal}"
+    is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
+    is_supported = card.family in load_strategy(strategy).architectures or (strategy == "pipeline" and card.splittable)
+    if not is_known or not is_supported:
+        return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
+    if card.splittable is False and card.own_code:
+        return f"{card.model_id} cannot be split, because it runs remote code"
+    if card.splittable is False and strategy != "tensor":  # There, every rank has every layer.
+        cause = "its layers share KV caches, attention indexers or per-layer embeddings"
+        return f"{card.model_id} cannot be split by layer, because {cause}"
+    return None
+
+
+class _Runner(NamedTuple):
+    """Everything about a rank that determines its memory cost, apart from its layers."""
+
+    context_tokens: int
+    on_cpu: bool
+    fast_kernels: bool
+    gguf_kernels: bool
+    has_vision: bool
+    tensor_slice: TensorSlice = WHOLE
+    precision: Precision | None = None
+
+
+class _Member(NamedTuple):
+    """A node as a member of one set of ranks."""
+
+    node_id: str
+    runner: _Runner
+    usable_bytes: int
+    max_layers: int
+
+
+class SinglePoolProposer:
+    """Implements `Proposer`."""
+
+    def __init__(self, problem: PlacementProblem) -> None:
+        self._problem, self._card = problem, problem.card
+        self._facts = {node_id: problem.state.nodes[node_id].facts for node_id in problem.node_ids}
+        self._cpu_ids = {key for key, facts in self._facts.items() if runs_on_cpu(problem.command.engine, facts)}
+        self._slow_ids = {key for key in self._cpu_ids if not have_fast_kernels(problem.state, [key])}
+        can_see = self._card.supports("vision")
+        self._vision_ids = {key for key, facts in self._facts.items() if can_see and has_multimodal(facts)}
+        self._get_cost, self._get_capacity = cache(self._estimate_cost), cache(self._find_capacity)
+        self._get_share_cost = cache(self._estimate_share_cost)
+        self.min_bytes = min(self._card.weight_bytes, sum(self._card.native_bytes or [self._card.weight_bytes]))
+
+    # Which nodes can work together
+
+    def check_node_count(self, n_nodes: int) -> str | None:
+        return validate_sharding(self._problem.command, self._problem.strategy, n_nodes)
+
+    @property
+    def _needs_one_kind(self) -> bool:
+        """Metal aborts a command buffer that waits a few seconds for a slower rank, and the activation types differ."""
+        return self._problem.command.engine == "mlx" and self._problem.is_sliced(2)
+
+    def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
+        parts = [group]
+        if self._needs_one_kind:
+            parts = [tuple(key for key in group if (key in self._cpu_ids) == on_cpu) for on_cpu in (False, True)]
+        if self._problem.command.transport == "rdma":
+            links = rdma_links(self._facts)
+            parts = [mesh for part in parts for mesh in find_meshes(part, links)]
+        for part in parts:
+            yield part
+            # One node without the CPU kernels enlarges the caches of all others.
+            yield tuple(node_id for node_id in part if node_id not in self._slow_ids)
+
+    def reject_nodes(self, node_ids: NodeSet) -> Rejection | None:
+        if self._needs_one_kind and 0 < len(self._cpu_ids.intersection(node_ids)) < len(node_ids):
+            n_needed = max(2, self._problem.command.min_nodes)
+            reason = f"tensor parallelism cannot mix GPU and CPU nodes, and needs {n_needed} of one kind"
+            return reject_infeasible(reason, "exo node list")
+        if self._problem.command.transport != "rdma":
+            return None
+        gap = explain_incomplete_mesh({node_id: self._facts[node_id] for node_id in node_ids})
+        return reject_infeasible(f"cannot use RDMA: {gap}", Hint("exo doctor", "on each Mac")) if gap else None
+
+    # Proposals
+
+    def propose(self, node_ids: NodeSet, context_tokens: int) -> Iterator[Plan]:
+        if len(node_ids) == 1:
+            yield self.build(Layout(node_ids, [range(self._card.n_layers)]), context_tokens)
+            return
+        members = self._list_members(node_ids, context_tokens)
+        plans = self._propose_splits(members)
+        yield from plans
+        if any(plan.shards_without_disk for plan in plans):
+            yield from self._propose_splits([self._limit_to_disk(member, len(members)) for member in members])
+
+    def _propose_splits(self, members: Sequence[_Member]) -> list[Plan]:
+        """Return the splits for the first rank order that can hold the model, or with `auto` for several."""
+        is_auto = self._problem.is_auto
+        if is_auto and len(members) <= _MAX_PERMUTED_NODES:
+            return [plan for order in permutations(members) for plan in self._divide(order)]
+        if is_auto:
+            members = sorted(members, key=lambda each: -self._problem.speed.best_rate(each.node_id).bytes_per_second)
+        for order in self._list_rank_orders(members):
+            if plans := list(self._divide(order)):
+                return plans
+        return []
+
+    def _list_rank_orders(self, members: Sequence[_Member]) -> Iterator[Sequence[_Member]]:
+        """Yield an order for each choice of rank 0, which should be able to encode images."""
+        if not can_hold_model(
+            self._list_capacities(members, has_rank0=False), self._card.n_layers, self._problem.rules
+        ):
+            return
+        for first in sorted(members, key=lambda member: member.node_id not in self._vision_ids):
+            yield [first, *(member for member in members if member is not first)]
+        if self._problem.cuts is not None:  # The blocks between cuts differ in size, so the whole order matters.
+            yield from islice(permutations(members), _MAX_ORDERS_FOR_CUTS)
+
+    def _divide(self, order: Sequence[_Member]) -> Iterator[Plan]:
+        """Yield the balanced split, which is best for prefill, and with `auto` one that fills the fastest ranks."""
+        problem, n_layers = self._problem, self._card.n_layers
+        ranks = self._list_capacities(order)
+        if not can_hold_model(ranks, n_layers, problem.rules):
+            return
+        node_ids, limits = tuple(rank.node_id for rank in ranks), [rank.max_layers for rank in ranks]
+        speeds, shares = problem.speed.list_distinct_speeds(node_ids), split_shares(problem, ranks)
+        divisions = [split_layers(ranks, speeds, n_layers, problem.rules)]
+        if problem.is_auto and not shares:
+            divisions.append(self._fill_fastest_first(node_ids, limits))
+        for division in filter(None, divisions):
+            if layers := align_to_cuts(division, problem.cuts, limits):
+                yield self._build_plan(order, layers, shares)
+
+    def _fill_fastest_first(self, node_ids: NodeSet, limits: Sequence[int]) -> list[range]:
+        counts, rates = [1] * len(node_ids), [self._problem.speed.best_rate(node_id) for node_id in node_ids]
+        for rank in sorted(range(len(node_ids)), key=lambda rank: -rates[rank].bytes_per_second):
+            counts[rank] = min(limits[rank], 1 + self._card.n_layers - sum(counts))
+        return to_ranges(counts)
+
+    def overcommit(self, group: NodeSet, sizes: Sequence[int], context_tokens: int) -> Plan:
+        """Split by memory over all nodes that can hold a layer. A split by speed would add to the shortfall."""
+        problem, n_layers = self._problem, self._card.n_layers
+        members = sorted(self._list_members(group, context_tokens), key=lambda member: -member.usable_bytes)
+        n_usable = sum(self._get_capacity(member, sizes[0], is_first=False).max_layers > 0 for member in members)
+        size = max((size for size in sizes if size <= n_usable), default=sizes[0])
+        order = self._list_members(tuple(member.node_id for member in members[:size]), context_tokens)
+        ranks = [replace(rank, max_layers=n_layers) for rank in self._list_capacities(order)]
+        division = split_layers(ranks, None, n_layers, problem.rules)
+        layers = division and align_to_cuts(division, problem.cuts, [n_layers] * size)
+        assert layers, "`check_node_count` allows only sizes for which a split exists"
+        return self._build_plan(order, layers, split_shares(problem, ranks))
+
+    def build(self, layout: Layout, context_tokens: int) -> Plan:
+        return self._build_plan(self._list_members(layout.node_ids, context_tokens), layout.layers, layout.shares)
+
+    def finish(self, plan: Plan, *, may_move_layers: bool) -> Plan:
+        return plan
+
+    def _build_plan(self, order: Sequence[_Member], layers: Sequence[range], shares: Sequence[int]) -> Plan:
+        slices = self._card.tensor_slices(shares) if shares else [WHOLE] * len(order)
+        shards = list[PlannedShard]()
+        for rank, member in enumerate(order):
+            shard = self._build_shard(member, layers[rank], slices[rank], is_first=rank == 0)
+            shards.append(shard._replace(share=shares[rank]) if shares else shard)
+        return Plan(self._problem, order[0].runner.context_tokens, tuple(shards))
+
+    def _build_shard(
+        self, member: _Member, layers: range, tensor_slice: TensorSlice, *, is_first: bool
+    ) -> PlannedShard:
+        engine, facts = self._problem.command.engine, self._facts[member.node_id]
+
+        def count_bytes(precision: Precision | None) -> int:
+            cost = self._get_cost(member.runner._replace(tensor_slice=tensor_slice, precision=precision))
+            return cost.total_bytes(len(layers), is_first=is_first, start=layers.start)
+
+        precision: Precision | None = None
+        if member.runner.on_cpu and engine == "mlx" and facts.widens:
+            precision = "float32" if count_bytes("float32") <= member.usable_bytes else "stored"
+        memory_bytes, devices = count_bytes(precision), list[DeviceReservation]()
+        if device := default_device(engine, facts):
+            devices.append(
+                DeviceReservation(device_id=device.device_id, memory_bytes=memory_bytes, n_layers=len(layers))
+            )
+        return PlannedShard(member.node_id, layers, memory_bytes, tuple(devices), precision=precision)
+
+    # Costs and capacities
+
+    def _list_members(self, node_ids: NodeSet, context_tokens: int) -> list[_Member]:
+        # Rank 0 sizes the caches and chunks of its whole group, so one node without the kernels decides.
+        fast_kernels = self._slow_ids.isdisjoint(node_ids)
+        budgets, members = self._problem.share_memory(node_ids), list[_Member]()
+        for node_id in node_ids:
+            gguf_kernels = fast_kernels and self._facts[node_id].gguf_kernels
+            on_cpu, has_vision = node_id in self._cpu_ids, node_id in self._vision_ids
+            runner = _Runner(context_tokens, on_cpu, fast_kernels, gguf_kernels, has_vision)
+            usable_bytes = min(budgets[node_id][pool] for pool in self._problem.pools[node_id])
+            members.append(_Member(node_id, runner, usable_bytes, self._card.n_layers))
+        return members
+
+    def _limit_to_disk(self, member: _Member, n_nodes: int) -> _Member:
+        """Limit a node to the layers that its disk has room for. With tensor parallelism, it needs every file."""
+        n_layers = storable_layers(self._problem.state, member.node_id, self._card)
+        is_short = n_layers < self._card.n_layers
+        return member._replace(max_layers=0 if is_short and self._problem.is_sliced(n_nodes) else n_layers)
+
+    def _list_capacities(self, order: Sequence[_Member], *, has_rank0: bool = True) -> list[RankCapacity]:
+        # Only in an even tensor split does a rank's capacity depend on how many others there are.
+        n_nodes = (
+            len(order) if self._problem.is_sliced(len(order)) and not self._card.tensor_units else min(2, len(order))
+        )
+        return [self._get_capacity(each, n_nodes, is_first=has_rank0 and rank == 0) for rank, each in enumerate(order)]
+
+    def _find_capacity(self, member: _Member, n_nodes: int, *, is_first: bool) -> RankCapacity:
+        card, runner = self._card, member.runner
+        units = card.tensor_units if self._problem.is_sliced(n_nodes) else None
+        if units:
+            cost = self._get_share_cost(runner, 1)
+        else:
+            even = TensorSlice.even(self._problem.rules.tensor_parallel_size(n_nodes))
+            cost = self._get_cost(runner._replace(tensor_slice=even) if self._problem.is_sliced(n_nodes) else runner)
+        spare_bytes = member.usable_bytes - cost.total_bytes(0, is_first=is_first)
+        max_layers = min(member.max_layers, cost.max_layers(member.usable_bytes, is_first=is_first))
+        if units is None:
+            return RankCapacity(member.node_id, spare_bytes, max_layers)
+
+        def count_bytes(share: int) -> int:
+            return self._get_share_cost(runner, share).total_bytes(card.n_layers, is_first=is_first)
+
+        shares = range(1, units.total_share)  # The other ranks hold at least one.
+        max_share = Fraction(bisect_right(shares, member.usable_bytes, key=count_bytes), units.total_share)
+        return RankCapacity(member.node_id, spare_bytes, max_layers, max_share)
+
+    def _estimate_share_cost(self, runner: _Runner, share: int) -> MemoryCost:
+        """Return the most that a rank with this share of an uneven tensor split can cost."""
+        assert self._card.tensor_units is not None, "only a card with tensor units has shares"
+        return self._get_cost(runner._replace(tensor_slice=self._card.tensor_units.largest_slice(share)))
+
+    def _estimate_cost(self, runner: _Runner) -> MemoryCost:
+        command, card = self._problem.command, self._card
+        if card.supports("vision") and not runner.has_vision:
+            card = card.model_copy(update={"capabilities": None})
+        cost = estimate_memory(
+            card,
+            command.engine,
+            runner.context_tokens,
+            tensor_slice=runner.tensor_slice,
+            on_cpu=runner.on_cpu,
+            precision=runner.precision,
+            options=command,
+            fast_kernels=runner.fast_kernels,
+            gguf_kernels=runner.gguf_kernels,
+        )
+        adapter_bytes = estimate_adapter_bytes(card, command.adapter, on_cpu=runner.on_cpu) if command.adapter else 0
+        return replace(
+            cost,
+            runner_bytes=cost.runner_bytes + adapter_bytes,
+            embedding_bytes=cost.embedding_bytes + self._estimate_draft_bytes(card, runner),
+        )
+
+    def _estimate_draft_bytes(self, card: ModelCard, runner: _Runner) -> int:
+        draft = self._problem.command.draft
+        if draft == "mtp":
+            return estimate_mtp_bytes(card, on_cpu=runner.on_cpu, precision=runner.precision)
+        if not isinstance(draft, ModelCard):
+            return 0
+        return estimate_draft_bytes(
+            draft,
+            self._problem.command.engine,
+            runner.context_tokens,
+            on_cpu=runner.on_cpu,
+            precision=runner.precision,
+            gguf_kernels=runner.gguf_kernels and runner.tensor_slice == WHOLE,
+        )

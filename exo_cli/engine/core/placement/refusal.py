@@ -1,0 +1,86 @@
+"""The rejections of plans and instances that do not fit. They state the shortfall, and search for no alternative."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.placement.command_line import format_place_command
+from exo_cli.engine.core.placement.connectivity import format_broken_link_suffix
+from exo_cli.engine.core.placement.ledger import Overcommitment, find_overcommitments, has_failed_permanently
+from exo_cli.engine.core.placement.node_filter import format_cordon_suffix
+from exo_cli.engine.core.placement.plan import Plan, PlannedShard
+from exo_cli.engine.core.placement.reports import explain_gpu_limits, explain_plan
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import NodeFacts
+
+
+def require_fit(outcome: Plan | Rejection, command: PlaceInstance) -> Plan | Rejection:
+    """Return a plan that fits or is forced, and otherwise the rejection of the command."""
+    if isinstance(outcome, Plan) and (command.force or not outcome.missing_bytes):
+        return outcome
+    rejection = reject_insufficient_memory(outcome) if isinstance(outcome, Plan) else outcome
+    return rejection if command.planned_at is None else reject_stale_plan(command, rejection)
+
+
+def reject_stale_plan(command: PlaceInstance, rejection: Rejection) -> Rejection:
+    """Turn the rejection of a previously computed plan into a conflict that suggests planning again."""
+    reason = f"the plan from revision {command.planned_at} is no longer valid: {rejection.reason}"
+    retry_command = format_place_command(command.model_copy(update={"nodes": (), "layers": None}))
+    return Rejection("conflict", reason, f"{retry_command} --dry-run", ExitCode.CONFLICT, rejection.details)
+
+
+def reject_insufficient_memory(plan: Plan) -> Rejection:
+    """Describe the shortfall of the plan that comes nearest to fitting."""
+    state, command, fit = plan.problem.state, plan.problem.command, explain_plan(plan)
+    # Suggest --force only if freeing memory could make the model fit.
+    could_fit = all(_total_bytes(state.nodes[each.node_id].facts, each) >= each.memory_bytes for each in plan.shards)
+    hint = f"{format_place_command(command)} --force" if could_fit else "exo node list"
+    suffix = format_cordon_suffix(state, command) + format_broken_link_suffix(state, plan.problem.node_ids)
+    lines = [fit.lines[0] + suffix, *fit.lines[1:], *explain_gpu_limits(state, fit)]
+    return Rejection("infeasible", "\n".join(lines), hint, ExitCode.INFEASIBLE, fit.json_fields)
+
+
+def _total_bytes(facts: NodeFacts, shard: PlannedShard) -> int:
+    """Return the size of the memory that a shard could use on an otherwise empty node."""
+    used = {reservation.device_id for reservation in shard.devices}
+    card_bytes = sum(each.memory_bytes for each in facts.devices if each.device_id in used and not each.shares_ram)
+    return card_bytes + facts.memory_bytes if shard.offload or not card_bytes else card_bytes
+
+
+def add_blocking_instances(rejection: Rejection, blockers: Sequence[Instance]) -> Rejection:
+    """Add to a rejection the in-use instances whose eviction would make the model fit."""
+    if not blockers:
+        return rejection
+    names = [instance.instance_id for instance in blockers]
+    description = ", ".join(f"{instance.instance_id} ({instance.served_card.model_id})" for instance in blockers)
+    reason = f"{rejection.reason}\nblocked by instances in use: {description}"
+    return replace(rejection, reason=reason, details={**rejection.details, "in_use": names})
+
+
+def reject_overcommitment(instance: Instance, exceeded: Overcommitment, hint: str) -> Rejection:
+    """Build the rejection of a complete instance that a pool cannot hold."""
+    reason = (
+        f"{instance.instance_id} needs {format_bytes(exceeded.needed_bytes)} in {exceeded.describe()}, where"
+        f" {format_bytes(exceeded.usable_bytes)} is usable and {format_bytes(exceeded.reserved_bytes)} is reserved by"
+        " other instances"
+    )
+    details: dict[str, object] = {
+        "needed_bytes": exceeded.needed_bytes,
+        "missing_bytes": exceeded.missing_bytes,
+        "usable_bytes": {exceeded.node_id: exceeded.usable_bytes},
+    }
+    return Rejection("infeasible", reason, hint, ExitCode.INFEASIBLE, details)
+
+
+def check_restart_memory(state: State, instance: Instance) -> Rejection | None:
+    """Return a rejection if a permanently failed instance's memory has since been reserved by others, else None."""
+    if not has_failed_permanently(state, instance):
+        return None
+    for exceeded in find_overcommitments(state, instance):
+        # An instance placed with --force never fit, and may still restart.
+        if exceeded.missing_bytes <= exceeded.reserved_bytes:
+            return reject_overcommitment(instance, exceeded, f"exo delete {instance.instance_id}")
+    return None

@@ -1,0 +1,232 @@
+"""The memory and speed figures of a plan or an instance, as dry runs and refusals report them."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.placement.ledger import RAM, Ledger
+from exo_cli.engine.core.placement.memory import shard_bytes
+from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.speed import Rank, SpeedModel
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.state import State
+
+_MAX_NODE_LINES = 8
+
+
+class PoolFit(FrozenModel):
+    """A shard's part on one GPU, or with a null `device_id` in RAM. The latter includes GPUs that share the RAM.
+
+    `n_layers` excludes the output head. `n_expert_layers` counts the layers whose experts are here.
+    """
+
+    device_id: str | None
+    name: str
+    needed_bytes: int
+    usable_bytes: int
+    n_layers: int
+    n_expert_layers: int
+
+
+class NodeFit(FrozenModel):
+    """A node's memory and its shard of a plan. `usable_bytes` is free memory minus headroom and reservations.
+
+    `layers` [start, end) and `needed_bytes` are null for a node without a shard. `pools` divides a shard that uses a
+    GPU.
+    """
+
+    node_id: Identifier
+    name: str
+    layers: tuple[int, int] | None = None
+    needed_bytes: int | None = None
+    usable_bytes: int
+    free_bytes: int
+    margin_bytes: int
+    reserved_bytes: int
+    pools: tuple[PoolFit, ...] = omitted_if_unset(())
+
+
+class ContextLimit(FrozenModel):
+    """The longest context that fits with `kv_bits`, which is null for an unquantized cache."""
+
+    context_tokens: int
+    kv_bits: int | None
+
+
+class Nearest(FrozenModel):
+    """The smallest change that makes a model fit: its description (`what`) and the command that applies it.
+
+    If the change is a shorter context, `contexts` lists the longest that fit now, most precise cache first.
+    """
+
+    what: str
+    command: str
+    contexts: tuple[ContextLimit, ...] = omitted_if_unset(())
+
+
+class Fit(FrozenModel):
+    """The memory a plan needs and the memory available, as reported by dry runs and rejections.
+
+    `memory` lists the plan's nodes in rank order, then the other candidates. The node that took the request adds
+    `nearest` to a rejection.
+    """
+
+    model: str
+    strategy: str
+    context_tokens: int
+    needed_bytes: int
+    usable_bytes: dict[str, int]
+    missing_bytes: int
+    memory: tuple[NodeFit, ...]
+    nearest: Nearest | None = None
+
+    @property
+    def json_fields(self) -> dict[str, object]:
+        """The report as JSON values, for `-o json`."""
+        return self.model_dump(mode="json")
+
+    @property
+    def lines(self) -> list[str]:
+        assigned = [node for node in self.memory if node.needed_bytes is not None]
+        node_count = "one node" if len(assigned) == 1 else f"{len(assigned)} nodes"
+        missing = f", {format_bytes(self.missing_bytes)} more than available" if self.missing_bytes else ""
+        lines = [
+            f"{self.model} needs {format_bytes(self.needed_bytes)} on {node_count}"
+            f" with {self.context_tokens} tokens of context{missing}"
+        ]
+        for node in self.memory[:_MAX_NODE_LINES]:
+            lines += [_format_node_fit(node), *map(_format_pool_fit, node.pools if len(node.pools) > 1 else ())]
+        if len(self.memory) > _MAX_NODE_LINES:
+            lines.append(f"and {len(self.memory) - _MAX_NODE_LINES} more nodes")
+        return lines
+
+
+def _format_node_fit(node: NodeFit) -> str:
+    """Format a line such as `laptop: needs 5.1 GiB, usable 4.2 GiB (4.5 GiB free, 0.3 GiB headroom)`."""
+    needs = "" if node.needed_bytes is None else f"needs {format_bytes(node.needed_bytes)}, "
+    sizes = {"free": node.free_bytes, "headroom": node.margin_bytes, "reserved": node.reserved_bytes}
+    breakdown = ", ".join(f"{format_bytes(size)} {label}" for label, size in sizes.items() if size or label == "free")
+    return f"{_format_node_name(node)}: {needs}usable {format_bytes(node.usable_bytes)} ({breakdown})"
+
+
+def _format_pool_fit(pool: PoolFit) -> str:
+    sizes = f"needs {format_bytes(pool.needed_bytes)}, usable {format_bytes(pool.usable_bytes)}"
+    return f"  {pool.device_id or pool.name}: {sizes}"
+
+
+def _format_node_name(node: NodeFit) -> str:
+    """Keep an untrusted node name on one short line."""
+    return " ".join(node.name.split())[:40] or node.node_id
+
+
+def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:
+    """Yield a line for each node whose shard does not fit and whose budget is capped by `--max-memory` or macOS."""
+    for node in fit.memory[:_MAX_NODE_LINES]:
+        facts = state.nodes[node.node_id].facts
+        limit = facts.gpu_limit_bytes
+        if (node.needed_bytes or 0) <= node.usable_bytes:
+            continue
+        if facts.max_memory_bytes == node.free_bytes:
+            yield f"{_format_node_name(node)}: started with --max-memory, which allows {format_bytes(node.free_bytes)}"
+        elif limit and limit == facts.model_memory_bytes:
+            yield (
+                f"{_format_node_name(node)}: macOS limits the GPU to {format_bytes(limit)} of"
+                f" {format_bytes(facts.memory_bytes)}; raise it with: sudo sysctl iogpu.wired_limit_mb=N"
+            )
+
+
+def explain_plan(plan: Plan) -> Fit:
+    """Build the memory report of a plan."""
+    problem = plan.problem
+    name = (problem.command.adapter or problem.card).model_id
+    memory = _build_node_fits(problem.state, problem.ledger, plan.to_instance("dry-run"), problem.node_ids)
+    return _build_fit(name, problem.strategy, plan.context_tokens, memory, plan.missing_bytes)
+
+
+def explain_instance(state: State, instance: Instance) -> Fit:
+    """Build the memory report of a placed instance, counting its own memory as reserved."""
+    memory = _build_node_fits(state, Ledger(state), instance, ())
+    return _build_fit(instance.served_card.model_id, instance.strategy, instance.context_tokens, memory, 0)
+
+
+def _build_fit(model: str, strategy: str, context: int, memory: tuple[NodeFit, ...], missing_bytes: int) -> Fit:
+    return Fit(
+        model=model,
+        strategy=strategy,
+        context_tokens=context,
+        needed_bytes=sum(node.needed_bytes or 0 for node in memory),
+        usable_bytes={node.node_id: node.usable_bytes for node in memory},
+        missing_bytes=missing_bytes,
+        memory=memory,
+    )
+
+
+def _build_node_fits(state: State, ledger: Ledger, instance: Instance, others: Iterable[str]) -> tuple[NodeFit, ...]:
+    fits = []
+    for node_id in dict.fromkeys([*instance.node_ids, *others]):
+        if node_id not in state.nodes:
+            continue
+        shard = instance.shard_on_node(node_id)
+        memory = ledger.for_engine(node_id, instance.engine, instance.model_card)
+        fit = NodeFit(
+            node_id=node_id,
+            name=state.nodes[node_id].facts.name,
+            layers=(shard.start_layer, shard.end_layer) if shard else None,
+            needed_bytes=shard_bytes(instance, shard) if shard else None,
+            usable_bytes=memory.usable_bytes,
+            free_bytes=memory.free_bytes,
+            margin_bytes=memory.margin_bytes,
+            reserved_bytes=memory.reserved_bytes,
+            pools=tuple(_build_pool_fits(state, ledger, instance, shard)) if shard and shard.devices else (),
+        )
+        fits.append(fit)
+    return tuple(fits)
+
+
+def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Shard) -> Iterator[PoolFit]:
+    """Yield the GPUs in layer order, and then the RAM if llama.cpp runs the shard."""
+    layout, devices = instance.model_card.gguf_layout, state.nodes[shard.node_id].facts.devices
+    with_experts = {index for index, layer in enumerate(layout.layers if layout else ()) if layer.expert_bytes}
+    cpu_layers, *gpu_layers = shard.split_layers_by_device()
+    in_ram = with_experts & {*cpu_layers, *(shard.offload.cpu_expert_layers if shard.offload else ())}
+    for reservation, layers in zip(shard.devices, gpu_layers, strict=True):
+        device = next((each for each in devices if each.device_id == reservation.device_id), None)
+        yield PoolFit(
+            device_id=reservation.device_id,
+            name=device.name if device else "absent",
+            needed_bytes=reservation.memory_bytes,
+            usable_bytes=ledger.device(shard.node_id, device).usable_bytes if device else 0,
+            n_layers=len(layers),
+            n_expert_layers=len(with_experts.intersection(layers) - in_ram),
+        )
+    if shard.offload is not None:
+        yield PoolFit(
+            device_id=None,
+            name="RAM",
+            needed_bytes=ledger.list_charges(ledger.read_claim(instance, shard))[RAM],
+            usable_bytes=ledger.ram(shard.node_id).usable_bytes,
+            n_layers=len(cpu_layers),
+            n_expert_layers=len(in_ram),
+        )
+
+
+def explain_speed(state: State, instance: Instance) -> dict[str, object]:
+    """Return the predicted decode rate and the links of a planned or placed instance, as JSON values."""
+    command = PlaceInstance(model_card=instance.model_card, engine=instance.engine)
+    command = command.model_copy(update={"transport": instance.transport})
+    return describe_speed(SpeedModel(state, command, Ledger(state)), instance.shards)
+
+
+def describe_speed(model: SpeedModel, ranks: Sequence[Rank]) -> dict[str, object]:
+    """Return the rate of some ranks, whether it rests on measurements or on estimates, and their measured links."""
+    rate, source = model.tokens_per_second(ranks), None
+    if rate is not None:
+        source = "measured" if model.is_measured(ranks) else "estimated"
+    edges = model.list_edges([rank.node_id for rank in ranks])
+    return {
+        "tokens_per_second": rate,
+        "speed_source": source,
+        "links": [edge.model_dump(mode="json") for edge in edges],
+    }

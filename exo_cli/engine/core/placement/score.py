@@ -1,0 +1,251 @@
+"""The score: the ordered criteria that pick one of the candidates, whatever their engines and formats.
+
+Each criterion keeps the best of the candidates that the earlier ones kept. docs/placement.md lists them for users.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from exo_cli.engine.core.placement.capability_match import has_multimodal
+from exo_cli.engine.core.placement.disk import downloaded_fraction
+from exo_cli.engine.core.placement.engines import runs_on_cpu
+from exo_cli.engine.core.placement.impairments import list_impairments
+from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT
+from exo_cli.engine.core.placement.replicas import Sharing
+from exo_cli.engine.core.placement.speed import MIN_SPEED_RATIO
+
+LARGE_DOWNLOAD_BYTES = 1 << 30
+AUTO_TOLERANCE = 1.05
+"""With `--strategy auto`, plans this close to the fastest are as good."""
+_FASTER_LINK_RATIO = 4
+"""Separates a cable from Wi-Fi, and is well above the measurement error."""
+_MAX_GPU_SLOWDOWN, _MIN_GPU_RATIO = 2, 0.9
+_MIN_USEFUL_TOKENS = 2048
+
+
+class Candidate(NamedTuple):
+    """A plan, with what only the node that took the request knows about its format.
+
+    Attributes:
+        is_placed: Whether a replica already runs in this format and on this engine.
+        is_stored: Whether the format is already downloaded.
+        is_lossy: Whether the engine would requantize some weights, or ignore the image encoder.
+    """
+
+    plan: Plan
+    is_placed: bool = False
+    is_stored: bool = False
+    is_lossy: bool = False
+
+
+_Selector = Callable[[Sequence[Candidate]], list[Candidate]]
+
+
+class Criterion(NamedTuple):
+    """`select` returns the candidates that remain, and `reason` says of any other why it lost."""
+
+    reason: str
+    select: _Selector
+
+
+def _least(key: Callable[[Candidate], Any]) -> _Selector:
+    """Return a selector of the candidates with the smallest key."""
+
+    def select(candidates: Sequence[Candidate]) -> list[Candidate]:
+        keys = [key(candidate) for candidate in candidates]
+        best = min(keys)
+        return [candidate for candidate, value in zip(candidates, keys, strict=True) if value == best]
+
+    return select
+
+
+def _has_tiny_context(candidate: Candidate) -> bool:
+    return candidate.plan.context_tokens < min(_MIN_USEFUL_TOKENS, candidate.plan.problem.card.context_length)
+
+
+def _loses_image_input(candidate: Candidate) -> bool:
+    """Return whether rank 0 lacks the extra that encodes images, although another node has it."""
+    plan, problem = candidate.plan, candidate.plan.problem
+    if problem.card.source == "gguf" or not problem.card.supports("vision"):
+        return False
+    able = [node_id for node_id in problem.node_ids if has_multimodal(problem.state.nodes[node_id].facts)]
+    return bool(able) and plan.node_ids[0] not in able
+
+
+def _lacks_disk(candidate: Candidate) -> bool:
+    return bool(candidate.plan.shards_without_disk) and not candidate.is_stored
+
+
+def _count_impairments(candidate: Candidate) -> int:
+    return len(list_impairments(candidate.plan.problem.state, candidate.plan.node_ids))
+
+
+def _measure_sharing(candidate: Candidate) -> Sharing:
+    return candidate.plan.problem.measure_sharing(candidate.plan.node_ids)
+
+
+def _delays_recovery(candidate: Candidate) -> bool:
+    return bool(candidate.plan.problem.scope.former) and candidate.plan.download_bytes > LARGE_DOWNLOAD_BYTES
+
+
+def _measure_change(candidate: Candidate) -> tuple[float, bool]:
+    """Return what a replacement must download, and whether it differs from every instance that it replaces."""
+    plan, former = candidate.plan, candidate.plan.problem.scope.former
+    if not former:
+        return 0, False
+    layout = [(shard.node_id, shard.layers, shard.share) for shard in plan.shards]
+    is_same = any(layout == [(shard.node_id, shard.layers, shard.share) for shard in shards] for shards in former)
+    return plan.download_fraction, not is_same
+
+
+def _select_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep the plans that are wholly on GPUs, unless all of them are far slower than one that is not.
+
+    The speed model covers only decoding, and prefill suffers more from any part that is left to a CPU.
+    """
+    whole = [candidate for candidate in candidates if candidate.plan.gpu_fraction == 1]
+    if whole and _find_best_seconds(whole) <= _MAX_GPU_SLOWDOWN * _find_best_seconds(candidates):
+        return whole
+    return list(candidates)
+
+
+def _find_best_seconds(candidates: Sequence[Candidate]) -> float:
+    return min(candidate.plan.expected_seconds for candidate in candidates)
+
+
+def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep the candidates that are not clearly slower than the fastest.
+
+    Unless the strategy is `auto`, plans on the same hardware count as equally fast. What tells them apart is mostly
+    the size of their formats, which the catalog only estimates.
+    """
+    is_auto = candidates[0].plan.problem.is_auto
+    limit_seconds = (AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO) * _find_best_seconds(candidates)
+    fast = [candidate for candidate in candidates if candidate.plan.expected_seconds <= limit_seconds]
+    if is_auto:
+        return fast
+    hardware = {_identify_hardware(candidate.plan) for candidate in fast}
+    return [candidate for candidate in candidates if _identify_hardware(candidate.plan) in hardware]
+
+
+def _identify_hardware(plan: Plan) -> tuple[frozenset[tuple[str, ...]], float]:
+    ranks = ((shard.node_id, *(device.device_id for device in shard.devices)) for shard in plan.shards)
+    return frozenset(ranks), plan.gpu_fraction
+
+
+def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Drop the plans on few nodes if more are clearly faster. Only `auto` adds nodes that put no more on GPUs."""
+    n_fewest = min(len(candidate.plan.shards) for candidate in candidates)
+    fewest = [candidate for candidate in candidates if len(candidate.plan.shards) == n_fewest]
+    contenders = candidates
+    if not candidates[0].plan.problem.is_auto:
+        gpu_fraction = max(candidate.plan.gpu_fraction for candidate in fewest)
+        contenders = [*fewest, *(candidate for candidate in candidates if candidate.plan.gpu_fraction > gpu_fraction)]
+    n_nodes = min(len(candidate.plan.shards) for candidate in _select_fast(contenders))
+    return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_nodes]
+
+
+def _list_requested_positions(candidate: Candidate) -> list[int]:
+    problem = candidate.plan.problem
+    if problem.is_auto or not problem.command.nodes:
+        return []
+    return sorted(map(problem.command.nodes.index, candidate.plan.node_ids))
+
+
+def _count_files(candidate: Candidate) -> tuple[bool, float]:
+    """Return less for a plan whose nodes have more of the files."""
+    problem = candidate.plan.problem
+    fractions = (downloaded_fraction(problem.state, each.node_id, problem.card) for each in candidate.plan.file_shards)
+    return not candidate.is_stored, -sum(fractions)
+
+
+def _converts_weights(candidate: Candidate) -> bool:
+    """Return whether MLX would run a GGUF file at a loss, or convert it where llama.cpp does as well without.
+
+    In a split, converting pays: MLX overlaps the stages, and each rank reads only its own weights.
+    """
+    plan = candidate.plan
+    if plan.problem.command.engine != "mlx" or plan.problem.card.source != "gguf":
+        return False
+    return candidate.is_lossy or (len(plan.shards) == 1 and not reads_gguf_natively(plan))
+
+
+def reads_gguf_natively(plan: Plan) -> bool:
+    """Return whether MLX's CPU kernels would take a GGUF file's blocks as they are, on every rank of a plan."""
+    nodes = [plan.problem.state.nodes[node_id].facts for node_id in plan.node_ids]
+    return not plan.shares and all(facts.gguf_kernels and runs_on_cpu("mlx", facts) for facts in nodes)
+
+
+def _select_fast_links(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep the splits whose slowest link is not much slower than that of another. Prefill depends on it."""
+    if len(candidates[0].plan.shards) == 1:
+        return list(candidates)
+    bandwidths = list[float]()
+    for plan in (candidate.plan for candidate in candidates):
+        speed = plan.problem.speed
+        bandwidths.append(min(speed.link(*hop).bytes_per_second for hop in speed.list_hops(plan.node_ids)))
+    limit = max(bandwidths) / _FASTER_LINK_RATIO
+    return [candidate for candidate, bandwidth in zip(candidates, bandwidths, strict=True) if bandwidth > limit]
+
+
+def _list_positions(candidate: Candidate) -> list[int]:
+    return sorted(map(candidate.plan.problem.positions.__getitem__, candidate.plan.node_ids))
+
+
+_SAFEGUARDS = (
+    Criterion("cannot read images", _least(_loses_image_input)),
+    Criterion("does not fit on disk", _least(_lacks_disk)),
+    Criterion("needs a large download", _least(_delays_recovery)),
+    Criterion("uses an impaired node or link", _least(_count_impairments)),
+    Criterion("shares a host with a replica", _least(_measure_sharing)),
+)
+CRITERIA = (
+    Criterion("does not fit in memory", _least(lambda each: each.plan.missing_bytes)),
+    Criterion("differs from the placed replicas", _least(lambda each: not each.is_placed)),
+    Criterion("reads experts from disk", _least(lambda each: each.plan.mapped_bytes)),
+    Criterion("has too short a context", _least(_has_tiny_context)),
+    *_SAFEGUARDS,
+    Criterion("runs mostly on CPUs", _least(lambda each: not each.plan.relies_on_gpus)),
+    Criterion("has a shorter context", _least(lambda each: -min(each.plan.context_tokens, CONTEXT_DEFAULT))),
+    Criterion("runs partly on CPUs", _select_on_gpus),
+    Criterion("changes more of the former layout", _least(_measure_change)),
+    Criterion("is slower", _select_enough_nodes),
+    Criterion("uses more nodes for little gain", _least(lambda each: len(each.plan.shards))),
+    Criterion("comes later in --nodes", _least(_list_requested_positions)),
+    Criterion("is slower", _select_fast),
+    Criterion("uses no GPU", _least(lambda each: not each.plan.uses_gpu)),
+    Criterion("has more to download", _least(_count_files)),
+    Criterion("converts the weights", _least(_converts_weights)),
+    Criterion("has a slower link", _select_fast_links),
+    Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
+    Criterion("is no better on these nodes", _least(_list_positions)),
+)
+
+
+def choose_best(candidates: Sequence[Candidate]) -> Candidate:
+    """Return the winner. Of candidates that no criterion tells apart, the first wins."""
+    for criterion in CRITERIA:
+        if len(candidates) > 1:
+            candidates = criterion.select(candidates)
+    return candidates[0]
+
+
+def explain_loss(loser: Candidate, winner: Candidate) -> str:
+    """Return the first criterion by which a candidate is worse than the winner."""
+    for criterion in CRITERIA:
+        if not any(each is loser for each in criterion.select([winner, loser])):
+            return criterion.reason
+    return "is no better"
+
+
+def keeps_safeguards(plan: Plan, baseline: Plan) -> bool:
+    """Return whether a plan fits, and has none of the lasting drawbacks that `baseline` avoids."""
+    candidate = Candidate(plan)
+    selections = (criterion.select([Candidate(baseline), candidate]) for criterion in _SAFEGUARDS)
+    return not plan.missing_bytes and all(kept[-1] is candidate for kept in selections)
+
+
+def keeps_gpus(plan: Plan, baseline: Plan) -> bool:
+    """Return whether a plan fits, and has nearly as much of the model on GPUs as `baseline`."""
+    return not plan.missing_bytes and plan.gpu_fraction >= _MIN_GPU_RATIO * baseline.gpu_fraction

@@ -1,0 +1,233 @@
+"""The search for candidates: the sets of nodes for which an engine is asked to propose plans.
+
+Among a few connected nodes, every set is tried. Among more, sets grow along several orders of the nodes. One of those
+has the largest first, so a fit is found if there is one.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import accumulate, combinations
+
+from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.instance import Shard
+from exo_cli.engine.core.lib.apportionment import to_ranges
+from exo_cli.engine.core.placement.connectivity import NodeSet, find_broken_links, find_groups
+from exo_cli.engine.core.placement.disk import storable_layers
+from exo_cli.engine.core.placement.impairments import list_impairments
+from exo_cli.engine.core.placement.ledger import RAM
+from exo_cli.engine.core.placement.node_filter import reject_infeasible, reject_too_few_nodes, reject_unreachable
+from exo_cli.engine.core.placement.plan import PlacementProblem, Plan
+from exo_cli.engine.core.placement.proposers import create_proposer
+from exo_cli.engine.core.placement.proposers.contract import Layout
+from exo_cli.engine.core.placement.replicas import Sharing
+from exo_cli.engine.core.placement.score import AUTO_TOLERANCE
+
+MAX_EXHAUSTIVE_NODES = 4
+
+
+class Search:
+    """The candidates of one problem. `check` must have passed before the other methods are called."""
+
+    def __init__(self, problem: PlacementProblem) -> None:
+        self.problem, self.proposer = problem, create_proposer(problem)
+        command, n_suitable = problem.command, len(problem.node_ids)
+        self._min_nodes = problem.scope.n_nodes or (len(command.nodes) if command.layers else command.min_nodes)
+        self._max_nodes = self._min_nodes if command.layers or problem.scope.n_nodes else n_suitable
+        sizes = range(self._min_nodes, self._max_nodes + 1)
+        self._sizes = [size for size in sizes if self.proposer.check_node_count(size) is None]
+
+    def check(self) -> Rejection | None:
+        """Return why the problem has no candidates however much memory there is, or None if it has some."""
+        problem = self.problem
+        # With several nodes available, explain why two fail: the error for one node is uninformative.
+        n_nodes = max(self._min_nodes, min(2, self._max_nodes))
+        if not self._sizes and (reason := self.proposer.check_node_count(n_nodes)):
+            return reject_infeasible(reason, "exo node list")
+        if problem.command.layers:
+            return self._check_explicit_layers(problem.command.layers)
+        if len(problem.node_ids) < self._min_nodes:
+            return reject_too_few_nodes(problem.state, problem.command, self._min_nodes, len(problem.node_ids))
+        if 1 in self._sizes or self._groups:
+            return None
+        return self._reject_nodes(problem.node_ids, f"no {self._sizes[0]} nodes can reach each other")
+
+    def _reject_nodes(self, node_ids: NodeSet, reason: str) -> Rejection:
+        return self.proposer.reject_nodes(node_ids) or reject_unreachable(self.problem.state, node_ids, reason)
+
+    def _check_explicit_layers(self, counts: Sequence[int]) -> Rejection | None:
+        names = self.problem.command.nodes
+        if reason := _validate_layer_counts(self.problem, counts):
+            return Rejection("usage", f"--layers: {reason}", "exo place --help", ExitCode.USAGE)
+        if self._is_connected(names):
+            return None
+        return self._reject_nodes(names, f"--layers: {', '.join(names)} cannot reach each other")
+
+    @cached_property
+    def _groups(self) -> list[NodeSet]:
+        """The sets of nodes from which the ranks of a split can be drawn. Those without an impaired link come first."""
+        state, node_ids = self.problem.state, self.problem.node_ids
+        if not (min_size := next((size for size in self._sizes if size > 1), None)):
+            return []
+        broken = find_broken_links(state, node_ids)
+        impaired = [(each.peer_id, each.node_id) for each in list_impairments(state, node_ids) if each.peer_id]
+        connected = find_groups(node_ids, broken)
+        if impaired:
+            connected = [*find_groups(node_ids, [*broken, *impaired]), *connected]
+        groups = (part for group in connected for part in self.proposer.divide_group(group))
+        return [group for group in dict.fromkeys(groups) if len(group) >= min_size]
+
+    def _is_connected(self, node_ids: NodeSet) -> bool:
+        members = {*node_ids}
+        if len(members) == 1:
+            return members <= {*self.problem.node_ids}
+        return any(members <= {*group} for group in self._groups)
+
+    # Given layouts
+
+    @cached_property
+    def _layouts(self) -> list[Layout]:
+        """The split that `--layers` gives, or else those of the instances that this one replaces."""
+        problem, counts = self.problem, self.problem.command.layers
+        if counts and problem.is_sliced(len(counts)):
+            return [Layout(problem.command.nodes, [range(problem.card.n_layers)] * len(counts), counts)]
+        if counts:
+            return [Layout(problem.command.nodes, to_ranges(counts))]
+        layouts = (layout for shards in problem.scope.former for layout in self._adapt_former(shards))
+        return [each for each in layouts if len(each.node_ids) in self._sizes and self._is_connected(each.node_ids)]
+
+    def _adapt_former(self, shards: Sequence[Shard]) -> Iterator[Layout]:
+        """Yield a former split as it was, or if it has lost one node, with each other node in that one's place."""
+        problem, node_ids = self.problem, tuple(shard.node_id for shard in shards)
+        was_sliced = len(shards) > 1 and shards[0].partial_layers is None
+        if was_sliced != problem.is_sliced(len(shards)):  # With `auto`, the strategy may have been another.
+            return
+        layout = Layout(node_ids, [shard.layers for shard in shards], [shard.share for shard in shards if was_sliced])
+        absent = [node_id for node_id in node_ids if node_id not in problem.positions]
+        if not absent:
+            yield layout
+        elif len(absent) == 1:
+            for spare in problem.node_ids:
+                if spare not in node_ids:
+                    yield layout._replace(node_ids=tuple(spare if key in absent else key for key in node_ids))
+
+    # Candidates
+
+    def list_fitting(self, context_tokens: int) -> Iterator[Plan]:
+        """Yield the candidates that the ledger accepts."""
+        for layout in self._layouts:
+            if not (plan := self.proposer.build(layout, context_tokens)).missing_bytes:
+                yield plan
+        if self.problem.command.layers:
+            return
+        tried = dict[frozenset[str], list[Plan]]()
+        for node_ids in self._list_small_sets():
+            yield from self._try_set(node_ids, context_tokens, tried)
+        for order in self._orders:
+            yield from self._grow(order, context_tokens, tried)
+
+    def list_overcommitted(self, context_tokens: int) -> Iterator[Plan]:
+        """Yield the candidates that come closest to fitting."""
+        yield from (self.proposer.build(layout, context_tokens) for layout in self._layouts)
+        if self.problem.command.layers:
+            return
+        for node_id in self._list_single_nodes():
+            yield self.proposer.build(Layout((node_id,), [range(self.problem.card.n_layers)]), context_tokens)
+        for group in self._groups:
+            yield self.proposer.overcommit(group, self._list_split_sizes(group), context_tokens)
+
+    def _list_single_nodes(self) -> list[str]:
+        if 1 not in self._sizes:
+            return []
+        return [node_id for node_id in self.problem.node_ids if self.problem.scope.node_id in (None, node_id)]
+
+    def _list_split_sizes(self, group: NodeSet) -> list[int]:
+        return [size for size in self._sizes if 1 < size <= len(group)]
+
+    def _has_few_sets(self, group: NodeSet) -> bool:
+        return len(group) <= MAX_EXHAUSTIVE_NODES or self._list_split_sizes(group) == [len(group)]
+
+    def _list_small_sets(self) -> list[NodeSet]:
+        sets: list[NodeSet] = [(node_id,) for node_id in self._list_single_nodes()]
+        for group in self._groups:
+            if self._has_few_sets(group):
+                sets += (each for size in self._list_split_sizes(group) for each in combinations(group, size))
+        return list(dict.fromkeys(sets))
+
+    def _try_set(self, node_ids: NodeSet, context_tokens: int, tried: dict[frozenset[str], list[Plan]]) -> list[Plan]:
+        """Return the fitting plans that use all of these nodes."""
+        problem, key = self.problem, frozenset(node_ids)
+        if len(key) > 1 and sum(problem.memory[node_id].usable_bytes for node_id in key) < self.proposer.min_bytes:
+            return []
+        if key not in tried:
+            plans = self.proposer.propose(tuple(sorted(key, key=problem.positions.__getitem__)), context_tokens)
+            tried[key] = [plan for plan in plans if not plan.missing_bytes]
+        return tried[key]
+
+    def _grow(self, order: NodeSet, context_tokens: int, tried: dict[frozenset[str], list[Plan]]) -> Iterator[Plan]:
+        """Add the nodes of `order` one by one until the model fits, and then for as long as each makes it faster."""
+        best_seconds = math.inf
+        for size in self._list_split_sizes(order):
+            plans = self._try_set(order[:size], context_tokens, tried)
+            seconds = min((plan.expected_seconds for plan in plans), default=math.inf)
+            yield from plans
+            if best_seconds < math.inf and AUTO_TOLERANCE * seconds >= best_seconds:
+                return
+            best_seconds = seconds
+
+    @cached_property
+    def _orders(self) -> list[NodeSet]:
+        """The orders in which to draw nodes from each group that is too large to try every set."""
+        orders = list[NodeSet]()
+        for group in self._groups:
+            if self._has_few_sets(group):
+                continue
+            largest = sorted(group, key=lambda node_id: -self.problem.memory[node_id].usable_bytes)
+            largest_gpus = sorted(largest, key=lambda node_id: -self._count_gpu_bytes(node_id))
+            fastest = sorted(largest_gpus, key=lambda node_id: -self.problem.speed.best_rate(node_id).bytes_per_second)
+            orders += [tuple(largest), self._defer_neighbors(largest), self._defer_neighbors(largest_gpus)]
+            for order in (group, largest, largest_gpus, fastest, sorted(group, key=self._rate_links)):
+                orders.append(tuple(sorted(order, key=self._rate_drawbacks)))
+        return list(dict.fromkeys(orders))
+
+    def _defer_neighbors(self, node_ids: Sequence[str]) -> NodeSet:
+        """Move the nodes that share a pool with an earlier one to the end, since they may add no memory."""
+        problem, seen, deferred = self.problem, set[tuple[str, str]](), set[str]()
+        for node_id in node_ids:
+            pools = {(problem.ledger.host_id(node_id), pool) for pool in problem.pools[node_id]}
+            if pools <= seen:
+                deferred.add(node_id)
+            seen |= pools
+        return tuple(sorted(node_ids, key=deferred.__contains__))
+
+    def _rate_drawbacks(self, node_id: str) -> tuple[bool, int, Sharing]:
+        problem = self.problem
+        lacks_disk = storable_layers(problem.state, node_id, problem.card) < problem.card.n_layers
+        return lacks_disk, len(list_impairments(problem.state, [node_id])), problem.measure_sharing([node_id])
+
+    def _count_gpu_bytes(self, node_id: str) -> int:
+        budget = self.problem.ledger.budget(node_id)
+        return sum(budget[pool] for pool in self.problem.pools[node_id] if pool != RAM)
+
+    def _rate_links(self, node_id: str) -> int:
+        """Rank a node by the order of magnitude of its best link, which tells a cable from Wi-Fi."""
+        return -round(math.log10(self.problem.speed.find_best_bandwidth(node_id)))
+
+
+def _validate_layer_counts(problem: PlacementProblem, counts: Sequence[int]) -> str | None:
+    card, names = problem.card, problem.command.nodes
+    if not len(counts) == len(names) == len({*names}):
+        return "list each node once, with its layer count"
+    if problem.is_sliced(len(names)):
+        is_uneven = len({*counts}) > 1 and card.tensor_units is None
+        return f"tensor parallelism can split {card.model_id} only into equal shares" if is_uneven else None
+    if sum(counts) != card.n_layers:
+        breakdown = f" ({' + '.join(map(str, counts))})" if len(counts) > 1 else ""
+        return f"{sum(counts)} layers{breakdown}, but {card.model_id} has {card.n_layers}"
+    if problem.cuts is not None and (invalid := {*accumulate(counts[:-1])} - {*problem.cuts}):
+        nearest = min(problem.cuts, key=lambda cut: abs(cut - min(invalid)))
+        return (
+            f"{card.model_id} cannot be cut after {min(invalid)} layers, where layers share state; "
+            f"the nearest cut is after {nearest}"
+        )
+    return None

@@ -1,0 +1,238 @@
+"""What would make a refused model fit. Each suggestion is a request or a set-up for which the pipeline found a plan.
+
+The node that took the request does this search, because it knows the other formats and does not hold up the master.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from itertools import combinations
+from typing import NamedTuple
+
+from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.placement import Plan, format_place_command, without_instances
+from exo_cli.engine.core.placement.eligibility import least_recently_used
+from exo_cli.engine.core.placement.engines import AUTO, install_hint, runs_on
+from exo_cli.engine.core.placement.memory import shard_bytes
+from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
+from exo_cli.engine.core.placement.proposers.rpc_builds import reject_rpc_nodes
+from exo_cli.engine.core.placement.replicas import satisfies_command
+from exo_cli.engine.core.placement.reports import ContextLimit, Nearest
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, list_variants, plan_request
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
+from exo_cli.engine.core.topology import LlamaRpcFacts, NodeFacts
+
+_MAX_DELETE_CANDIDATES, _MAX_NODES_LISTED = 16, 8
+
+
+def add_advice(error: ExoError, state: State, request: PlacementRequest) -> ExoError:
+    """Return a refusal with the smallest change to the request, and to the machines, with which the model would fit."""
+    if error.code != "infeasible":
+        return error
+    if request.command.evict:
+        state = without_instances(state, least_recently_used(state, ()))
+    request = request.amend(force=False, planned_at=None)
+    if plan_request(state, request):  # The cluster has changed since the refusal, or an instance is busy.
+        return error
+    lines, hints, details = [error.message], list[str](), dict(error.details)
+    if nearest := suggest_alternative(state, request):
+        lines.append(nearest.what)
+        hints.append(nearest.command)
+        details["nearest"] = nearest.model_dump(mode="json")
+    if steps := _find_setup(state, request):
+        lines.append(f"it would fit with {' and '.join(step.need for step in steps)}")
+        lines += (step.obstacle for step in steps if step.obstacle not in error.message)
+        hints += (step.hint for step in steps)
+    return type(error)("\n".join(lines), *hints or error.hints, code=error.code, details=details)
+
+
+# Changes to the request
+
+
+def suggest_alternative(state: State, request: PlacementRequest) -> Nearest | None:
+    """Find the smallest change that makes the model fit: a shorter context, another option or file, or a deletion."""
+    if request.command.context_tokens is not None and (nearest := suggest_context(state, request)):
+        return nearest
+    for description, relaxed in _relax_constraints(request):
+        if plan := plan_request(state, relaxed):
+            return _describe_change(description, relaxed, plan)
+    for instance in sorted(state.instances.values(), key=_count_reserved_bytes)[:_MAX_DELETE_CANDIDATES]:
+        if plan_request(without_instances(state, [instance]), request):
+            description = f"it fits once {instance.instance_id} ({instance.served_card.model_id}) is deleted"
+            return Nearest(what=description, command=f"exo delete {instance.instance_id}")
+    mapped = request.amend(mmap_experts=True)
+    plan = plan_request(state, mapped)
+    return _describe_change("with some experts left on disk, which is much slower", mapped, plan) if plan else None
+
+
+def _relax_constraints(request: PlacementRequest) -> Iterator[tuple[str, PlacementRequest]]:
+    """Yield a description template and a copy of the request for each constraint that can be dropped."""
+    command = request.command
+    if command.layers is not None:
+        yield "with layers split by available memory", request.amend(layers=None, min_nodes=len(command.nodes))
+    if command.min_nodes > 1:
+        yield "on {nodes}", request.amend(min_nodes=1)
+    if command.nodes:
+        yield "on {nodes}", request.amend(nodes=(), layers=None)
+    if command.strategy not in (None, "pipeline", AUTO_STRATEGY) or command.transport == "rdma":
+        transport = None if command.transport == "rdma" else command.transport
+        pipeline = request.amend(strategy="pipeline", min_nodes=1, layers=None, transport=transport)
+        yield "with the pipeline strategy", pipeline
+    if command.transport == "tcp":
+        yield "with the default transport", request.amend(transport=None)
+    if command.engine in {"mlx", "llamacpp"}:
+        request = replace(request.amend(engine=AUTO), name=None)
+        yield "on the {engine} engine", request
+    for substitute in request.substitutes:
+        yield "as {model} ({size})", replace(request, formats=[substitute], name=None)
+
+
+def _format_command(request: PlacementRequest, plan: Plan) -> str:
+    """Return the command line of a request that has this plan: by its catalog name, or else by the plan's files."""
+    command = plan.problem.command
+    if request.name:
+        command = copy_with(command, {"engine": request.command.engine})
+    return format_place_command(command, request.name)
+
+
+def _describe_change(description: str, request: PlacementRequest, plan: Plan) -> Nearest:
+    command, n_nodes = plan.problem.command, len(plan.shards)
+    change = description.format(
+        nodes=", ".join(plan.node_ids) if n_nodes <= _MAX_NODES_LISTED else f"{n_nodes} nodes",
+        engine=command.engine,
+        model=command.model_card.model_id,
+        size=format_bytes(command.model_card.storage_bytes),
+    )
+    return Nearest(what=f"it fits {change}", command=_format_command(request, plan))
+
+
+def _count_reserved_bytes(instance: Instance) -> int:
+    return sum(shard_bytes(instance, shard) for shard in instance.shards)
+
+
+def suggest_context(state: State, request: PlacementRequest) -> Nearest | None:
+    """Offer the longest context up to the request's that fits and is not placed yet, if need be in place of those."""
+    placed = list[Instance]()
+    if not request.command.new:
+        commands = [variant.command for variant in list_variants(state, request.amend(context_tokens=None))]
+        placed = [each for each in state.instances.values() if any(satisfies_command(each, one) for one in commands)]
+    placed_tokens = max((each.context_tokens for each in placed), default=0)
+    if plans := _find_longest_plans(state, request, above_tokens=placed_tokens):
+        return _describe_contexts("it fits with", request, plans)
+    if placed and (plans := _find_longest_plans(without_instances(state, placed), request, above_tokens=placed_tokens)):
+        nearest, names = _describe_contexts("it fits with", request, plans), [each.instance_id for each in placed]
+        what = f"without {', '.join(names)}, {nearest.what}"
+        return Nearest(what=what, command=f"exo delete {' '.join(names)} && {nearest.command}")
+    return None
+
+
+def suggest_gpu_context(state: State, request: PlacementRequest) -> Nearest | None:
+    """Offer the longest context up to the request's with which the model would use a GPU."""
+    plans = _find_longest_plans(state, request.amend(force=False), accepts=lambda plan: plan.uses_gpu)
+    return _describe_contexts("it fits a GPU with", request, plans) if plans else None
+
+
+def _find_longest_plans(
+    state: State, request: PlacementRequest, *, above_tokens: int = 0, accepts: Callable[[Plan], bool] = bool
+) -> list[Plan]:
+    """Return a plan with the longest context for the request's own cache, and for each smaller one that allows more.
+
+    Contexts of at most `above_tokens` are left out.
+    """
+    command, plans = request.command, list[Plan]()
+    wanted_tokens = min(command.context_tokens or 0, command.model_card.context_length)
+    for kv_bits in (command.kv_bits, *(bits for bits in (8, 4) if bits < (command.kv_bits or 16))):
+        if above_tokens >= wanted_tokens:
+            break
+        shortest = (above_tokens // CONTEXT_STEP + 1) * CONTEXT_STEP
+        lengths = [*range(shortest, wanted_tokens, CONTEXT_STEP), wanted_tokens]
+        if plan := _find_longest(state, request.amend(kv_bits=kv_bits), lengths, accepts):
+            plans.append(plan)
+            above_tokens = plan.context_tokens
+    return plans
+
+
+def _find_longest(
+    state: State, request: PlacementRequest, lengths: Sequence[int], accepts: Callable[[Plan], bool]
+) -> Plan | None:
+    def plan_with(context_tokens: int) -> Plan | None:
+        plan = plan_request(state, request.amend(context_tokens=context_tokens))
+        return plan if plan and accepts(plan) else None
+
+    if plan_with(lengths[0]) is None:
+        return None
+    return plan_with(lengths[bisect_left(lengths, True, lo=1, key=lambda length: plan_with(length) is None) - 1])
+
+
+def _describe_contexts(opening: str, request: PlacementRequest, plans: Sequence[Plan]) -> Nearest:
+    """Describe plans as in `it fits with 44032 tokens of context, or 65536 with --kv-bits 8`."""
+    limits = [ContextLimit(context_tokens=each.context_tokens, kv_bits=each.problem.command.kv_bits) for each in plans]
+    first, *others = limits
+    what = f"{opening} {first.context_tokens} tokens of context"
+    if first.kv_bits != request.command.kv_bits:
+        what += f" and --kv-bits {first.kv_bits}"
+    what += "".join(f", or {limit.context_tokens} with --kv-bits {limit.kv_bits}" for limit in others)
+    return Nearest(what=what, command=_format_command(request, plans[0]), contexts=tuple(limits))
+
+
+# Changes to the machines
+
+
+class _SetupStep(NamedTuple):
+    """Something to install, how to begin, and a function that returns a node's facts as they would be afterwards."""
+
+    need: str
+    hint: str
+    apply: Callable[[NodeFacts], NodeFacts]
+    obstacle: str = ""
+
+
+def _find_setup(state: State, request: PlacementRequest) -> Sequence[_SetupStep]:
+    """Return the fewest steps after which llama.cpp could use enough of the cluster for the model."""
+    steps = list(_list_setup_steps(state, request))
+    for count in range(1, len(steps) + 1):
+        for chosen in combinations(steps, count):
+            if plan_request(_assume(state, [step.apply for step in chosen]), request):
+                return chosen
+    return ()
+
+
+def assume_gpu_builds(state: State) -> State:
+    """Return the state as it would be if every node had a llama.cpp that can use its GPUs."""
+    return _assume(state, [_install_llamacpp, _enable_gpus])
+
+
+def _assume(state: State, changes: Sequence[Callable[[NodeFacts], NodeFacts]]) -> State:
+    nodes = dict(state.nodes)
+    for change in changes:
+        nodes = {node_id: copy_with(node, {"facts": change(node.facts)}) for node_id, node in nodes.items()}
+    return replace(state, nodes=nodes)
+
+
+def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_SetupStep]:
+    allowed = request.command.nodes or state.nodes
+    servers = {key: node.facts for key, node in state.nodes.items() if key in allowed and not node.facts.is_client}
+    if names := ", ".join(facts.name for facts in servers.values() if not runs_on("llamacpp", facts)):
+        yield _SetupStep(f"llama.cpp on {names}", install_hint("llamacpp"), _install_llamacpp)
+    if names := ", ".join(facts.name for facts in servers.values() if _enable_gpus(facts) != facts):
+        yield _SetupStep(f"a GPU build of llama.cpp on {names}", Hint("exo doctor", f"on {names}"), _enable_gpus)
+    if len(servers) > 1 and (rejection := reject_rpc_nodes(state, list(servers))):
+        yield _SetupStep("a split over llama.cpp's RPC", rejection.hint or "exo doctor", _enable_rpc, rejection.reason)
+
+
+def _install_llamacpp(facts: NodeFacts) -> NodeFacts:
+    return copy_with(facts, {"engines": (*facts.engines, "llamacpp")})
+
+
+def _enable_gpus(facts: NodeFacts) -> NodeFacts:
+    devices = (copy_with(each, {"llamacpp_name": each.llamacpp_name or each.device_id}) for each in facts.devices)
+    return copy_with(facts, {"devices": tuple(devices)})
+
+
+def _enable_rpc(facts: NodeFacts) -> NodeFacts:
+    return copy_with(facts, {"llama_rpc": LlamaRpcFacts(build="same")})

@@ -1,0 +1,179 @@
+"""The candidates of every engine and format with the reason that each lost, for `exo place --dry-run --all`."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.placement import Plan, Scope, choose_plan, without_instances
+from exo_cli.engine.core.placement.context_length import default_context_plan
+from exo_cli.engine.core.placement.eligibility import cordoned_nodes
+from exo_cli.engine.core.placement.node_filter import filter_nodes
+from exo_cli.engine.core.placement.reports import describe_speed
+from exo_cli.engine.core.placement.score import Candidate, choose_best, explain_loss
+from exo_cli.engine.core.scheduler.placement_request import (
+    Outcome,
+    PlacementRequest,
+    Variant,
+    plan_request,
+    plan_variants,
+)
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
+from exo_cli.engine.core.topology import Edge
+
+
+class PlanOption(FrozenModel):
+    """A candidate, or the reason (`why_not`) that a strategy or node count has none. `rpc.PlanOption` has the keys."""
+
+    model: str
+    engine: str
+    strategy: str
+    n_nodes: int | None
+    nodes: tuple[str, ...] = ()
+    layers: tuple[tuple[int, int], ...] = ()
+    shares: tuple[int, ...] = ()
+    context_tokens: int | None = None
+    needed_bytes: int | None = None
+    missing_bytes: int | None = None
+    why_not: str | None = None
+    tokens_per_second: float | None = None
+    speed_source: str | None = None
+    links: tuple[Edge, ...] = ()
+    is_auto: bool = False
+    is_chosen: bool = False
+    lost_because: str | None = None
+
+
+class _Row(NamedTuple):
+    strategy: str
+    n_nodes: int | None
+    result: Plan | str
+    """The plan, or why there is none."""
+
+
+def list_plan_options(state: State, request: PlacementRequest) -> list[PlanOption]:
+    """Return each single node's plan and the best split for each strategy and node count, for every variant.
+
+    The winning variant comes first, and within a strategy and node count the best plan.
+    """
+    outcomes = [outcome.with_default_context() for outcome in plan_variants(state, request)]
+    fastest = plan_request(state, request.amend(strategy=AUTO_STRATEGY, layers=None))
+    fastest = fastest and default_context_plan(fastest)
+    options = list[PlanOption]()
+    for outcome in outcomes:
+        for row in _list_rows(state, outcome, fastest):
+            options.append(_describe(state, row, outcome.variant, outcomes[0], fastest))
+    return options
+
+
+def _list_rows(state: State, outcome: Outcome, fastest: Plan | None) -> list[_Row]:
+    command = outcome.variant.command
+    state = without_instances(state, outcome.evicted)
+    node_ids = filter_nodes(state, copy_with(command, {"layers": None}))
+    if outcome.variant.error or isinstance(node_ids, Rejection):
+        assert outcome.error is not None, "a variant that no node can run has no plan"
+        return [_Row(command.strategy or "pipeline", None, outcome.error.message)]
+    max_nodes = len(node_ids) + len(cordoned_nodes(state, command.nodes))
+    rows = list[_Row]()
+    for strategy in STRATEGIES:
+        rows += _merge_equal_reasons(list(_plan_strategy(state, outcome.variant, strategy, node_ids, max_nodes)))
+    if outcome.candidate:
+        rows = _insert(rows, outcome.candidate.plan)
+    if fastest and (fastest.problem.card, fastest.problem.command.engine) == (command.model_card, command.engine):
+        rows += [] if any(_is_same(row.result, fastest) for row in rows) else [_to_row(fastest)]
+    return rows
+
+
+def _plan_strategy(
+    state: State, variant: Variant, strategy: str, node_ids: tuple[str, ...], max_nodes: int
+) -> Iterator[_Row]:
+    command = copy_with(variant.command, {"layers": None, "min_nodes": 1})
+    singles = [choose_plan(state, command, Scope(strategy=strategy, n_nodes=1, node_id=key)) for key in node_ids]
+    remaining = [Candidate(default_context_plan(plan)) for plan in singles if isinstance(plan, Plan)]
+    if isinstance(singles[0], Rejection):
+        yield _Row(strategy, 1, singles[0].reason)
+    while remaining:
+        best = choose_best(remaining)
+        remaining = [each for each in remaining if each is not best]
+        yield _to_row(best.plan)
+    for n_nodes in range(2, max_nodes + 1):
+        plan = choose_plan(state, command, Scope(strategy=strategy, n_nodes=n_nodes))
+        yield _Row(strategy, n_nodes, default_context_plan(plan) if isinstance(plan, Plan) else plan.reason)
+
+
+def _merge_equal_reasons(rows: list[_Row]) -> list[_Row]:
+    """Replace the rows of a strategy that has no plan at all with one, if its splits all fail for the same reason."""
+    if any(isinstance(row.result, Plan) for row in rows) or len({row.result for row in rows[1:]}) > 1:
+        return rows
+    return [rows[-1]._replace(n_nodes=None)]
+
+
+def _insert(rows: list[_Row], chosen: Plan) -> list[_Row]:
+    """Put the variant's own plan first among the rows of its strategy and node count."""
+    new = _to_row(chosen)
+    position = next((index for index, row in enumerate(rows) if row[:2] == new[:2]), 0)
+    later = [row for row in rows[position:] if not _is_same(row.result, chosen)]
+    return [*rows[:position], new, *later]
+
+
+def _to_row(plan: Plan) -> _Row:
+    return _Row(plan.problem.strategy, len(plan.shards), plan)
+
+
+def _is_same(result: Plan | str | None, other: Plan | None) -> bool:
+    """Return whether two plans give the same layers to the same nodes, on one engine and in one format."""
+    if not isinstance(result, Plan) or other is None:
+        return False
+
+    def identify(plan: Plan) -> tuple[object, ...]:
+        shards = [(shard.node_id, shard.layers, shard.share) for shard in plan.shards]
+        return plan.problem.card.model_id, plan.problem.command.engine, shards
+
+    return identify(result) == identify(other)
+
+
+def _describe(state: State, row: _Row, variant: Variant, winner: Outcome, fastest: Plan | None) -> PlanOption:
+    command = variant.command
+    name = (command.adapter or command.model_card).model_id
+    option = PlanOption(model=name, engine=command.engine, strategy=row.strategy, n_nodes=row.n_nodes)
+    if isinstance(row.result, str):
+        return copy_with(option, {"why_not": row.result})
+    plan, why_not = row.result, None
+    if plan.missing_bytes:
+        why_not = f"{format_bytes(plan.missing_bytes)} more than available"
+    elif len(plan.shards) < command.min_nodes:
+        why_not = f"--min-nodes is {command.min_nodes}"
+    is_chosen = row.result is winner.fitting_plan
+    fields = {
+        **option.model_dump(),
+        **describe_speed(plan.problem.speed, plan.shards),
+        "nodes": plan.node_ids,
+        "layers": [(shard.layers.start, shard.layers.stop) for shard in plan.shards],
+        "shares": plan.shares,
+        "context_tokens": plan.context_tokens,
+        "needed_bytes": sum(shard.memory_bytes for shard in plan.shards),
+        "missing_bytes": plan.missing_bytes,
+        "why_not": why_not,
+        "is_auto": _is_same(row.result, fastest),
+        "is_chosen": is_chosen,
+        "lost_because": None if why_not or is_chosen else _explain(state, row.result, variant, winner),
+    }
+    if plan.missing_bytes:
+        fields |= {"tokens_per_second": None, "speed_source": None}
+    return PlanOption.model_validate(fields)
+
+
+def _explain(state: State, plan: Plan, variant: Variant, winner: Outcome) -> str:
+    """Return why a plan that fits was not chosen: an option excludes it, or it has a lower score."""
+    command, strategy = variant.command, plan.problem.strategy
+    if command.layers:
+        return "is not the split of --layers"
+    if (command.strategy or "pipeline") not in (AUTO_STRATEGY, strategy) or winner.candidate is None:
+        return f"needs --strategy {strategy}"
+    candidate = variant.to_candidate(state, plan)
+    is_shorter = plan.context_tokens < winner.candidate.plan.context_tokens
+    if is_shorter and choose_best([winner.candidate, candidate]) is candidate:  # It won until the default grew.
+        return "has a shorter context"
+    return explain_loss(candidate, winner.candidate)

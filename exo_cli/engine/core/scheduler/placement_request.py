@@ -1,0 +1,193 @@
+"""The choice of an engine and a format for a request, on the node that takes it.
+
+Each pair of an engine and a format is a variant. The pipeline finds each variant's best plan, and the same score then
+picks one of those. The master runs the pipeline for the winning variant alone, so it arrives at the same plan.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple, Self
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import ExoError, InfeasibleError, Rejection, UsageError, rejection_to_error
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.capability_match import dedicated_engine
+from exo_cli.engine.core.placement.context_length import default_context_plan
+from exo_cli.engine.core.placement.engines import AUTO, runs_on
+from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
+from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.refusal import reject_insufficient_memory
+from exo_cli.engine.core.placement.score import Candidate, choose_best, explain_loss
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.instances import find_existing_instance, matching_instances
+from exo_cli.engine.core.scheduler.placement_policy import ModelFormat, resolve_command
+from exo_cli.engine.core.state import State
+
+
+@dataclass(frozen=True)
+class PlacementRequest:
+    """What a user asked to place.
+
+    Attributes:
+        command: The options. Its engine may be `auto`, and each variant replaces its card.
+        formats: The formats that the model's name can mean.
+        draft: The files of the command's draft model.
+        capability: What the instance must be able to serve.
+        name: The catalog name that stands for the formats, if the user gave one.
+        substitutes: Other files of the same model, which a refusal may suggest.
+    """
+
+    command: PlaceInstance
+    formats: Sequence[ModelFormat]
+    draft: ModelFormat | None = None
+    has_secret: bool = True
+    capability: str | None = None
+    name: str | None = None
+    substitutes: Sequence[ModelFormat] = ()
+
+    @classmethod
+    def for_command(cls, command: PlaceInstance) -> Self:
+        """Return the request for a command's own card."""
+        return cls(command, [ModelFormat(command.model_card)])
+
+    def amend(self, **options: object) -> Self:
+        """Return the request with other options."""
+        return replace(self, command=copy_with(self.command, options))
+
+
+class Variant(NamedTuple):
+    """An engine with a format. `command` is ready to submit, unless `error` says why the engine cannot take it."""
+
+    command: PlaceInstance
+    format: ModelFormat
+    error: ExoError | None = None
+
+    def to_candidate(self, state: State, plan: Plan) -> Candidate:
+        """Return one of this variant's plans with what the score must know about the variant."""
+        is_placed = bool(matching_instances(state, self.command))
+        is_lossy = self.command.engine == "mlx" and self.format.is_lossy_on_mlx
+        return Candidate(plan, is_placed, self.format.is_stored, is_lossy)
+
+
+class Outcome(NamedTuple):
+    """A variant with its best plan and the evictions that needs, or with the reason that it has none."""
+
+    variant: Variant
+    candidate: Candidate | None = None
+    evicted: tuple[Instance, ...] = ()
+    rejection: Rejection | None = None
+
+    @property
+    def fitting_plan(self) -> Plan | None:
+        """The plan, if it fits."""
+        return self.candidate.plan if self.candidate and not self.candidate.plan.missing_bytes else None
+
+    @property
+    def error(self) -> ExoError | None:
+        """Why there is no plan, however much memory there is."""
+        return rejection_to_error(self.rejection) if self.rejection else self.variant.error
+
+    def with_default_context(self) -> "Outcome":
+        """Return the outcome with the plan that would be placed, unless its command has a context."""
+        if self.candidate is None:
+            return self
+        return self._replace(candidate=self.candidate._replace(plan=default_context_plan(self.candidate.plan)))
+
+    def explain_loss(self, winner: "Outcome") -> str:
+        """Return why this variant lost, as a phrase such as `is slower`."""
+        if self.candidate and winner.candidate:
+            return explain_loss(self.candidate, winner.candidate)
+        return f"cannot run: {error.message}" if (error := self.error) else "is not placed"
+
+
+def list_variants(state: State, request: PlacementRequest) -> list[Variant]:
+    """Return the variants that a request allows. There is at least one."""
+    pairs = list(_list_pairs(request)) or [(request.command.engine, request.formats[0])]
+    variants = list[Variant]()
+    for engine, model in pairs:
+        command = copy_with(request.command, {"engine": engine, "model_card": model.card})
+        try:
+            resolved = resolve_command(
+                state, command, model, request.draft, has_secret=request.has_secret, capability=request.capability
+            )
+        except (InfeasibleError, UsageError) as error:
+            variants.append(Variant(command, model, error))
+        else:
+            variants.append(Variant(resolved, model))
+    return variants
+
+
+def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
+    requested = request.command.engine
+    for model in request.formats:
+        if requested in {AUTO, "mlx"} and (dedicated := dedicated_engine(model.card)):
+            yield dedicated, model
+        else:
+            yield from ((engine, model) for engine in model.engines if requested in {AUTO, engine})
+
+
+def plan_variants(state: State, request: PlacementRequest) -> list[Outcome]:
+    """Return the outcome of each variant for a new instance, the winner first.
+
+    If no variant has a plan, the first is the one whose error is the most useful.
+    """
+    outcomes = [_plan_variant(state, variant) for variant in list_variants(state, request)]
+    if sum(outcome.fitting_plan is not None for outcome in outcomes) > 1:  # A default context may change the nodes.
+        outcomes = [outcome.with_default_context() for outcome in outcomes]
+    if candidates := [outcome.candidate for outcome in outcomes if outcome.candidate]:
+        best = choose_best(candidates)
+        return sorted(outcomes, key=lambda outcome: outcome.candidate is not best)
+    return sorted(outcomes, key=lambda outcome: _rate_failure(state, outcome))
+
+
+def plan_request(state: State, request: PlacementRequest) -> Plan | None:
+    """Return the best plan for a new instance on any engine and in any format, or None if none fits."""
+    return plan_variants(state, request)[0].fitting_plan
+
+
+def refuse_request(state: State, request: PlacementRequest) -> ExoError:
+    """Return the error of the variant that comes nearest to fitting. The request must have no plan that fits."""
+    nearest = plan_variants(state, request)[0]
+    if nearest.candidate:
+        return rejection_to_error(reject_insufficient_memory(nearest.candidate.plan))
+    assert nearest.error is not None, "an outcome has a plan or an error"
+    return nearest.error
+
+
+def choose_variant(state: State, request: PlacementRequest) -> Variant:
+    """Return the variant that an instance already satisfies, or else the winner."""
+    variants = list_variants(state, request)
+    if len(variants) == 1:
+        return variants[0]
+    return find_placed_variant(state, variants) or plan_variants(state, request)[0].variant
+
+
+def find_placed_variant(state: State, variants: Sequence[Variant]) -> Variant | None:
+    """Return the first variant that needs no new instance, if any."""
+    return next((each for each in variants if not each.error and find_existing_instance(state, each.command)), None)
+
+
+def _plan_variant(state: State, variant: Variant) -> Outcome:
+    if variant.error:
+        return Outcome(variant)
+    evicted, plan = choose_plan_with_evictions(state, variant.command)
+    if isinstance(plan, Rejection):
+        return Outcome(variant, rejection=plan)
+    return Outcome(variant, variant.to_candidate(state, plan), evicted)
+
+
+def _rate_failure(state: State, outcome: Outcome) -> tuple[bool, bool, bool]:
+    """Prefer the error of the engine that the options are meant for, then of one that is installed and got further."""
+    command = outcome.variant.command
+    is_installed = any(runs_on(command.engine, node.facts) for node in state.nodes.values())
+    return _find_implied_engine(command) not in (None, command.engine), not is_installed, outcome.rejection is None
+
+
+def _find_implied_engine(command: PlaceInstance) -> str | None:
+    """Return the only engine that has one of a command's options, if there is such an option."""
+    if command.mmap_experts:
+        return "llamacpp"
+    has_mlx_draft = command.draft == "mtp" or (isinstance(command.draft, ModelCard) and command.draft.source != "gguf")
+    has_mlx_split = command.strategy == "tensor" or command.transport == "rdma"
+    return "mlx" if has_mlx_draft or has_mlx_split or command.adapter else None

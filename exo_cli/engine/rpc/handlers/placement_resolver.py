@@ -1,0 +1,343 @@
+"""Turn the parameters of a `place` request into a command: resolve its names, read its files and choose its engine."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast
+
+import trio
+from pydantic import ValidationError
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.errors import (
+    AuthError,
+    ConflictError,
+    ExoError,
+    NotFoundError,
+    Rejection,
+    UnavailableError,
+    UsageError,
+)
+from exo_cli.engine.core.events import DeleteReason
+from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.core.instance import Draft, Instance
+from exo_cli.engine.core.models.architectures import needs_split_check
+from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
+from exo_cli.engine.core.placement import Plan
+from exo_cli.engine.core.placement.engines import AUTO, ENGINES, engine_name, engine_profile, runs_on
+from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
+from exo_cli.engine.core.placement.score import reads_gguf_natively
+from exo_cli.engine.core.placement_options import (
+    DRAFT_KEYWORDS,
+    PlacementOptions,
+    PresetOptions,
+    option_values,
+    options_of,
+)
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import (
+    PlaceInstance,
+)
+from exo_cli.engine.core.scheduler.instances import (
+    find_existing_instance,
+    plan_with_evictions,
+)
+from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
+from exo_cli.engine.core.scheduler.placement_request import (
+    PlacementRequest,
+    choose_variant,
+    plan_request,
+)
+from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.catalog_names import ResolvedName, add_related_formats, find_entry, resolve_catalog_name
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
+from exo_cli.engine.rpc.handlers.presets import warning_field
+from exo_cli.engine.rpc.handlers.speed import SpeedHandlers, list_unmeasured_nodes
+from exo_cli.engine.rpc.names import (
+    find_preset,
+    resolve_model_name,
+    resolve_model_source,
+    resolve_node,
+)
+from exo_cli.engine.rpc.node_json import node_items
+from exo_cli.engine.store.ollama_files import check_gguf_format
+from exo_cli.engine.store.presets import Preset
+from exo_cli.engine.system.hardware import supports_architecture
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_MAX_STAND_IN_CONTEXT = 1 << 17
+_OPTIONS = options_of(PlacementOptions)
+_PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
+_UNRESOLVED = {"draft": None, "adapter": None}
+
+
+def build_place_command(
+    params: Mapping[str, Any],
+    card: ModelCard,
+    engine: str,
+    nodes: list[rpc.Node],
+    keep_alive_seconds: int | None = None,
+) -> PlaceInstance:
+    """Build a placement command from RPC params, resolving node names to IDs.
+
+    `keep_alive_seconds` is the default for params that omit it. The caller resolves the draft and adapter.
+
+    Raises:
+        UsageError: an option is invalid; the message names its flag.
+        ConflictError: a node in a saved plan no longer exists.
+    """
+    fields = {key: option.default for key, option in _OPTIONS.items()} | {"keep_alive_seconds": keep_alive_seconds}
+    fields |= {key: params[key] for key in _PARAM_FLAGS if params.get(key) is not None}
+    fields["keep_alive_seconds"] = fields["keep_alive_seconds"] or None
+    if isinstance(node_names := fields.get("nodes"), list):
+        fields["nodes"] = [_resolve_node_id(str(name), nodes, fields) for name in cast("list[object]", node_names)]
+    context = fields.get("context_tokens")
+    if isinstance(context, int) and context > card.context_length:
+        raise UsageError(
+            f"--context: {card.model_id} supports at most {card.context_length} tokens, got {context}",
+            "exo place --help",
+            details={"context_length": card.context_length},
+        )
+    try:
+        return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine} | _UNRESOLVED)
+    except ValidationError as error:
+        problem = error.errors()[0]
+        option = _PARAM_FLAGS.get(str(problem["loc"][0]), str(problem["loc"][0]))
+        raise UsageError(
+            f"{option}: {problem['msg'].removeprefix('Value error, ')} (got {problem['input']!a:.60})",
+            "exo place --help",
+        ) from None
+
+
+def check_same_files(card: ModelCard, existing: Instance) -> None:
+    """Raise ConflictError if an instance runs another local path whose last component gave it the same name."""
+    placed = existing.served_card if card.lora else existing.model_card
+    with suppress(OSError):
+        if card.path and placed.path and card.origin == placed.origin and not Path(card.path).samefile(placed.path):
+            raise ConflictError(
+                f"a model named {card.model_id} is already placed from {placed.path}",
+                f"exo delete {existing.instance_id}",
+                Hint(f"exo models import {quote(card.path)} NAME", "to run both"),
+            )
+
+
+def _resolve_node_id(name: str, nodes: list[rpc.Node], fields: dict[str, object]) -> str:
+    try:
+        return resolve_node(name, nodes)["node_id"]
+    except ExoError as error:
+        if (revision := fields.get("planned_at")) is not None:
+            reason = f"the plan from revision {revision} is stale: {error.message}"
+            raise ConflictError(reason, *error.hints) from None
+        option = "--layers" if fields["layers"] is not None else "--nodes"
+        code = error.code if isinstance(error, UsageError) else None
+        raise UsageError(f"{option}: {error.message}", *error.hints, code=code) from None
+
+
+async def plan_in_thread(
+    node: RpcContext, plan: Callable[Concatenate[State, _P], _T], *args: _P.args, **kwargs: _P.kwargs
+) -> _T:
+    """Call `plan` on a copy of the state. A search for alternatives can take seconds, and must not delay heartbeats."""
+    return await trio.to_thread.run_sync(partial(plan, node.state.copy(), *args, **kwargs))
+
+
+class ResolvedPlacement(NamedTuple):
+    """A `place` request, and the `command` of its winning variant.
+
+    The first of the request's formats is the command's own. `params` include those of the `preset`, and `notes` are for
+    the response.
+    """
+
+    name: str
+    request: PlacementRequest
+    command: PlaceInstance
+    params: rpc.PlaceParams
+    notes: rpc.PlacementNotes
+    preset: Preset | None = None
+
+
+def _find_better_format(state: State, resolved: ResolvedPlacement) -> str | None:
+    """Return another format that fits, if the real files of the chosen one do not, unlike the catalog's estimate."""
+    request = resolved.request
+    if len(request.formats) == 1 or find_existing_instance(state, resolved.command):
+        return None
+    if plan_request(state, replace(request, formats=request.formats[:1])):
+        return None
+    plan = plan_request(state, request)
+    return plan.problem.card.model_id if plan else None
+
+
+def _describe_conversion(state: State, resolved: ResolvedPlacement) -> str | None:
+    """Return a warning if the mlx engine would requantize much of a GGUF file."""
+    command, model = resolved.command, resolved.request.formats[0]
+    if command.engine != "mlx" or not model.headers:
+        return None
+    plan = choose_plan_with_evictions(state, command)[1]
+    is_native = isinstance(plan, Plan) and reads_gguf_natively(plan)
+    return describe_conversion_loss(model.card.model_id, model.headers, native=is_native)
+
+
+class PlacementResolver:
+    """Resolves requests on the node that takes them."""
+
+    def __init__(self, node: RpcContext) -> None:
+        self._node = node
+
+    async def resolve(self, params: rpc.PlaceParams) -> ResolvedPlacement:
+        """Resolve the names and defaults of a `place` request, and check that its models can be loaded."""
+        name = await resolve_model_source(self._node, params.get("model") or "")
+        if preset := await find_preset(self._node, name):
+            name = preset.model
+            params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
+        resolved = await self._resolve_model(name, params)
+        lists_all = bool(params.get("all"))
+        if node_ids := await plan_in_thread(self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all):
+            # Clients written for 0.1.0 may wait only 15 seconds for the response.
+            timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
+            unmeasured = await SpeedHandlers(self._node).measure_nodes(node_ids, timeout_seconds)
+            if len(unmeasured) < len(node_ids):  # The new speeds may favor another engine or format.
+                resolved = await self._resolve_model(name, params)
+            if unmeasured:
+                resolved.notes["unmeasured_nodes"] = unmeasured
+        if loss := await plan_in_thread(self._node, _describe_conversion, resolved):
+            resolved.notes["conversion_warning"] = loss
+        return resolved._replace(preset=preset)
+
+    async def _resolve_model(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
+        """Choose a format by the catalog's estimates, and then an engine by that format's real files."""
+        chosen, note = await self._resolve_format(name, params)
+        resolved = await self._resolve_files(chosen, params, typed_name=name)
+        if other := await plan_in_thread(self._node, _find_better_format, resolved):
+            try:
+                note = f"{name} is {other} here, because {resolved.command.model_card.model_id} does not fit"
+                resolved = await self._resolve_files(other, params, typed_name=name)
+            except (AuthError, NotFoundError, UnavailableError) as error:
+                if error.code == "hashing":
+                    raise
+                return resolved._replace(request=replace(resolved.request, formats=resolved.request.formats[:1]))
+        if note:
+            resolved.notes["format_note"] = note
+        return resolved
+
+    async def _resolve_files(self, name: str, params: rpc.PlaceParams, *, typed_name: str) -> ResolvedPlacement:
+        engine = self._node.engine_name(params.get("engine"))
+        resolve_card = partial(self._resolve_card, engine=engine, context_tokens=params.get("context_tokens"))
+        name, card, adapter = await resolve_adapter(self._node, name, params.get("adapter"), resolve_card)
+        for other in desired_instances(self._node.state):
+            if adapter and other.served_card.model_id == adapter.model_id:
+                await trio.to_thread.run_sync(check_same_files, adapter, other)
+        model, warning = await self._read_format(card, engine), await warning_field(self._node, card)
+        keep_alive_seconds = self._find_default_keep_alive((adapter or card).model_id, params)
+        command = build_place_command(params, card, engine, await self._known_nodes(params), keep_alive_seconds)
+        draft = await self._resolve_draft(params.get("draft"), engine, card)
+        request = PlacementRequest(
+            command.model_copy(update={"draft": draft, "adapter": adapter}),
+            [model],
+            await self._read_format(draft, engine) if isinstance(draft, ModelCard) else None,
+            has_secret=self._node.secret is not None,
+            capability=params.get("capability"),
+        )
+        variant = await plan_in_thread(self._node, choose_variant, request)
+        if variant.error:
+            raise variant.error
+        command = await self._check_models(variant.command, client_retries=bool(params.get("retry_hashing")))
+        if not model.headers:  # The check may have measured the model.
+            model = replace(model, card=command.model_card)
+        request = await add_related_formats(self._node, typed_name, replace(request, formats=[model]))
+        return ResolvedPlacement(name, request, command, params, {"warning": warning["warning"]} if warning else {})
+
+    def _find_default_keep_alive(self, model_id: str, params: rpc.PlaceParams) -> int | None:
+        """Return the node's default, or for a model that is placed again on demand the one that it had."""
+        deletion = self._node.state.latest_tombstone(model_id) if params.get("again") else None
+        if deletion is None or deletion.reason is DeleteReason.REQUESTED:
+            return self._node.options.keep_alive_seconds
+        was_unloaded = deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
+        return self._node.options.keep_alive_seconds if was_unloaded else deletion.keep_alive_seconds
+
+    async def _check_models(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
+        """Refuse models that the mlx engine cannot load, unless the command would not create an instance anyway.
+
+        Return the command with the cuts and sizes that the check found.
+        """
+        if command.engine != "mlx" or find_existing_instance(self._node.state, command):
+            return command
+        rejection = (await plan_in_thread(self._node, plan_with_evictions, command))[1]
+        # The measured sizes may fit where the estimates do not.
+        if isinstance(rejection, Rejection) and not needs_split_check(command.model_card.family):
+            return command
+        try:
+            command = command.model_copy(update={"model_card": await self._node.store.check_model(command.model_card)})
+            if isinstance(command.draft, ModelCard):
+                await self._node.store.check_model(command.draft)
+        except UnavailableError:
+            if client_retries:
+                raise
+        return command
+
+    async def _read_format(self, card: ModelCard, engine: str) -> ModelFormat:
+        headers = await self._node.store.gguf_headers(card)
+        if engine == AUTO or engine_name(engine) in ENGINES:  # A plugin may run Ollama's own files.
+            check_gguf_format(card, headers)
+        return ModelFormat(card, headers, supports_architecture(card.family))
+
+    async def _resolve_format(self, name: str, params: rpc.PlaceParams) -> ResolvedName:
+        """Resolve a catalog name for the options of a placement."""
+        engine = self._node.engine_name(params.get("engine"))
+        if engine not in {AUTO, "llamacpp"} or params.get("adapter") is not None:
+            return ResolvedName(name)
+
+        async def build_command(card: ModelCard) -> PlaceInstance:
+            # Only the files tell the longest context, and a draft from the catalog can follow either format.
+            options = {**params, "context_tokens": None}
+            command = build_place_command(options, card, engine, await self._known_nodes(params))
+            draft = await self._resolve_draft(params.get("draft"), engine, None)
+            context_tokens = max(0, params.get("context_tokens") or 0) or None
+            return command.model_copy(update={"draft": draft, "context_tokens": context_tokens})
+
+        return await resolve_catalog_name(self._node, name, build_command)
+
+    async def _resolve_draft(self, name: str | None, engine: str, target: ModelCard | None) -> Draft | None:
+        """Resolve a draft source. A catalog name takes the format of the `target`, and is None without one."""
+        if name is None or name in DRAFT_KEYWORDS:
+            return cast("Draft | None", name)
+        name = await resolve_model_name(self._node, name)
+        if (entry := await find_entry(self._node, name)) and entry.gguf:
+            if target is None:
+                return None
+            has_llamacpp = any(runs_on("llamacpp", node.facts) for node in self._node.state.nodes.values())
+            name = entry.gguf if target.source == "gguf" and engine != "mlx" and has_llamacpp else name
+        return await self._resolve_card(name, engine)
+
+    async def _known_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
+        """List the members and the lost nodes that `nodes` names, since an existing placement may refer to those."""
+        state, items, requested = self._node.state, node_items(self._node), params.get("nodes")
+        if not isinstance(requested, list) or params.get("planned_at") is not None:
+            return items
+        missing = {str(name) for name in cast("list[object]", requested)} - {item["name"] for item in items}
+        names = await self._node.discovery.known_peers.lost_peers() if missing - state.nodes.keys() else {}
+        for pending in state.pending_placements.values():
+            names |= zip(pending.instance.node_ids, pending.node_names, strict=False)
+        pinned = {
+            node_id for placed in desired_instances(state) if placed.placement for node_id in placed.placement.nodes
+        }
+        return items + [
+            {"node_id": node_id, "name": name}
+            for node_id, name in names.items()
+            if node_id in pinned and node_id not in state.nodes and missing & {node_id, name}
+        ]
+
+    async def _resolve_card(self, name: str, engine: str, context_tokens: int | None = None) -> ModelCard:
+        if (stand_in := engine_profile(engine).stand_in_card) is not None:
+            if error := validate_model_name(name):
+                raise UsageError(error, "exo place smollm2")
+            context_length = max(stand_in.context_length, min(context_tokens or 0, _MAX_STAND_IN_CONTEXT))
+            return stand_in.model_copy(update={"model_id": name, "context_length": context_length})
+        card = await self._node.store.resolve(name)
+        if card.revision:
+            return card
+        return card.model_copy(update={"origin": self._node.node_id})
