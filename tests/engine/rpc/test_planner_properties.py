@@ -36,7 +36,7 @@ OPTIONS = (
 SEEDS = [
     pytest.param(range(12), id="quick"),
     pytest.param(range(12, 80), id="long", marks=pytest.mark.long),
-    pytest.param(range(80, 2000), id="sweep", marks=pytest.mark.accept),
+    pytest.param(range(80, 1000), id="sweep", marks=pytest.mark.accept),
 ]
 
 

@@ -5,7 +5,7 @@ would hold up the master. For a command without a context, the master stops at `
 """
 
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache
 
 from exo_cli.engine.core.placement.pipeline import choose_plan
@@ -94,7 +94,7 @@ def _is_as_good(longer: Plan, plan: Plan) -> bool:
     return may_be_slower or longer.token_seconds <= AUTO_TOLERANCE * plan.token_seconds
 
 
-def _summarize_layout(plan: Plan) -> tuple[bool, bool, list[tuple[bool, str]]]:
+def _summarize_layout(plan: Plan) -> tuple[bool, bool, Sequence[tuple[bool, str]]]:
     """Return whether a plan uses a GPU and the disk, and each rank's use of the CPU and its precision."""
     ranks = sorted((shard.has_cpu_layers, shard.precision or "") for shard in plan.shards)
     return plan.uses_gpu, bool(plan.mapped_bytes), ranks

@@ -6,7 +6,7 @@ filled first, and memory of similar speed in proportion to its room.
 
 import math
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from itertools import accumulate, pairwise
 from typing import NamedTuple
@@ -50,7 +50,8 @@ class StagePlanner:
         sizes = [layer.dense_bytes + layer.expert_bytes for layer in problem.card.gguf_layout.layers]
         self._min_layer_bytes, self._weight_sums = max(1, min(sizes)), [*accumulate(sizes, initial=0)]
         memo = {} if problem.scope.memo is None else problem.scope.memo
-        self._plan_stage = memo.setdefault(plan_stage, cache(partial(plan_stage, problem.command)))
+        plan_for_command = cache(partial(plan_stage, problem.command))
+        self._plan_stage: Callable[..., Offload] = memo.setdefault(plan_stage, plan_for_command)
         self._get_largest_start = cache(self._find_largest_start)
         self._get_rooms = memo.setdefault(_Room, cache(self._list_rooms))
 
