@@ -22,6 +22,7 @@ from exo_cli.engine.core.chunks import (
 )
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.tasks import GenerationParams
@@ -162,6 +163,7 @@ class GenerationResult:
 
     `error` and `code` are set when `reason` is "error". `stopped_by` is the stop string that matched. `embeddings`
     answers an embedding request. `queue_seconds` is the part of `usage.seconds` before the engine began the prefill.
+    An engine with a prefix cache sets `prompt_checksums`, so that its misses can be explained.
     """
 
     reason: FinishReason
@@ -172,6 +174,7 @@ class GenerationResult:
     stopped_by: str | None = None
     embeddings: Embeddings | None = None
     queue_seconds: float = 0.0
+    prompt_checksums: PromptChecksums | None = None
 
 
 EngineOutput = TextDelta | ToolCall | Image | ImageProgress | GenerationResult | Exception

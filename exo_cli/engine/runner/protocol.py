@@ -25,6 +25,7 @@ from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
+from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationParams
@@ -183,6 +184,7 @@ class Done(FrozenModel):
     stopped_by: str | None = None
     queue_seconds: float = Field(default=0.0, exclude_if=lambda value: not value)
     embeddings: Embeddings | None = Field(default=None, exclude_if=lambda value: value is None)
+    prompt_checksums: PromptChecksums | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class Memory(FrozenModel):

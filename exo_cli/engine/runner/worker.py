@@ -407,6 +407,7 @@ class Worker:
                 stopped_by=result.stopped_by,
                 queue_seconds=result.queue_seconds,
                 embeddings=result.embeddings,
+                prompt_checksums=result.prompt_checksums,
             )
         )
 

@@ -18,6 +18,7 @@ from exo_cli.engine.core.chunks import (
     Usage,
 )
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS, MIN_SAMPLING_VALUE
+from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import (
@@ -167,6 +168,7 @@ class Request:
         prompt, self._parser = prepare_prompt(task_id, params, tokenizer_metadata)
         if not prompt.content:
             raise EngineError("the prompt is empty", "bad_request")
+        self._checksums = checksum_prompt(IMAGE_MARKER.sub("", str(prompt.content)))  # Markers differ between runners.
         self._prompt: list[int | str] = (
             tokenizer_metadata.split_prompt(_prepare_text(prompt.content, len(self._images)), raw=bool(params.raw))
             if isinstance(prompt.content, str)
@@ -374,7 +376,9 @@ class Request:
                 "accepted_draft_tokens": sum(accepted for _, accepted in self._draft_counts),
             }
         )
-        yield GenerationResult(self._finish_reason, usage, self._seed, stopped_by=self._parser.stopped_by)
+        yield GenerationResult(
+            self._finish_reason, usage, self._seed, stopped_by=self._parser.stopped_by, prompt_checksums=self._checksums
+        )
 
     def _process_choice(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:
         """Emit a choice's text, delaying it by one chunk if it ends in a special token that may be EOS."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TokenLogprob, Usage
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS
+from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import (
     Cancelled,
@@ -64,6 +65,7 @@ class Request:
             if isinstance(prompt.content, str)
             else list(prompt.content)
         )
+        self._checksums = checksum_prompt(str(prompt.content))
         self.images = images
         self._keyed_prompt = self.prompt if images is None else images.locate(str(prompt.content), self.prompt)
         self._report_prompt = params.report_prompt
@@ -214,7 +216,12 @@ class Request:
         reason = "stop" if self._parser.is_finished else reason
         queue_seconds = (self.scheduled_at or self._start_time + usage.seconds) - self._queued_at
         yield GenerationResult(
-            reason, usage, self._seed, stopped_by=self._parser.stopped_by, queue_seconds=queue_seconds
+            reason,
+            usage,
+            self._seed,
+            stopped_by=self._parser.stopped_by,
+            queue_seconds=queue_seconds,
+            prompt_checksums=self._checksums,
         )
 
     def _update_grammar(self) -> None:
