@@ -28,6 +28,8 @@ TUNNEL_BYTES = 48 << 20
 PROJECTOR_WORKSPACE_BYTES = 512 << 20
 CPU_BATCH_TOKENS = 96
 """Bounds cancellation latency and decode stalls on a CPU. Smaller batches slow down prefill."""
+EXPERT_BATCH_TOKENS = (2048, 1024)
+"""The batches to try if experts stay in RAM beside a card. Prefill copies them to the card once per batch."""
 MAX_SLOTS = 8
 _N_CHECKPOINTS = 3
 """llama.cpp takes one just before the end of a prompt and one a batch earlier. With only the first, any earlier change
@@ -75,12 +77,13 @@ class Stage(NamedTuple):
 
 
 class Settings(NamedTuple):
-    """How much llama.cpp keeps besides the weights."""
+    """How much llama.cpp keeps besides the weights. `gpu_batch_tokens` applies if the plan uses a GPU."""
 
     n_contexts: int
     n_slots: int
     has_prompt_cache: bool = True
     n_checkpoints: int = _N_CHECKPOINTS
+    gpu_batch_tokens: int = engine_profile("llamacpp").gpu_batch_tokens
 
 
 SETTINGS = (
@@ -170,7 +173,7 @@ class _Planner:
     def _size_model(self, card: ModelCard, *, on_gpu: bool) -> GgufMemory:
         # The tokens of an image may attend to each other, so they must fit in one batch.
         is_large = on_gpu or self._card.projector_bytes or (self._stage and self._stage.group_has_gpu)
-        batch_tokens = engine_profile("llamacpp").gpu_batch_tokens if is_large else CPU_BATCH_TOKENS
+        batch_tokens = self._settings.gpu_batch_tokens if is_large else CPU_BATCH_TOKENS
         cache_tokens = self._settings.n_contexts * self._context_tokens
         kv_bits = self._command.kv_bits if card is self._card else None  # A draft model's cache is not quantized.
         return GgufMemory(card, cache_tokens, self._settings.n_slots, batch_tokens, kv_bits)

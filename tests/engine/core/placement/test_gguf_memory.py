@@ -28,6 +28,7 @@ _HOST_MARGIN_BYTES = HOST_MARGIN_BYTES + GPU_LIBRARY_BYTES + 512 * MIB
 """Also covers the runner, its tokenizer, and a compute buffer that is idle if the CPU has no layers."""
 SIZES = {"mostly in RAM": 0.35, "partly in RAM": 0.8, "on both cards": 1.6, "on the CPU": 0}
 SAMPLE = {("gemma4-26b-a4b", "partly in RAM"), ("qwen3.6-27b", "on both cards"), ("glm-4.7-flash", "mostly in RAM")}
+LARGE_BATCH_MODELS = ("qwen3-30b-a3b", "gemma4-26b-a4b", "gpt-oss-20b", "glm-4.7-flash")
 CASES = [
     pytest.param(name, size, marks=() if (name, size) in SAMPLE else pytest.mark.accept)
     for name in RECIPES
@@ -72,13 +73,33 @@ def test_reservations_cover_the_buffers_within_15_percent(name, size, tmp_path):
     instance = plan_placement(make_state(nodes={"a": make_machine("a", 128, *devices)}), command).to_instance("x")
     [shard] = instance.shards
     assert bool(shard.devices) == bool(devices)
+    compare_reservations(instance, path)
 
+
+@pytest.mark.parametrize(
+    "name", ["qwen3.6-35b-a3b", *(pytest.param(name, marks=pytest.mark.accept) for name in LARGE_BATCH_MODELS)]
+)
+def test_reservations_cover_the_buffers_of_a_large_batch(name, tmp_path):
+    # The logits of a batch must also fit in one of lavapipe's buffers.
+    path = write_sparse_gguf(tmp_path, name, vocab_size=15360, n_experts=24)
+    card = with_gguf_layout(*read_gguf(path, name))
+    dense_bytes = sum(layer.dense_bytes for layer in card.gguf_layout.layers)
+    spare_gib = 2.2 if name == "qwen3.6-35b-a3b" else 2.8
+    device = make_card_device(dense_bytes / GIB + spare_gib, llamacpp_name="Vulkan0")
+    command = PlaceInstance(model_card=card, engine="llamacpp", context_tokens=8192)
+    instance = plan_placement(make_state(nodes={"a": make_machine("a", 128, device)}), command).to_instance("x")
+    assert instance.shards[0].offload.batch_tokens > 512
+    compare_reservations(instance, path, max_ratio=1.2)
+
+
+def compare_reservations(instance, path, max_ratio=1.15):
+    [shard], card, kv_bits = instance.shards, instance.model_card, instance.kv_bits
     reported = report_buffers(server_arguments(plan_settings(instance, shard, path)))
 
     assert reported.keys() == {"Host", *(each.llamacpp_name for each in shard.devices)}
     for each in shard.devices:
         buffer_bytes = reported[each.llamacpp_name]
-        assert buffer_bytes <= each.memory_bytes <= 1.15 * buffer_bytes + DEVICE_MARGIN_BYTES
+        assert buffer_bytes <= each.memory_bytes <= max_ratio * buffer_bytes + DEVICE_MARGIN_BYTES
         assert each.memory_bytes - DEVICE_MARGIN_BYTES >= 0.98 * buffer_bytes, "the margin is not meant for buffers"
     # llama.cpp does not report the states that it saves while it serves.
     plan = shard.offload

@@ -66,6 +66,25 @@ def test_card_holds_all_dense_weights_and_as_many_experts_as_fit():
     assert left < expert_bytes
 
 
+@pytest.mark.parametrize(
+    ("machine", "name", "batch_tokens"),
+    [
+        ("12+64", "qwen3.6-35b-a3b", 2048),
+        (make_machine("a", 64, make_card_device(17)), "qwen3-30b-a3b", 1024),
+        (make_machine("a", 64, make_card_device(20)), "qwen3-30b-a3b", 512),  # Few experts are in RAM.
+        (make_machine("a", 18, make_card_device(12)), "qwen3-30b-a3b", 512),  # The prompt cache needs the RAM.
+        (make_unified_machine("a", 64, 12, "vulkan"), "qwen3-30b-a3b", 512),
+    ],
+)
+def test_batch_grows_if_many_experts_are_in_ram_beside_a_card(machine, name, batch_tokens):
+    instance = place(machine, name, context_tokens=32768)
+    plan = instance.shards[0].offload
+    assert plan.cpu_expert_layers
+    assert plan.prompt_cache_bytes
+    assert plan.batch_tokens == batch_tokens
+    assert count_gpu_layers(instance) == {"gpu0": instance.model_card.n_layers + 1}
+
+
 def test_sliding_window_layers_are_charged_only_their_window():
     on_card = place(make_machine("a", 64, make_card_device(26)), "gemma4-31b", context_tokens=65536)
     layers = on_card.model_card.gguf_layout.layers

@@ -1,7 +1,8 @@
 """Proposals for llama.cpp, whose shards may each span a machine's GPUs and RAM.
 
 Plans are compared with the smallest settings, which leave the most GPU memory to the weights. The chosen one then gets
-as many slots and saved states as its spare memory allows.
+as many slots and saved states as its spare memory allows. The batch size moves weights, so it is set before the
+comparison.
 """
 
 from collections.abc import Iterator, Sequence
@@ -78,7 +79,8 @@ class LlamaCppProposer:
         return self.build(Layout(node_ids, layers), context_tokens)
 
     def build(self, layout: Layout, context_tokens: int) -> Plan:
-        return self._stages.fit(layout, context_tokens, SETTINGS[-1])
+        plan = self._stages.fit(layout, context_tokens, SETTINGS[-1])
+        return self._stages.enlarge_batch(plan, layout, SETTINGS[-1])
 
     def finish(self, plan: Plan, *, may_move_layers: bool) -> Plan:
         """Return the plan with the most useful settings that fit and move no weights off the GPUs."""

@@ -14,11 +14,21 @@ from typing import NamedTuple
 from exo_cli.engine.core.lib.apportionment import to_ranges
 from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.ledger import NODE_LIMIT, RAM, Budget
-from exo_cli.engine.core.placement.offload import MachineBudget, Offload, Settings, Stage, plan_stage
+from exo_cli.engine.core.placement.offload import (
+    EXPERT_BATCH_TOKENS,
+    MachineBudget,
+    Offload,
+    Settings,
+    Stage,
+    plan_stage,
+)
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan, PlannedShard
 from exo_cli.engine.core.placement.proposers.contract import Layout
 from exo_cli.engine.core.placement.proposers.cuts import align_to_cuts
 from exo_cli.engine.core.placement.speed import MIN_SPEED_RATIO
+
+_MAX_RAM_READ_GROWTH = 1.25
+"""A larger batch may raise the weights that a token reads from RAM by this factor, which bounds its cost to decode."""
 
 
 class _Room(NamedTuple):
@@ -61,9 +71,34 @@ class StagePlanner:
 
     def improve(self, plan: Plan, layout: Layout, settings: Settings) -> Plan | None:
         """Return the plan with larger settings, if they stay within budget and keep as much on the GPUs."""
+        if (offload := plan.shards[0].offload) and offload.batch_tokens in EXPERT_BATCH_TOKENS:
+            settings = settings._replace(gpu_batch_tokens=offload.batch_tokens)
         larger, is_within_budget = self._fit(layout, plan.context_tokens, settings)
         is_as_fast = larger.gpu_fraction >= plan.gpu_fraction and not larger.mapped_bytes
         return larger if is_within_budget and is_as_fast and not larger.missing_bytes else None
+
+    def enlarge_batch(self, plan: Plan, layout: Layout, settings: Settings) -> Plan:
+        """Return the plan with the largest batch that is worth the experts that its buffers move from a card to RAM."""
+        if len(plan.shards) > 1 or not self._streams_experts(plan.shards[0]):
+            return plan
+        for batch_tokens in EXPERT_BATCH_TOKENS:
+            # A prompt that stays cached saves more than a faster prefill does.
+            with_cache = Settings(1, 1, gpu_batch_tokens=batch_tokens)
+            roomy, is_within_budget = self._fit(layout, plan.context_tokens, with_cache)
+            if not is_within_budget or roomy.missing_bytes or roomy.mapped_bytes:
+                continue
+            larger = self.fit(layout, plan.context_tokens, settings._replace(gpu_batch_tokens=batch_tokens))
+            keeps_layers = _count_gpu_layers(larger.shards[0]) >= _count_gpu_layers(plan.shards[0])
+            if keeps_layers and 1 - larger.gpu_fraction <= _MAX_RAM_READ_GROWTH * (1 - plan.gpu_fraction):
+                return larger
+        return plan
+
+    def _streams_experts(self, shard: PlannedShard) -> bool:
+        """Return whether prefill copies experts from RAM to a card."""
+        if shard.offload is None or not shard.offload.cpu_expert_layers:
+            return False
+        devices = self._problem.state.nodes[shard.node_id].facts.devices
+        return any(each.device_id == shard.devices[0].device_id and not each.shares_ram for each in devices)
 
     def _fit(self, layout: Layout, context_tokens: int, settings: Settings) -> tuple[Plan, bool]:
         problem, has_gpu = self._problem, self._has_gpu(layout.node_ids)
@@ -156,6 +191,10 @@ class StagePlanner:
 
 def _to_shard(node_id: str, layers: range, offload: Offload) -> PlannedShard:
     return PlannedShard(node_id, layers, offload.memory_bytes, offload.devices, offload.plan)
+
+
+def _count_gpu_layers(shard: PlannedShard) -> int:
+    return sum(device.n_layers for device in shard.devices)
 
 
 def _group_by_speed(rooms: Sequence[_Room]) -> Iterator[list[_Room]]:
