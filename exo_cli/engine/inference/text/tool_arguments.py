@@ -1,12 +1,12 @@
 """Parse the calls of any format whose `ArgumentSyntax` is not JSON. Strings keep every character."""
 
-import json
 import re
 from collections.abc import Mapping
 from typing import Any
 
 from exo_cli.engine.core.models.tool_syntax import KEY, NAME, ToolSyntax
 from exo_cli.engine.inference.text.call_templates import Partial, PrefixMatcher, strip_optional, to_regex
+from exo_cli.engine.inference.text.exact_json import DECODER
 from exo_cli.engine.inference.text.tool_literals import decode_literal, ends_in_string, find_literal_end
 from exo_cli.engine.inference.text.tool_values import decode_untyped_value
 
@@ -89,7 +89,7 @@ class CallReader:
     def _parse_arguments(self, text: str, position: int, schema: Mapping[str, Any]) -> tuple[Any, int]:
         syntax, arguments = self._syntax, {}
         if syntax.json_block and (block := re.compile(to_regex(syntax.json_block[0])).match(text, position)):
-            value, end = json.JSONDecoder(strict=False).raw_decode(text, block.end())
+            value, end = DECODER.raw_decode(text, block.end())
             return value, len(text) - len(text[end:].lstrip().removeprefix(syntax.json_block[1]))
         while not self.closing.match(text, position) and (match := self.argument.match(text, position)):
             key, label = match["key"].strip(), match.groupdict().get("type")

@@ -21,6 +21,7 @@ from exo_cli.engine.core.models.tool_syntax import (
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.exact_json import DECODER
 from exo_cli.engine.inference.text.tool_elements import parse_element_calls
 from exo_cli.engine.inference.text.tool_parser import (
     PYTHON_TAG,
@@ -34,7 +35,6 @@ from exo_cli.engine.inference.text.tool_parser import (
 if TYPE_CHECKING:
     from exo_cli.engine.inference.text.chat_template import ChatTemplate
 
-_DECODER = json.JSONDecoder(strict=False)  # Models often leave newlines in strings unescaped.
 _CLOSING_TOKENS = re.compile(r"(?:\s|<[^<>\s]+>)*")
 _ParsedCalls = list[dict[str, Any]]
 
@@ -48,7 +48,7 @@ def _parse_header_calls(header: str, text: str, _schemas: Schemas) -> _ParsedCal
     """Parse calls whose JSON arguments follow a match of `header`, which captures the tool name."""
     calls, position, pattern = [], 0, re.compile(header + r"\s*", re.DOTALL)
     while match := pattern.match(text, position):
-        arguments, position = _DECODER.raw_decode(text, match.end())
+        arguments, position = DECODER.raw_decode(text, match.end())
         calls.append({"name": match[1], "arguments": arguments})
     if not _CLOSING_TOKENS.fullmatch(text, position):
         raise ValueError("expected a call")
@@ -68,7 +68,7 @@ def get_harmony_recipient(header: str) -> str:
 
 def _parse_harmony_call(text: str, _schemas: Schemas) -> _ParsedCalls:
     header, _, arguments = text.partition("<|message|>")
-    return [{"name": get_harmony_recipient(header), "arguments": _DECODER.decode(arguments)}]
+    return [{"name": get_harmony_recipient(header), "arguments": DECODER.decode(arguments)}]
 
 
 _PARSERS: dict[Parser, Callable[..., _ParsedCalls]] = {
@@ -149,15 +149,22 @@ def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
     for tool_format in TOOL_FORMATS.values():
         turn = render_turn(tool_format.format_call_id(_PROBE_CALL, 0))
         for text in _find_calls(turn.removeprefix(generation_prompt), tool_format):
-            parser = ToolCallParser("probe", tool_format, [_PROBE_TOOL])
-            calls = [(call.name, json.loads(call.arguments)) for call in parser.parse(text + tool_format.end)]
-            if calls == [(_PROBE_TOOL.name, _PROBE_ARGUMENTS)] and not parser.issues["repaired"]:
+            if _is_probe_call(text + tool_format.end, tool_format):
                 if _PROBE_TOOL.name in prompt:
                     return tool_format
                 return replace(tool_format, needs_tool_prompt=True) if tool_format.call_start else GENERIC_FORMAT
     # SmolLM3's template asks for calls in the generic format, but does not render them.
     describes_format = all(text in prompt for text in (_PROBE_TOOL.name, GENERIC_FORMAT.start, '"arguments"'))
     return replace(GENERIC_FORMAT, needs_tool_prompt=False) if describes_format else GENERIC_FORMAT
+
+
+def _is_probe_call(text: str, tool_format: ToolCallFormat) -> bool:
+    """Whether `text` parses without a repair of its syntax. A template may quote a number."""
+    calls = ToolCallParser("probe", tool_format, [_PROBE_TOOL]).parse(text)
+    untyped_parser = ToolCallParser("probe", tool_format, [Tool(name=_PROBE_TOOL.name)])
+    untyped_parser.parse(text)
+    is_equal = [(call.name, json.loads(call.arguments)) for call in calls] == [(_PROBE_TOOL.name, _PROBE_ARGUMENTS)]
+    return is_equal and not untyped_parser.issues["repaired"]
 
 
 def _render_probe_turn(template: "ChatTemplate", call_id: str) -> str:

@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
+from exo_cli.engine.inference.text.exact_json import DECODER
+
 JSON_QUOTES, PYTHON_QUOTES = ('"',), ('"', "'")
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _JSON_ESCAPES = frozenset('"\\/bfnrtu')
@@ -83,7 +85,7 @@ def to_json(text: str, quotes: tuple[str, ...]) -> str:
 def decode_literal(text: str, quotes: tuple[str, ...]) -> Any:
     """Decode a literal. A bare word is a string. Raises ValueError if it is malformed."""
     try:
-        return json.loads(_remove_trailing_commas(to_json(text, quotes)))
+        return DECODER.decode(_remove_trailing_commas(to_json(text, quotes)))
     except ValueError:
         if re.fullmatch(r"[\w./-]+", text.strip()):
             return text.strip()

@@ -14,6 +14,7 @@ from exo_cli.engine.core.chunks import CallIssue
 from exo_cli.engine.core.models.tool_syntax import INDEX, JSON_ARGUMENTS, KEY, NAME, ToolSyntax
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference.text.call_templates import NAME_PATTERN, Partial, PrefixMatcher, strip_optional
+from exo_cli.engine.inference.text.exact_json import DECODER, encode_json
 from exo_cli.engine.inference.text.json_schema import matches_argument_schema
 from exo_cli.engine.inference.text.tool_arguments import CallReader
 from exo_cli.engine.inference.text.tool_literals import (
@@ -29,7 +30,6 @@ _MAX_ID_CHARACTERS = 256
 _MAX_OPENER_CHARACTERS = 320
 CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
-_DECODER = json.JSONDecoder(strict=False)  # Models often leave newlines in strings unescaped.
 _NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function", "tool"), ("arguments", "parameters", "args", "input")
 _CALL_KEYS = frozenset({*_NAME_KEYS, *_ARGUMENT_KEYS, "id", "type", "tool_call_id"})
 _JSON_OPENER = "\n$([\n$){"
@@ -108,7 +108,7 @@ def parse_json_calls(text: str, _schemas: Schemas) -> list[dict[str, Any]]:
 def decode_json_objects(text: str) -> Iterator[dict[str, Any]]:
     """Yield the objects in a text, ignoring the punctuation of lists around them."""
     while text := text.lstrip(" \t\r\n,;[]"):
-        value, end = _DECODER.raw_decode(text)
+        value, end = DECODER.raw_decode(text)
         if not isinstance(value, dict):
             raise ValueError("expected an object")
         yield value
@@ -248,7 +248,7 @@ class ToolCallParser:
 
     def create_call(self, name: str, arguments: object, call_id: str | None = None) -> ToolCall:
         """Create the response's next call. Raises ValueError if `arguments` is not a valid JSON object."""
-        arguments_json = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
+        arguments_json = encode_json(arguments)
         if not arguments_json.encode().startswith(b"{"):  # Encoding rejects lone surrogates.
             raise ValueError("the arguments are not an object")
         self.n_calls += 1
@@ -284,7 +284,9 @@ class ToolCallParser:
             with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
                 calls = parse(reading, self.schemas)
                 if not (needs_arguments and any(call["arguments"] is None for call in calls)):
-                    return list(map(self._coerce_call, calls)), index > 0
+                    written = list(map(self._to_parsed_call, calls))
+                    coerced = list(map(self._coerce_arguments, written))
+                    return coerced, index > 0 or coerced != written
         return [], False
 
     def _list_readings(
@@ -304,18 +306,20 @@ class ToolCallParser:
             if is_closed and not rest.strip():
                 yield parse, unclosed + syntax.value_end + syntax.closing
 
-    def _coerce_call(self, parsed: dict[str, Any]) -> ParsedCall:
+    def _to_parsed_call(self, parsed: dict[str, Any]) -> ParsedCall:
         name = parsed["name"]
         if name not in self.tools and not re.fullmatch(NAME_PATTERN, name):
             raise ValueError("not the name of a tool")
-        schema = self.schemas.get(name, {})
         arguments = parsed["arguments"] or {}
         if isinstance(arguments, str):
-            arguments = json.loads(arguments)
-        arguments = coerce_to_schema(arguments, {"type": "object", **schema}, schema)
+            arguments = DECODER.decode(arguments)
         call_id = parsed.get("id")
         is_valid_id = isinstance(call_id, str) and len(call_id) <= _MAX_ID_CHARACTERS
         return ParsedCall(name, arguments, call_id if is_valid_id else None)
+
+    def _coerce_arguments(self, call: ParsedCall) -> ParsedCall:
+        schema = self.schemas.get(call.name, {})
+        return call._replace(arguments=coerce_to_schema(call.arguments, {"type": "object", **schema}, schema))
 
 
 def derive_call_id(seed: str) -> str:

@@ -12,6 +12,7 @@ from typing import Any
 from exo_cli.engine.core.models.tool_syntax import KEY
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import TextDelta
+from exo_cli.engine.inference.text.exact_json import DECODER, encode_json
 from exo_cli.engine.inference.text.tool_literals import close_literal
 from exo_cli.engine.inference.text.tool_parser import ParsedCall, ToolCallParser, derive_call_id
 from exo_cli.engine.inference.text.tool_values import coerce_to_schema
@@ -112,9 +113,9 @@ def _serialize_stable_prefix(arguments: Any, schema: Mapping[str, Any]) -> str:
     json_type = value_schema.get("type") if isinstance(value_schema, dict) else None
     if isinstance(value, str) and json_type in ("array", "object"):
         with suppress(ValueError):  # JSON inside a tag
-            nested = coerce_to_schema(json.loads(close_literal(value), strict=False), value_schema, schema)
+            nested = coerce_to_schema(DECODER.decode(close_literal(value)), value_schema, schema)
             arguments = {**arguments, key: nested}
-    text, has_cursor, _ = json.dumps(arguments, ensure_ascii=False, allow_nan=False).partition(_CURSOR)
+    text, has_cursor, _ = encode_json(arguments).partition(_CURSOR)
     end = len(text) - _HOLD_CHARACTERS if has_cursor else 0
     open_string = _get_last_string(arguments).partition(_CURSOR)[0]
     if json_type != "string" and open_string.lstrip().startswith(tuple("[{(\"'")):

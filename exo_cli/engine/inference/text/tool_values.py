@@ -1,10 +1,14 @@
 """Decode the values of a tool's arguments, and coerce them to the tool's schema."""
 
 import ast
-import json
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from decimal import Decimal, InvalidOperation
 from typing import Any
+
+from exo_cli.engine.inference.text.exact_json import DECODER, WrittenNumber, encode_json
+from exo_cli.engine.inference.text.tool_literals import PYTHON_QUOTES, to_json
 
 _JSON_TYPES: Mapping[str, tuple[type, ...]] = {
     "array": (list,),
@@ -78,13 +82,19 @@ def _has_json_type(value: Any, json_type: str) -> bool:
 def _convert_type(value: Any, json_type: str) -> Any:
     """Convert `value` to `json_type` if possible. The caller must check the result's type."""
     if json_type == "string":
-        return value if value is None else json.dumps(value, ensure_ascii=False)
+        if isinstance(value, WrittenNumber):
+            return value.text
+        return value if value is None else encode_json(value)
     if isinstance(value, str):
         try:
-            value = json.loads(value.lower() if json_type == "boolean" else value)
+            value = DECODER.decode(value.lower() if json_type == "boolean" else value)
         except (ValueError, RecursionError):
             return value
-    return int(value) if json_type == "integer" and isinstance(value, float) and value.is_integer() else value
+    if json_type == "integer" and isinstance(value, float) and value.is_integer():
+        with suppress(InvalidOperation):  # The exponent may be out of range.
+            exact = Decimal(encode_json(value))
+            return int(exact) if exact == exact.to_integral_value() else value
+    return value
 
 
 def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any], prefers_json: bool = False) -> Any:
@@ -102,8 +112,11 @@ def decode_typed_value(text: str, json_types: set[str], prefers_json: bool = Fal
     is_null = text in ("null", "None") and "null" in json_types
     if is_null or "string" not in json_types or (prefers_json and len(json_types) > 1):
         with suppress(ValueError):
-            return json.loads(text, strict=False)
-        if json_types:
-            with suppress(ValueError, SyntaxError):  # Some templates print values with Python's `str`.
+            value = DECODER.decode(text)
+            return text if isinstance(value, float) and not math.isfinite(value) else value
+        if json_types:  # Some templates print values with Python's `str`.
+            with suppress(ValueError):
+                return DECODER.decode(to_json(text, PYTHON_QUOTES))
+            with suppress(ValueError, SyntaxError):
                 return ast.literal_eval(text.strip())
     return text

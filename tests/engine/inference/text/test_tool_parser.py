@@ -31,7 +31,7 @@ PERSON = {"type": "object", "properties": {"age": {"type": "integer"}, "name": {
 )
 def test_values_are_coerced_to_schema_type(value, schema, expected):
     result = coerce_to_schema(value, schema, schema)
-    assert (result, type(result)) == (expected, type(expected))
+    assert repr(result) == repr(expected)
 
 
 def test_coercion_terminates_on_cyclic_schema():

@@ -6,6 +6,7 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers, create_output_parser
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 from tests.support.tool_calls import EVERY_FORMAT, create_parser, render_call, run_parser
 
 WRITE = Tool(name="write", parameters={"properties": {"text": {"type": "string"}, "n": {"type": "integer"}}})
@@ -52,6 +53,36 @@ def wrap(body):
 )
 def test_call_with_one_meaning_is_repaired(name, text, value):
     assert parse(text, name) == ("", [("write", {"text": value})], {"repaired"})
+
+
+NUMBERS = ["3.10", "1e3", "-0", "12e4567", "0.1234567890123456789012", "9007199254740993.0"]
+
+
+@pytest.mark.parametrize("name", EVERY_FORMAT)
+def test_number_for_a_string_parameter_keeps_its_text(name):
+    for number in NUMBERS:
+        text = render_call(name, "write", {"text": 987654}).replace("987654", number)
+        assert parse(text, name)[1] == [("write", {"text": number})]
+
+
+@pytest.mark.parametrize(
+    ("name", "schema", "written", "expected", "is_repaired"),
+    [
+        ("hermes", {"type": "string"}, "3.10", '"3.10"', True),
+        ("hermes", {"type": "string"}, "[3.10]", '"[3.10]"', True),
+        ("hermes", {"type": "array", "items": {"type": "string"}}, '"[3.10]"', '["3.10"]', True),
+        ("hermes", {"type": "number"}, "0.1234567890123456789012", "0.1234567890123456789012", False),
+        ("hermes", {"type": "integer"}, '"9007199254740993.0"', "9007199254740993", True),
+        ("hermes", {"type": "integer"}, "1.00000000000000000001", "1.00000000000000000001", False),
+        ("qwen3_coder", {}, "3.10", "3.10", False),
+        ("qwen3_coder", {}, "12e4567", '"12e4567"', False),
+        ("qwen3_coder", {"type": "array", "items": {"type": "string"}}, "['a', 3.10]", '["a", "3.10"]', True),
+    ],
+)
+def test_number_is_never_rounded(name, schema, written, expected, is_repaired):
+    parser = ToolCallParser("t", TOOL_FORMATS[name], [Tool(name="f", parameters={"properties": {"x": schema}})])
+    [call] = parser.parse(render_call(name, "f", {"x": 987654}).replace("987654", written))
+    assert (call.arguments, parser.issues["repaired"]) == (f'{{"x": {expected}}}', is_repaired)
 
 
 @pytest.mark.parametrize(
