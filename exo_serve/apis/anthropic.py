@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, JsonValue
@@ -98,9 +98,19 @@ class ResultBlock(RequestModel):
     is_error: bool = False
     cache_control: dict[str, JsonValue] | None = None
 
-    def to_parts(self) -> Parts:
-        """Return the content. Templates have no flag for a failure, so the text has to say it."""
+    @property
+    def loaded_tools(self) -> list[str]:
+        """The names of the tools that a tool search found."""
+        parts = () if isinstance(self.content, str) else (part.model_dump() for part in self.content)
+        return [str(part.get("tool_name")) for part in parts if part.get("type") == "tool_reference"]
+
+    def to_parts(self, definitions: Mapping[str, str]) -> Parts:
+        """Return the content, and the `definitions` of the tools that it loads.
+
+        Templates have no flag for a failure, so the text has to say it.
+        """
         parts = convert_content(self.content)
+        parts += [definitions[name] for name in self.loaded_tools if name in definitions]
         says_error = any(isinstance(part, str) and "error" in part[:64].lower() for part in parts)
         return ["Error:", *parts] if self.is_error and not says_error else parts
 
@@ -114,15 +124,15 @@ class Message(RequestModel):
     role: Literal["user", "assistant", "system", "developer"]
     content: str | list[AnyBlock] = ""
 
-    def to_node_messages(self, fallback: Fallback) -> list[JsonObject]:
+    @property
+    def results(self) -> list[ResultBlock]:
+        return [block for block in self.content if isinstance(block, ResultBlock)]
+
+    def to_node_messages(self, fallback: Fallback, definitions: Mapping[str, str]) -> list[JsonObject]:
         """Return this message in the node's format: one message per tool result, then one for the other blocks."""
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
-        results = [
-            build_tool_result(block.tool_use_id, block.to_parts())
-            for block in self.content
-            if isinstance(block, ResultBlock)
-        ]
+        results = [build_tool_result(block.tool_use_id, block.to_parts(definitions)) for block in self.results]
         reasoning = "".join(
             block.thinking or decode_reasoning(block.signature)
             for block in self.content
@@ -158,6 +168,7 @@ class Tool(RequestModel):
     description: str | None = None
     input_schema: dict[str, Any]
     strict: bool | None = None
+    defer_loading: bool | None = None
     # Accepted but ignored.
     eager_input_streaming: bool | None = None
     cache_control: dict[str, JsonValue] | None = None
@@ -209,8 +220,9 @@ class MessagesRequest(GenerationRequest):
         # An explicitly empty system prompt replaces the default of the template or preset.
         messages = [build_message("system", system)] if system or self.system in ("", []) else []
         fallbacks = choose_fallbacks([message.role for message in self.messages])
+        definitions = self._define_loaded_tools()
         for message, fallback in zip(self.messages, fallbacks, strict=True):
-            messages += message.to_node_messages(fallback)
+            messages += message.to_node_messages(fallback, definitions)
         sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
             top_k=self.top_k, max_tokens=self.max_tokens or None
         )
@@ -229,11 +241,24 @@ class MessagesRequest(GenerationRequest):
             stream_calls=bool(self.stream and self.tools) or None,
         )
         params |= build_template_params(None, self.chat_template_kwargs)
-        return NodeRequest(rpc.chat, [params | self._build_tool_params()])
+        return NodeRequest(rpc.chat, [params | self._build_tool_params(definitions)])
 
-    def _build_tool_params(self) -> JsonObject:
+    def _define_loaded_tools(self) -> dict[str, str]:
+        """Return the definition of each deferred tool that a tool result has loaded.
+
+        It belongs in that result: in the list of tools, it would invalidate the cache of the whole conversation.
+        """
+        loaded = {name for message in self.messages for result in message.results for name in result.loaded_tools}
+        return {
+            tool.name: json.dumps(build_tool(tool.name, tool.description, tool.input_schema), ensure_ascii=False)
+            for tool in self.tools or ()
+            if isinstance(tool, Tool) and tool.defer_loading and tool.name in loaded
+        }
+
+    def _build_tool_params(self, definitions: Mapping[str, str]) -> JsonObject:
         tools = [
             build_tool(tool.name, tool.description, tool.input_schema, strict=tool.strict)
+            | drop_none(deferred=tool.name in definitions or None)
             for tool in self.tools or ()
             if isinstance(tool, Tool)
         ]

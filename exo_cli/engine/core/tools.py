@@ -24,12 +24,14 @@ class Tool(FrozenModel):
     """A tool that a model may call.
 
     `parameters` is the JSON schema of its arguments. With `strict`, every call is guaranteed to match it.
+    A `deferred` tool is defined in a message, so that adding it does not change the start of the prompt.
     """
 
     name: ToolName
     description: str = ""
     parameters: dict[str, object] = Field(default_factory=dict)
     strict: Literal[True] | None = Field(default=None, exclude_if=lambda value: value is None)
+    deferred: Literal[True] | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class ToolParams(FrozenModel):
@@ -49,7 +51,12 @@ class ToolParams(FrozenModel):
 
     @property
     def enabled_tools(self) -> tuple[Tool, ...]:
-        """The tools to include in the prompt, given `tool_choice`."""
+        """The tools that the model may call, given `tool_choice`."""
         if self.tool_choice in {"auto", "required"}:
             return self.tools
         return tuple(tool for tool in self.tools if tool.name == self.tool_choice)
+
+    @property
+    def listed_tools(self) -> tuple[Tool, ...]:
+        """The tools to list in the prompt. Without any, the model would not be told how to call one."""
+        return tuple(tool for tool in self.enabled_tools if not tool.deferred) or self.enabled_tools

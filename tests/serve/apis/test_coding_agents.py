@@ -186,3 +186,12 @@ async def test_responses_reasoning_survives_as_encrypted_content_alone(node, api
     kept = {"type": "reasoning", "encrypted_content": reasoning["encrypted_content"]}
     await stream(api, "/v1/responses", {**CODEX, "input": [*MESSAGES, kept, *others]})
     assert fake.requests[-1]["params"]["messages"][1]["reasoning"] == "so"
+
+
+async def test_loaded_tool_is_defined_in_the_search_result(node, api):
+    fake = node(chat=reply_with_events(STARTED, outcome={"item": CHAT_RESULT}))
+    found = {"type": "tool_result", "tool_use_id": "c1", "content": [{"type": "tool_reference", "tool_name": "trains"}]}
+    await stream(api, "/v1/messages", CLAUDE_CODE | {"messages": [{"role": "user", "content": [found]}]})
+    params = fake.requests[-1]["params"]
+    assert [tool.get("deferred") for tool in params["tools"]] == [None, True]
+    assert json.dumps(SCHEMA) in params["messages"][-1]["content"]

@@ -80,7 +80,7 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         template_params = inline_tools(request, get_tool_format)
         return formats.template.render(
             template_params.messages,
-            template_params.enabled_tools,
+            template_params.listed_tools,
             resolve_enable_thinking(params),
             reasoning_effort=template_params.reasoning_effort,
             template_kwargs=template_params.template_kwargs,

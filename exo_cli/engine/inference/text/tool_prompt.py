@@ -44,7 +44,7 @@ def inline_tools(params: ChatParams, get_tool_format: Callable[[], ToolCallForma
     has_tools = params.enabled_tools or any(message.calls or message.role == "tool" for message in params.messages)
     if not has_tools:
         return params
-    tool_format, tools = select_tool_format(params, get_tool_format()), params.enabled_tools
+    tool_format, tools = select_tool_format(params, get_tool_format()), params.listed_tools
     messages = list(_renumber_calls(params.messages, tool_format) if tool_format.call_id else params.messages)
     if tool_format.is_generic:
         messages = [_inline_message(message) for message in messages]
