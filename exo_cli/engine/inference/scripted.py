@@ -22,13 +22,16 @@ in `block hard`. A script has one directive per line; blank lines and lines star
     once FILE DIRECTIVE create FILE and run DIRECTIVE unless FILE exists, so that a restarted process skips it
 
     seats N             set the maximum number of concurrent requests (default 1)
+    record FILE         append each chat request to FILE as a line of JSON, prompt included
     on PHASE DIRECTIVE  run DIRECTIVE during connect, load, warmup, follow or stop
 
     request N:          start a section for the process's Nth request (from 1)
     turn N:             start a section for requests that offer tools and hold N - 1 tool results
+    after TEXT:         start a section for requests that offer tools and hold TEXT in a message; the latest TEXT wins
     rank N:             start a section for rank N only
     always:             return to the default section: all ranks, and requests without their own section
 
+Requests with a JSON schema skip the `turn` and `after` sections.
 A resumed request runs its directives from the start, without waits or side effects until it passes its checkpoint.
 """
 
@@ -112,22 +115,31 @@ class Directive:
 
 @dataclass(slots=True)
 class Script:
-    """One rank's directives, by request number (0 is the default), by turn and by phase."""
+    """One rank's directives, by request number (0 is the default), by turn, by cue text and by phase."""
 
     max_concurrent_requests: int = 1
+    recording: Path | None = None
     requests: dict[int, list[Directive]] = field(default_factory=dict[int, list[Directive]])
     turns: dict[int, list[Directive]] = field(default_factory=dict[int, list[Directive]])
+    cues: dict[str, list[Directive]] = field(default_factory=dict[str, list[Directive]])
     phases: dict[str, list[Directive]] = field(default_factory=dict[str, list[Directive]])
 
-    def request_directives(self, number: int, turn: int | None = None) -> list[Directive]:
+    def request_directives(self, number: int, params: ChatParams | ImageParams | None = None) -> list[Directive]:
+        if number in self.requests:
+            return self.requests[number]
         default = self.requests.get(0, [])
-        return self.requests.get(number, default if turn is None else self.turns.get(turn, default))
+        if not isinstance(params, ChatParams) or not params.enabled_tools or params.json_schema:
+            return default
+        text = "\n".join(message.content for message in params.messages)
+        if cues := [cue for cue in self.cues if cue in text]:
+            return self.cues[max(cues, key=text.rfind)]
+        return self.turns.get(1 + sum(message.role == "tool" for message in params.messages), default)
 
 
 def parse_script(lines: Iterable[str], rank: int) -> Script:
     """Parse the directives that apply to `rank`. Raises EngineError with the number of an invalid line."""
-    script, request, applies_to_rank = Script(), 0, True
-    sections = script.requests
+    script, applies_to_rank = Script(), True
+    directives = script.requests.setdefault(0, [])
     for number, raw in enumerate(lines, 1):
         line = raw.strip()
         if not line or line.startswith("#"):
@@ -135,7 +147,11 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
         try:
             if section := re.fullmatch(r"(request|turn|rank|always)(?:\s+(\d+))?\s*:", line):
                 request, applies_to_rank = _parse_section(section[1], section[2], rank)
-                sections = script.turns if section[1] == "turn" else script.requests
+                directives = (script.turns if section[1] == "turn" else script.requests).setdefault(request, [])
+            elif section := re.fullmatch(r"after\s+(.+):", line):
+                directives, applies_to_rank = script.cues.setdefault(section[1], []), True
+            elif line.startswith("record "):
+                script.recording = Path(line.removeprefix("record ").strip())
             elif line.startswith("seats "):
                 script.max_concurrent_requests = max(
                     1, int(_parse_number("seats", line.removeprefix("seats ").strip()))
@@ -150,7 +166,7 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
             else:
                 directive = _parse_directive(line)
                 if applies_to_rank:
-                    sections.setdefault(request, []).append(directive)
+                    directives.append(directive)
         except ValueError as error:
             raise EngineError(f"script line {number}: {error}", "bad_script") from error
     return script
@@ -317,10 +333,13 @@ class ScriptedEngine:
         """Schedule the directives for the next request. Counting tokens does not advance the script."""
         if isinstance(params, EmbeddingParams):
             raise EngineError("the scripted engine does not support embeddings", "unsupported")
+        if self._script.recording and isinstance(params, ChatParams):
+            with self._script.recording.open("a", encoding="utf-8") as file:
+                file.write(params.model_dump_json(exclude_defaults=True) + "\n")
         directives: Sequence[Directive] = ()
         if not (isinstance(params, ChatParams) and params.count_only):
             self._request_count += 1
-            directives = self._script.request_directives(self._request_count, _count_turn(params))
+            directives = self._script.request_directives(self._request_count, params)
         self._scheduler.add_task(task_id, self._generate(task_id, params, cancelled, directives))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -365,12 +384,6 @@ class ScriptedEngine:
         except _FinishedError as finished:
             if finished.reason == "cancelled":
                 raise OperationCancelledError(phase) from None
-
-
-def _count_turn(params: ChatParams | ImageParams) -> int | None:
-    if isinstance(params, ImageParams) or not params.enabled_tools:
-        return None
-    return 1 + sum(message.role == "tool" for message in params.messages)
 
 
 def _create_parser(task_id: str, params: ChatParams | ImageParams) -> OutputParser:

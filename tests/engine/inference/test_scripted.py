@@ -2,8 +2,10 @@
 
 import pytest
 
+from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.scripted import Directive, parse_script
+from tests.support.conversations import TOOL, make_conversation
 
 
 def test_sections_scope_directives_by_request_and_rank():
@@ -45,3 +47,10 @@ def test_nested_repeats_and_quoted_text_are_parsed():
 def test_syntax_error_reports_line_number(line):
     with pytest.raises(EngineError, match="script line 2: "):
         parse_script(["token fine", line], 0)
+
+
+def test_latest_cue_selects_the_section():
+    script = parse_script(["token none", "after Text0Z:", "token a", "after Text2Z:", "token b"], 0)
+    requests = [("uau", ()), ("ua", (TOOL,)), ("uau", (TOOL,))]
+    chats = (ChatParams(messages=make_conversation(shape), tools=tools) for shape, tools in requests)
+    assert [script.request_directives(1, chat)[0].text for chat in chats] == ["none", "a", "b"]
