@@ -38,6 +38,8 @@ class ServerContext:
     running: dict[str, Generation] = field(default_factory=dict[str, Generation])
     metrics: Metrics = field(default_factory=Metrics)
     responses: ResponseStore = field(default_factory=ResponseStore)
+    warnings: list[str] = field(default_factory=list[str])
+    """The warnings that responses have had, each with its model and only once."""
     is_stopping: bool = False
 
     def may_place(self, model: str) -> bool:

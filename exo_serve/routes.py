@@ -130,6 +130,14 @@ async def _generate(
                 _LOG.warning(
                     "warning: %s: dropped the %d oldest messages to fit the context", result.item["model"], count
                 )
+            if warning := result.item["usage"].get("warning"):
+                _log_warning_once(context, f"{result.item['model']}: {warning}")
+
+
+def _log_warning_once(context: ServerContext, warning: str) -> None:
+    if warning not in context.warnings:
+        context.warnings.append(warning)
+        _LOG.warning("warning: %s", warning)
 
 
 def _embedding_route(path: str, summary: str, body_type: type[embeddings.EmbeddingBody]) -> Route:

@@ -125,6 +125,11 @@ def join_delta_text(deltas: Sequence[ChoiceDelta], choice: int = 0, kind: str = 
     return "".join(delta.event["text"] for delta in deltas if delta.choice == choice and delta.event["type"] == kind)
 
 
+def format_warning(item: rpc.Generation) -> JsonObject:
+    """Return the field with which every API reports a result's warning, if it has one."""
+    return {"exo_warning": warning} if (warning := item["usage"].get("warning")) else {}
+
+
 def has_content(event: rpc.GenerationEvent) -> bool:
     """Whether an event has more than the logprobs of markers and tool calls, which belong to no text."""
     return event.get("text") != ""

@@ -36,6 +36,7 @@ from exo_serve.streaming import (
     ResponseSerializer,
     encode_sse,
     format_error_message,
+    format_warning,
     get_http_status,
     merge_content_blocks,
 )
@@ -348,13 +349,14 @@ class MessageSerializer(ResponseSerializer):
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         delta = _format_stop_reason(end, has_tool_calls=self._has_tool_calls)
+        usage = _format_final_usage(end.item["usage"])
         # Even an empty message needs one content block.
         start_events = self._start_block("chunk") if self._block_index < 0 else b""
         return (
             self._start_message(end.item["usage"])
             + start_events
             + self._close_block()
-            + _encode_event("message_delta", delta=delta, usage=_format_final_usage(end.item["usage"]))
+            + _encode_event("message_delta", delta=delta, usage=usage, **format_warning(end.item))
         )
 
     def serialize_done(self) -> bytes:
@@ -375,7 +377,7 @@ class MessageSerializer(ResponseSerializer):
         blocks = blocks or [_format_block({"type": "chunk", "text": ""})]
         stop_fields = _format_stop_reason(end, has_tool_calls=any(block["type"] == "call" for block in outputs))
         usage = _format_final_usage(end.item["usage"])
-        return {**self._common_fields, "content": blocks, **stop_fields, "usage": usage}
+        return {**self._common_fields, "content": blocks, **stop_fields, "usage": usage, **format_warning(end.item)}
 
     def _start_block(self, kind: _BlockType, call_id: str = "", name: str = "") -> bytes:
         stop_event, self._open_block_type = self._close_block(), kind

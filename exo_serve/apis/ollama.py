@@ -21,7 +21,7 @@ from exo_serve.apis.chat_types import (
 )
 from exo_serve.apis.openai import collect_logprobs
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
-from exo_serve.streaming import ResponseSerializer, format_error_message, join_delta_text, now_rfc3339
+from exo_serve.streaming import ResponseSerializer, format_error_message, format_warning, join_delta_text, now_rfc3339
 from exo_serve.validation import (
     RESEND_HISTORY,
     GenerationRequest,
@@ -252,4 +252,5 @@ def _format_stats(item: rpc.Generation) -> JsonObject:
         "eval_count": usage["tokens"],
         "eval_duration": total_ns - prefill_ns,
         **drop_none(exo_dropped_messages=item.get("dropped_messages")),
+        **format_warning(item),
     }

@@ -32,6 +32,7 @@ from exo_serve.streaming import (
     ResponseSerializer,
     encode_sse,
     format_error_message,
+    format_warning,
     get_http_status,
     join_delta_text,
     now_seconds,
@@ -183,7 +184,8 @@ class ChatSerializer(_ChoicesSerializer):
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         self._results.append(end)
-        return self._encode_chunk(end.choice, {}, _finish_reason(end, self._n_calls[end.choice]))
+        reason = _finish_reason(end, self._n_calls[end.choice])
+        return self._encode_chunk(end.choice, {}, reason, **format_warning(end.item))
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         choices = [
@@ -196,13 +198,20 @@ class ChatSerializer(_ChoicesSerializer):
             for end in sorted(ends, key=lambda end: end.choice)
         ]
         counts = aggregate_usage(ends, self._n_choices)
-        return {**self._common_fields, "object": "chat.completion", "choices": choices, "usage": counts}
+        response = {**self._common_fields, "object": "chat.completion", "choices": choices, "usage": counts}
+        return response | format_warning(ends[0].item)
 
     def _encode_chunk(
-        self, choice: int, delta: JsonObject, reason: str | None, logprobs: list[rpc.Logprob] | None = None
+        self,
+        choice: int,
+        delta: JsonObject,
+        reason: str | None,
+        logprobs: list[rpc.Logprob] | None = None,
+        **fields: object,
     ) -> bytes:
         return self._encode_choices(
-            [{"index": choice, "delta": delta, "logprobs": _format_chat_logprobs(logprobs), "finish_reason": reason}]
+            [{"index": choice, "delta": delta, "logprobs": _format_chat_logprobs(logprobs), "finish_reason": reason}],
+            **fields,
         )
 
 

@@ -35,6 +35,7 @@ from exo_serve.response_store import ResponseStore
 from exo_serve.streaming import (
     ResponseSerializer,
     encode_sse,
+    format_warning,
     get_http_status,
     has_content,
     merge_content_blocks,
@@ -529,6 +530,7 @@ class ResponsesApiSerializer(ResponseSerializer):
                 "output_tokens_details": {"reasoning_tokens": counts.get("reasoning_tokens", 0)},
                 "total_tokens": counts["prompt_tokens"] + counts["tokens"],
             },
+            **format_warning(item),
         }
 
     # -- events -------------------------------------------------------------------------------------------------------

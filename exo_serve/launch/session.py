@@ -59,7 +59,7 @@ def run_agent(host: Host, context: ServerContext, program: str, configure: Calla
             result = trio.run(_run, context, program, lambda url: configure(url, Path(directory)))
     finally:
         logger.removeHandler(errors)
-        for message in errors.messages:
+        for message in (*context.warnings, *errors.messages):
             host.console.info(f"warning: {message}")
     if isinstance(result, OSError):
         raise FailedError(f"cannot run {program}: {result.strerror}", f"{program} --version")

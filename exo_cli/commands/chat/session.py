@@ -56,6 +56,7 @@ class Conversation:
     pending_files: list[str] = field(default_factory=list[str])
     shows_reasoning: bool = True
     keep_alive_seconds: int | None = None
+    last_warning: str | None = None
     _deadline: float | None = None
 
     @property
@@ -312,6 +313,9 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
         writer.end()
     item = result["item"]
     writer.finish(item)
+    if (warning := item["usage"].get("warning")) and warning != conversation.last_warning:
+        conversation.last_warning = warning
+        host.console.info(f"warning: {warning}")
     if conversation.keep_alive_seconds is not None:
         set_keep_alive(host, client, item["instance_id"], conversation.keep_alive_seconds)
     try:

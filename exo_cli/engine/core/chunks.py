@@ -33,6 +33,7 @@ class Usage(FrozenModel):
     `reasoning_tokens` are part of `tokens`.
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
     `call_issues` counts the tool calls with each issue.
+    `warning` says why the response has no reasoning although the request asked for it.
     """
 
     prompt_tokens: int = 0
@@ -44,6 +45,7 @@ class Usage(FrozenModel):
     draft_tokens: int = Field(default=0, exclude_if=lambda value: not value)
     accepted_draft_tokens: int = Field(default=0, exclude_if=lambda value: not value)
     call_issues: dict[CallIssue, int] = Field(default_factory=dict, exclude_if=lambda value: not value)
+    warning: str | None = Field(default=None, exclude_if=lambda value: value is None)
     # Only for benchmark requests to a split model. None stands for a rank that cannot time its waits.
     ranks: tuple[RankTime | None, ...] = Field(default=(), exclude_if=lambda value: not value)
 

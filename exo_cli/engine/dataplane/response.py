@@ -110,6 +110,7 @@ class ResponseTracker:
             **frame.usage.model_dump(
                 include={"tokens", "reasoning_tokens", "draft_tokens", "accepted_draft_tokens", "call_issues"}
             ),
+            "warning": frame.usage.warning,
             "first_token_seconds": self._first_token_seconds,
             "seconds": now - self._started_at,
         }

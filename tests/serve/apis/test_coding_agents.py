@@ -195,3 +195,16 @@ async def test_loaded_tool_is_defined_in_the_search_result(node, api):
     params = fake.requests[-1]["params"]
     assert [tool.get("deferred") for tool in params["tools"]] == [None, True]
     assert json.dumps(SCHEMA) in params["messages"][-1]["content"]
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+@pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/v1/responses", "/api/chat"])
+async def test_warning_reaches_the_client_and_is_logged_once(node, api, caplog, path, is_streamed):
+    result = CHAT_RESULT | {"usage": CHAT_RESULT["usage"] | {"warning": "no reasoning"}}
+    node(chat=reply_with_events(STARTED, outcome={"item": result}))
+    key = "input" if path == "/v1/responses" else "messages"
+    body = {"model": "m", key: [{"role": "user", "content": "Hi"}], "stream": is_streamed}
+    for _ in range(2):
+        response = await api.request("POST", path, body)
+        assert b'"exo_warning":"no reasoning"' in response.data.replace(b'": "', b'":"')
+    assert caplog.text.count("no reasoning") == 1

@@ -372,6 +372,7 @@ class Request:
                 "seconds": seconds,
                 "reasoning_tokens": self._parser.reasoning_tokens,
                 "call_issues": self._parser.call_issues,
+                "warning": self._parser.warning,
                 "draft_tokens": sum(drafted for drafted, _ in self._draft_counts),
                 "accepted_draft_tokens": sum(accepted for _, accepted in self._draft_counts),
             }

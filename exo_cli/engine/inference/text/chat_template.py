@@ -251,7 +251,7 @@ def with_string_arguments(messages: list[dict[str, Any]]) -> list[dict[str, Any]
 def _to_template_message(message: ChatMessage, tool_names: Mapping[str, str]) -> dict[str, Any]:
     fields: dict[str, Any] = {"role": message.role, "content": message.content}
     if message.reasoning:
-        fields["reasoning_content"] = message.reasoning
+        fields["reasoning_content"] = fields["reasoning"] = message.reasoning
         if not (message.content and message.calls):
             # gpt-oss uses this key, and its template rejects a call that has both.
             fields["thinking"] = message.reasoning

@@ -201,6 +201,7 @@ class OutputParser:
         self._reasoning_budget: int | None = None
         self._end_of_reasoning: Choice | None = None
         self._is_over_budget = False
+        self._explain_missing_reasoning: Callable[[], str | None] = lambda: None
         self._markers, self._tool_parser = reasoning_markers, tool_parser
         self._parallel_tool_calls = parallel_tool_calls
         self._stop_filter = StopFilter(stops)
@@ -234,6 +235,15 @@ class OutputParser:
     def limit_reasoning(self, tokens: int, end_marker: str) -> None:
         """Force the model to emit `end_marker` once it has reasoned for `tokens` tokens."""
         self._reasoning_budget, self._end_of_reasoning, self._is_over_budget = tokens, Choice((end_marker,)), not tokens
+
+    def expect_reasoning(self, explain: Callable[[], str | None]) -> None:
+        """Note that the request asked for reasoning. If none comes, `explain` supplies the `warning`."""
+        self._explain_missing_reasoning = explain
+
+    @property
+    def warning(self) -> str | None:
+        """What a finished response lacks that the request asked for."""
+        return None if self.reasoning_tokens else self._explain_missing_reasoning()
 
     @property
     def constraint(self) -> Constraint | None:

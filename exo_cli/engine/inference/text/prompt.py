@@ -7,8 +7,10 @@ from typing import Protocol
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.answer_wrapper import add_answer_wrapper
 from exo_cli.engine.inference.text.chat_template import THINKING_VARIABLES, ChatTemplate
 from exo_cli.engine.inference.text.control_tokens import ControlTokens
+from exo_cli.engine.inference.text.default_system_prompt import find_default_system_prompt
 from exo_cli.engine.inference.text.infill import InfillFormat
 from exo_cli.engine.inference.text.json_schema import build_response_schema
 from exo_cli.engine.inference.text.output_parser import (
@@ -18,7 +20,8 @@ from exo_cli.engine.inference.text.output_parser import (
     create_output_parser,
     resolve_enable_thinking,
 )
-from exo_cli.engine.inference.text.reasoning_history import inline_reasoning
+from exo_cli.engine.inference.text.reasoning_history import inline_reasoning, preserve_reasoning
+from exo_cli.engine.inference.text.reasoning_warning import explain_missing_reasoning
 from exo_cli.engine.inference.text.tool_formats import detect_tool_format
 from exo_cli.engine.inference.text.tool_parser import ToolCallFormat
 from exo_cli.engine.inference.text.tool_prompt import inline_tools
@@ -75,19 +78,8 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     prefill = _get_prefill(params)
     get_tool_format = partial(detect_tool_format, formats.template)
     is_output_marker = partial(_is_output_marker, formats.reasoning_markers, get_tool_format)
-
-    def render(request: ChatParams, *, prefill: bool = False) -> str:
-        template_params = inline_tools(request, get_tool_format)
-        return formats.template.render(
-            template_params.messages,
-            template_params.listed_tools,
-            resolve_enable_thinking(params),
-            reasoning_effort=template_params.reasoning_effort,
-            template_kwargs=template_params.template_kwargs,
-            prefill=prefill,
-        )
-
-    escaped = formats.control_tokens.escape_request(params, is_output_marker)
+    render = partial(_render, formats)
+    escaped = preserve_reasoning(formats.control_tokens.escape_request(params, is_output_marker), formats.template)
     text = render(inline_reasoning(escaped, formats.reasoning_markers, render), prefill=bool(prefill))
     markers, prompt_end, content = formats.reasoning_markers, text[-MAX_MARKER_CHARACTERS:], prefill
     if prefill and markers:
@@ -100,14 +92,32 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         request_id,
         params,
         prompt_end,
-        markers,
+        add_answer_wrapper(markers, formats.template, escaped, render),
         get_tool_format,
         supports_grammar=formats.supports_grammar,
         prefill=content,
     )
     if markers and params.reasoning_budget is not None and formats.supports_grammar:
         parser.limit_reasoning(params.reasoning_budget, markers.end)
+    if params.think and not params.count_only:
+        parser.expect_reasoning(partial(explain_missing_reasoning, escaped, markers, render, has_prefill=bool(prefill)))
     return Prompt(text + forced_start, continues_text=bool(prefill)), parser
+
+
+def _render(formats: ModelFormats, params: ChatParams, *, prefill: bool = False) -> str:
+    template_params = inline_tools(
+        params,
+        partial(detect_tool_format, formats.template),
+        partial(find_default_system_prompt, params, partial(_render, formats)),
+    )
+    return formats.template.render(
+        template_params.messages,
+        template_params.listed_tools,
+        resolve_enable_thinking(params),
+        reasoning_effort=template_params.reasoning_effort,
+        template_kwargs=template_params.template_kwargs,
+        prefill=prefill,
+    )
 
 
 def _is_output_marker(

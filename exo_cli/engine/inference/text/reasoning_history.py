@@ -1,4 +1,4 @@
-"""Keep a model's reasoning between its tool calls, even if its chat template has no field for it."""
+"""Keep a model's earlier reasoning in the prompt: between its tool calls, and where it can, across user turns."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -6,9 +6,31 @@ from functools import partial
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
 
 _QUESTION, _REASONING, _RESULT = "exo0marker", "exo1marker", "exo2marker"
+_PRESERVING_VALUES = {
+    "preserve_thinking": True,
+    "preserved_thinking": True,
+    "keep_past_thinking": True,
+    "clear_thinking": False,
+    "drop_thinking": False,
+    "truncate_history_thinking": False,
+    "think_render_option": "all",
+}
+"""The template variables that keep the reasoning of earlier turns, and the values with which they do."""
+
+
+def preserve_reasoning(params: ChatParams, template: ChatTemplate) -> ChatParams:
+    """Make the template keep all reasoning if the request offers tools, unless the request sets that variable itself.
+
+    Otherwise each user message rewrites the turn before it, and an agent's long turn is prefilled again.
+    """
+    variables = {name: value for name, value in _PRESERVING_VALUES.items() if name in template.tool_source}
+    if not params.tools or not variables:
+        return params
+    return params.model_copy(update={"template_kwargs": variables | (params.template_kwargs or {})})
 
 
 def inline_reasoning(
@@ -16,12 +38,15 @@ def inline_reasoning(
 ) -> ChatParams:
     """Move the reasoning of the calls since the last user message into their content, if only that renders it.
 
+    Earlier calls are included if the template was told to keep reasoning.
     A template that removes reasoning from the content too, or adds an empty section of its own, is left alone.
     """
     if markers is None or markers.wrappers:  # Such a format wraps the content, so reasoning cannot go inside it.
         return params
     messages = list(params.messages)
     start = max((index for index, message in enumerate(messages) if message.role == "user"), default=0)
+    if any(item in _PRESERVING_VALUES.items() for item in (params.template_kwargs or {}).items()):
+        start = 0
     layouts = dict[bool, tuple[str, str] | None]()
     for index, message in enumerate(messages[start:], start):
         if message.calls and message.reasoning:

@@ -39,7 +39,11 @@ def select_tool_format(params: ChatParams, model_format: ToolCallFormat) -> Tool
     return GENERIC_FORMAT if needs_marker and not model_format.start else model_format
 
 
-def inline_tools(params: ChatParams, get_tool_format: Callable[[], ToolCallFormat]) -> ChatParams:
+def inline_tools(
+    params: ChatParams,
+    get_tool_format: Callable[[], ToolCallFormat],
+    get_default_system_prompt: Callable[[], str],
+) -> ChatParams:
     """Return the request to render. The generic format turns tools, calls and results into plain messages."""
     has_tools = params.enabled_tools or any(message.calls or message.role == "tool" for message in params.messages)
     if not has_tools:
@@ -52,8 +56,10 @@ def inline_tools(params: ChatParams, get_tool_format: Callable[[], ToolCallForma
         return params.model_copy(update={"messages": tuple(messages)})
     if tools:
         turns = (index for index, message in enumerate(messages) if message.role not in {"system", "developer"})
-        description = ChatMessage(role="system", content=_describe_tools(tools, tool_format))
-        messages.insert(next(turns, len(messages)), description)
+        position, description = next(turns, len(messages)), _describe_tools(tools, tool_format)
+        if position == 0:  # Our system message would replace the template's own.
+            description = f"{get_default_system_prompt()}\n\n{description}".lstrip()
+        messages.insert(position, ChatMessage(role="system", content=description))
     return params.model_copy(update={"messages": tuple(messages), "tools": ()})
 
 

@@ -172,3 +172,93 @@ def test_reasoning_of_the_current_calls_goes_in_the_content_if_only_that_renders
     prompt = prepare_prompt("t", ChatParams(messages=make_reasoned("uctauct")), tokenizer)[0].content
     assert expected in prompt.partition("Text4Z")[2]
     assert "<think>\nWhy1Z" not in prompt
+
+
+def make_default_source(default):
+    """Return a template whose `default` prompt a system message replaces, and which cannot render calls."""
+    head = "{% if messages[0].role != 'system' %}[system]" + default + ";{% endif %}"
+    return "{# </think> #}" + head + make_source("m.content")
+
+
+SWITCHED_SOURCE = make_default_source("Be kind.{{ ' Use <think></think>, then <response></response>.' if thinking }}")
+
+
+def respond(tokenizer, text, shape="u", **fields):
+    """Return the content and the warning of a response that is generated character by character."""
+    _, parser = prepare_prompt("t", ChatParams(messages=make_conversation(shape), **fields), tokenizer)
+    deltas = [*(delta for character in text for delta in parser.feed(character, 1)), *parser.close(is_complete=True)]
+    return "".join(delta.text for delta in deltas if delta.kind == "text"), parser.warning
+
+
+def test_tools_follow_the_default_system_prompt(load):
+    tokenizer = load(SWITCHED_SOURCE)
+    assert render(tokenizer, tools=(TOOL,)).startswith("[system]Be kind.\n\nYou have access")
+    assert render(tokenizer, tools=(TOOL,), think=True).startswith("[system]Be kind. Use <think>")
+    assert "Be kind" not in render(tokenizer, "su", tools=(TOOL,))
+    assert render(load(make_source("m.content")), tools=(TOOL,)).startswith("[system]You have access")
+
+
+def test_deferred_tool_does_not_change_the_prompt(load):
+    tokenizer, deferred = load(), TOOL.model_copy(update={"name": "trains", "deferred": True})
+    assert render(tokenizer, tools=(deferred, TOOL)) == render(tokenizer, tools=(TOOL,))
+    assert "trains" in render(tokenizer, tools=(deferred, TOOL), tool_choice="trains")
+
+
+@pytest.mark.parametrize(
+    ("source", "think", "text", "expected"),
+    [
+        (SWITCHED_SOURCE, True, "<think>So</think><response>Paris</response>", "Paris"),
+        (SWITCHED_SOURCE, True, "<response>a</response> b</response>", "a</response> b"),
+        (SWITCHED_SOURCE, None, "<response>Paris</response>", "<response>Paris</response>"),
+        (make_source("m.content.split('</think>')[-1].split('<answer>')[-1]"), None, "<answer>a</answer>", "a"),
+        ("{# </think> <response> #}" + make_source(), True, "<response>a</response>", "<response>a</response>"),
+        (make_source("('all: ' if m.role == 'assistant') ~ m.content"), None, "all: Paris", "Paris"),
+    ],
+)
+def test_wrapper_is_not_content_if_the_template_uses_it(load, source, think, text, expected):
+    assert respond(load(source), text, think=think)[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "shape", "fields", "cause"),
+    [
+        (make_source(), "u", {}, "does not reason"),
+        (SWITCHED_SOURCE, "su", {}, "when there is a system message"),
+        (make_default_source("Use <think></think>."), "su", {}, "when there is a system message"),
+        (SWITCHED_SOURCE, "u", {"json_schema": "{}"}, "JSON schema"),
+        (SWITCHED_SOURCE, "u", {"tools": (TOOL,), "tool_choice": "required"}, "forced tool call"),
+        (SWITCHED_SOURCE, "ua", {}, "continues an assistant message"),
+        (make_source() + "<think></think>", "u", {}, "turns it off for this request"),
+    ],
+)
+def test_impossible_reasoning_gets_a_warning(load, source, shape, fields, cause):
+    tokenizer = load(source)
+    assert cause in respond(tokenizer, "", shape, think=True, **fields)[1]
+    assert respond(tokenizer, "", shape, **fields)[1] is None
+
+
+def test_possible_reasoning_gets_no_warning(load):
+    tokenizer = load(SWITCHED_SOURCE)
+    assert respond(tokenizer, "Paris", think=True) == ("Paris", None)
+    assert respond(tokenizer, "<think>So</think>Paris", "su", think=True) == ("Paris", None)
+
+
+@pytest.mark.parametrize(
+    ("condition", "off"),
+    [("preserve_thinking", {"preserve_thinking": False}), ("clear_thinking is false", {"clear_thinking": True})],
+)
+@pytest.mark.parametrize("kept", ["m.reasoning_content ~ m.content", "m.content"])
+def test_new_user_turn_keeps_the_reasoning_of_an_agent(load, condition, off, kept):
+    is_current = "'user' not in messages[loop.index:] | map(attribute='role')"
+    call = "('<tool_call>' ~ m.tool_calls[0].function | tojson ~ '</tool_call>' if m.tool_calls)"
+    tokenizer = load(
+        make_source(f"({kept} if {condition} or {is_current} else m.content.split('</think>')[-1]) ~ {call}")
+    )
+
+    def render_reasoned(shape, **fields):
+        return prepare_prompt("t", ChatParams(messages=make_reasoned(shape), **fields), tokenizer)[0].content
+
+    earlier, later = (render_reasoned(shape, tools=(TOOL,)) for shape in ("uct", "uctau"))
+    assert "Why1Z" in earlier
+    assert later.startswith(earlier)
+    assert "Why1Z" not in render_reasoned("uctau") + render_reasoned("uctau", tools=(TOOL,), template_kwargs=off)

@@ -695,6 +695,7 @@ class Usage(TypedDict):
 
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
     `call_issues` counts the tool calls that were repaired, unknown_tool, malformed, truncated or unconstrained.
+    `warning` says why the response has no reasoning although the request asked for it.
     """
 
     prompt_tokens: int
@@ -706,6 +707,7 @@ class Usage(TypedDict):
     draft_tokens: NotRequired[int]
     accepted_draft_tokens: NotRequired[int]
     call_issues: NotRequired[dict[str, int]]
+    warning: NotRequired[str]
     ranks: NotRequired[list[RankTime | None]]
 
 

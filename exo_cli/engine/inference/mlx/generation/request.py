@@ -208,6 +208,7 @@ class Request:
             tokens=self._num_generated,
             reasoning_tokens=self._parser.reasoning_tokens,
             call_issues=self._parser.call_issues,
+            warning=self._parser.warning,
             draft_tokens=self.draft_tokens,
             accepted_draft_tokens=self.accepted_draft_tokens,
             first_token_seconds=self._first_token_seconds,

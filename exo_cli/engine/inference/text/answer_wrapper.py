@@ -1,0 +1,56 @@
+"""Detect the text that a chat template has a model write around its answer, which is not content."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache
+
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.chat_template import ChatTemplate
+from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
+
+_TAGS = (("<response>", "</response>"), ("<answer>", "</answer>"))
+_QUESTION, _ANSWER = ChatMessage(role="user", content="exo0marker"), ChatMessage(role="assistant", content="exo1marker")
+
+
+def add_answer_wrapper(
+    markers: ReasoningMarkers | None, template: ChatTemplate, params: ChatParams, render: Callable[[ChatParams], str]
+) -> ReasoningMarkers | None:
+    """Return the markers for the parser of this request's response."""
+    if markers is None:
+        header = _find_answer_header(template)
+        return ReasoningMarkers(openers=(header,)) if header else None
+    for opener, closer in _TAGS:
+        if opener in template.source and _uses_tags(opener, closer, params, render):
+            return replace(markers, openers=(*markers.openers, opener), closers=(*markers.closers, closer))
+    return markers
+
+
+def _uses_tags(opener: str, closer: str, params: ChatParams, render: Callable[[ChatParams], str]) -> bool:
+    """Whether the template asks for the tags, writes them around an earlier answer, or removes them from one.
+
+    They are ordinary text, so they stay content otherwise. Granite asks for them only if it is to reason.
+    """
+    first = params.messages[0]
+    system = [ChatMessage(role="system", content="exo2marker")] if first.role in ("system", "developer") else []
+
+    def has_opener(answer: str) -> bool:
+        messages = (*system, _QUESTION, ChatMessage(role="assistant", content=answer), _QUESTION)
+        return opener in render(params.model_copy(update={"messages": messages}))
+
+    with suppress(EngineError):
+        return has_opener(_ANSWER.content) or not has_opener(f"{opener}{_ANSWER.content}{closer}")
+    return False
+
+
+@lru_cache(1)
+def _find_answer_header(template: ChatTemplate) -> str:
+    """Return what an earlier answer has between the generation prompt and its content, such as a recipient."""
+    with suppress(EngineError):
+        generation_prompt = template.render([_QUESTION]).partition(_QUESTION.content)[2]
+        history = template.render([_QUESTION, _ANSWER, _QUESTION]).partition(_QUESTION.content)[2]
+        start, has_answer, _ = history.partition(_ANSWER.content)
+        if has_answer and generation_prompt and start.startswith(generation_prompt):
+            return start.removeprefix(generation_prompt).lstrip()
+    return ""

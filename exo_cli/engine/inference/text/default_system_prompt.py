@@ -1,0 +1,28 @@
+"""Find the system prompt that a chat template writes when a conversation has none."""
+
+from collections.abc import Callable
+from os.path import commonprefix
+
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference import EngineError
+
+_SYSTEM, _QUESTION = ChatMessage(role="system", content="exo0marker"), ChatMessage(role="user", content="exo1marker")
+
+
+def find_default_system_prompt(params: ChatParams, render: Callable[[ChatParams], str]) -> str:
+    """Return the text that a system message would replace. It can depend on the date and the request's options."""
+
+    def render_head(*messages: ChatMessage) -> str:
+        return render(params.model_copy(update={"messages": messages, "tools": ()})).partition(_QUESTION.content)[0]
+
+    try:
+        head = render_head(_QUESTION)
+        before, has_system, after = render_head(_SYSTEM, _QUESTION).partition(_SYSTEM.content)
+    except EngineError:
+        return ""
+    if not has_system or not head.startswith(before):
+        return ""
+    text = head.removeprefix(before)
+    suffix = commonprefix((text[::-1], after[::-1]))[::-1]  # noqa: RUF071  # text, not paths
+    text = text.removesuffix(suffix).strip()
+    return text if " " in text else ""  # A single word is what remains of a marker.

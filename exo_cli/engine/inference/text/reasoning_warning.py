@@ -1,0 +1,55 @@
+"""Explain why a request that asked for reasoning got none."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
+
+_QUESTION = ChatMessage(role="user", content="exo0marker")
+
+
+def explain_missing_reasoning(
+    params: ChatParams, markers: ReasoningMarkers | None, render: Callable[[ChatParams], str], *, has_prefill: bool
+) -> str | None:
+    """Return a warning, or None if the model was free to reason and chose not to."""
+    if markers is None:
+        cause = "this model does not reason"
+    elif params.json_schema is not None:
+        cause = "a response with a JSON schema starts without it"
+    elif params.must_call:
+        cause = "a forced tool call starts without it"
+    elif has_prefill:
+        cause = "the response continues an assistant message"
+    elif not (cause := _find_template_cause(params, markers, render)):
+        return None
+    return f"reasoning was requested, but {cause}"
+
+
+def _find_template_cause(params: ChatParams, markers: ReasoningMarkers, render: Callable[[ChatParams], str]) -> str:
+    """Compare the request with a bare question, and name the first difference that stops the reasoning."""
+    bare = params.model_copy(update={"messages": (_QUESTION,), "tools": (), "template_kwargs": None})
+    with_system = params.messages[:1] if params.messages[0].role in ("system", "developer") else ()
+    variants = {
+        "when there is a system message": bare.model_copy(update={"messages": (*with_system, _QUESTION)}),
+        "when tools are offered": bare.model_copy(update={"tools": params.tools}),
+    }
+
+    def has_switch(request: ChatParams) -> bool:
+        return render(request) != render(request.model_copy(update={"think": False}))
+
+    def is_off(request: ChatParams) -> bool:
+        text = render(request).rstrip()
+        if text.endswith((markers.start, markers.end)) and not markers.message_start:
+            return text.endswith(markers.end)
+        if has_switch(bare):
+            return not has_switch(request)
+        # Without a switch, a template may ask for reasoning in its default system prompt.
+        return markers.start in render(bare) and markers.start not in text
+
+    with suppress(EngineError):
+        if is_off(params):
+            conditions = () if is_off(bare) else (text for text, request in variants.items() if is_off(request))
+            return f"the chat template turns it off {next(iter(conditions), 'for this request')}"
+    return ""
