@@ -14,6 +14,7 @@ from exo_cli.api import (
     Client,
     EndpointOption,
     ExoError,
+    Hint,
     Host,
     NotFoundError,
     UnavailableError,
@@ -104,9 +105,24 @@ def _run_session(host: Host, request: ModelRequest, arguments: Sequence[str]) ->
         backend = _describe_backend(host, name, context_tokens, _fetch_model_info(client, model, item))
         placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(item)}
         server = SessionContext(host.async_client(), aliases={name: model}, model=name, placement=placement)
-        return run_agent(
+        exit_code = run_agent(
             host, server, program, lambda url, folder: agent.configure(replace(backend, url=url), arguments, folder)
         )
+        _mention_saved_prefixes(host, client)  # An agent may clear the screen when it starts.
+        return exit_code
+
+
+def _mention_saved_prefixes(host: Host, client: Client) -> None:
+    """Suggest `--save-prefixes` after the first session on a node that lacks it."""
+    marker = host.paths.state / "save-prefixes-mentioned"
+    with suppress(ExoError, OSError):
+        if marker.exists() or "--save-prefixes" in client.call(rpc.node())["item"].get("options", ""):
+            return
+        marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        marker.touch()
+        verb = "start" if client.hello.get("solo") else "restart"
+        explanation = "keep conversations on disk, so that they are not prefilled again after a reload"
+        host.console.hint(Hint(f"exo node {verb} --save-prefixes 20GB", explanation))
 
 
 def _print_script(host: Host, request: ModelRequest, arguments: Sequence[str], api_key_file: Path | None) -> None:

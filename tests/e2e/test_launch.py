@@ -37,6 +37,7 @@ def test_launch_places_the_model_and_runs_the_agent(new_home, script, tmp_path):
     environment = {"PATH": path, "ANTHROPIC_API_KEY": "real", "http_proxy": f"http://127.0.0.1:{home.port + 3}"}
     result = home.exo("launch", "claude", "-m", "coder", "--", "-m", "a b", "--help", **environment)
     assert (result.code, result.out) == (42, "hello 65536 '' ['-m', 'a b', '--help']\n"), result
+    assert "exo node restart --save-prefixes" in result.err
     running = home.spawn("launch", "claude", "--context", 1000, "--", "--wait", PATH=path)
     running.wait_for_output("hello 65536")
     running.process.send_signal(signal.SIGINT)  # The agent decides what Ctrl-C does.
@@ -45,4 +46,5 @@ def test_launch_places_the_model_and_runs_the_agent(new_home, script, tmp_path):
     assert len(home.call("instances")["items"]) == 1
     result = home.exo("launch", "claude", "--", "--delete", home.program, PATH=path)
     assert result.out.startswith("hello"), "the model must be placed again"
+    assert "--save-prefixes" not in result.err
     assert [item["context_tokens"] for item in home.call("instances")["items"]] == [65536]
