@@ -108,7 +108,7 @@ def _prefix_digests(request: GenerationParams) -> list[bytes]:
     """Hash each message prefix of a conversation, shortest first."""
     if not isinstance(request, ChatParams):
         return []
-    hasher = blake2b(repr(request.enabled_tools).encode("utf-8", "replace"), digest_size=16)
+    hasher = blake2b(repr(request.listed_tools).encode("utf-8", "replace"), digest_size=16)
     digests = list[bytes]()
     for message in request.messages:
         hasher.update(message.model_dump_json().encode() + b"\n")
