@@ -1,6 +1,6 @@
 """`exo place`: place a model on the cluster and wait until every runner is ready."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Annotated, Any, cast
 
 import typer
@@ -138,12 +138,10 @@ def _show_plans(host: Host, reply: rpc.Placement) -> None:
     """Print a dry run: one plan's memory per node, or every candidate plan. JSON output has the full details."""
     if (items := reply.get("items")) is not None:
         _print_warnings(host, cast("rpc.Instance", reply))
-        if host.format in TABLE_FORMATS and not (host.console.on_terminal or host.fields):
-            # Scripts expect one row per strategy and node count, which is the first.
-            rows: dict[object, rpc.PlanOption] = {}
-            for entry in items:
-                rows.setdefault((entry.get("strategy"), entry.get("n_nodes")), entry)
-            reply = {**reply, "items": list(rows.values())}
+        if host.format in TABLE_FORMATS and host.console.on_terminal and not host.fields:
+            reply = {**reply, "items": [{**entry, "why_not": _give_verdict(entry)} for entry in items]}
+        elif host.format in TABLE_FORMATS and not host.fields:
+            reply = {**reply, "items": _select_script_rows(items)}
         host.show_list(views.PLACEMENT_OPTION, reply)
         if not any(entry.get("why_not") is None for entry in items):
             raise typer.Exit(ExitCode.INFEASIBLE)
@@ -156,6 +154,19 @@ def _show_plans(host: Host, reply: rpc.Placement) -> None:
         host.show_list(views.NODE_FIT, {"items": item.get("memory")})
         host.console.info(views.format_dry_run(host.with_names(item), reply.get("revision")))
         _print_pools(host, item)
+
+
+def _give_verdict(option: rpc.PlanOption) -> str | None:
+    return "chosen" if option.get("is_chosen") else option.get("why_not") or option.get("lost_because")
+
+
+def _select_script_rows(options: Sequence[rpc.PlanOption]) -> list[rpc.PlanOption]:
+    """Keep what scripts expect: one row per strategy and node count, for the engine and format that come first."""
+    rows: dict[object, rpc.PlanOption] = {}
+    for option in options:
+        if all(option.get(key) == options[0].get(key) for key in ("model", "engine")):
+            rows.setdefault((option.get("strategy"), option.get("n_nodes")), option)
+    return list(rows.values())
 
 
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:

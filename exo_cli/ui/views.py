@@ -163,15 +163,13 @@ RESERVATIONS = Column(
 
 def _format_prediction(item: rpc.PlanOption) -> str:
     rate = item.get("tokens_per_second")
-    return (f"{rate:g}" if rate else format_cell(None)) + (" (auto)" if item.get("is_auto") else "")
+    if not rate:
+        return format_cell(None)
+    return f"{rate:g} (auto)" if item.get("is_auto") else f"{rate:g}"
 
 
 def _format_variant(item: rpc.PlanOption) -> str:
     return format_cell(item.get("engine")).partition(":")[0]
-
-
-def _format_verdict(item: rpc.PlanOption) -> str:
-    return "chosen" if item.get("is_chosen") else format_cell(item.get("lost_because"))
 
 
 def _format_links(item: rpc.PlanOption | rpc.Instance) -> str:
@@ -325,15 +323,14 @@ PLACEMENT_OPTION = RenamedKind(
     (
         Column("ENGINE", _format_variant, terminal_only=True, hides_if_empty=True),
         Column("STRATEGY", field_formatter("strategy")),
-        Column("NODES", field_formatter("n_nodes")),
+        Column("NODES", field_formatter("n_nodes"), role=Role.OPTIONAL),
         Column("PLACEMENT", field_formatter("nodes"), elastic=True, role=Role.NODE),
-        Column("LAYERS", format_layer_ranges),
+        Column("LAYERS", format_layer_ranges, role=Role.OPTIONAL),
         Column("CONTEXT", field_formatter("context_tokens")),
-        Column("REQUIRED", size_formatter("needed_bytes")),
-        Column("BLOCKER", field_formatter("why_not"), elastic=True, role=Role.MESSAGE),
-        Column("VERDICT", _format_verdict, elastic=True, role=Role.MESSAGE, terminal_only=True),
+        Column("REQUIRED", size_formatter("needed_bytes"), role=Role.OPTIONAL),
         Column("TOKENS/S", _format_prediction, terminal_only=True),
-        Column("LINKS", _format_links, elastic=True, terminal_only=True),
+        Column("LINKS", _format_links, role=Role.OPTIONAL, terminal_only=True, hides_if_empty=True),
+        Column("BLOCKER", field_formatter("why_not"), elastic=True, label="VERDICT", role=Role.MESSAGE),
     ),
 )
 

@@ -110,8 +110,9 @@ class StandInNode:
         decision = decide(state, command, command_id)
         if isinstance(decision, Rejection):
             return rejected_result(command_id, decision)
-        by = submission.by.model_copy(update={"command_id": command_id})
+        last_by = submission.by.model_copy(update={"command_id": command_id})
         for event in decision:
+            by = last_by if event is decision[-1] else submission.by
             self.records.append(Record(index=state.index + 1, term=state.term, at=_NOW, by=by, cause=None, event=event))
             apply(state, self.records[-1])
         result = {"command_id": command_id, "status": "committed", "index": state.index}

@@ -89,9 +89,14 @@ def choose_entry_format(
 
 def _choose_default_format(state: State, entry: CatalogEntry, engine: str, stored_ids: Collection[str]) -> FormatChoice:
     """Choose for a command that places nothing. What else runs at the moment must not change what it downloads."""
-    others = [each for each in state.instances.values() if each.model_card.model_id not in entry.model_ids]
     command = PlaceInstance(model_card=entry.card, engine=engine)
-    return choose_entry_format(without_instances(state, others), entry, command, stored_ids)
+    return choose_entry_format(without_other_models(state, entry.model_ids), entry, command, stored_ids)
+
+
+def without_other_models(state: State, model_ids: Collection[str]) -> State:
+    """Return the state as it would be once the instances of all other models were evicted."""
+    others = [each for each in state.instances.values() if each.model_card.model_id not in model_ids]
+    return without_instances(state, others)
 
 
 async def add_related_formats(node: ModelHost, name: str, request: PlacementRequest) -> PlacementRequest:
@@ -130,7 +135,11 @@ def list_placed_ids(state: State) -> set[str]:
 
 
 async def resolve_catalog_name(
-    node: ModelHost, name: str, build_command: Callable[[ModelCard], Awaitable[PlaceInstance]] | None = None
+    node: ModelHost,
+    name: str,
+    build_command: Callable[[ModelCard], Awaitable[PlaceInstance]] | None = None,
+    *,
+    can_wait: bool = False,
 ) -> ResolvedName:
     """Return the full name of a catalog model's GGUF file if that is to be used, and otherwise `name`.
 
@@ -138,6 +147,7 @@ async def resolve_catalog_name(
 
     Args:
         build_command: Returns the request for a card. By default it has no options.
+        can_wait: Whether the request would wait for other models to become idle and be evicted.
     """
     if (entry := await find_entry(node, name)) is None:
         return ResolvedName(name)
@@ -146,6 +156,7 @@ async def resolve_catalog_name(
         choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, node.engine_name(None), stored_ids)
     else:
         command = await build_command(entry.card)
+        state = without_other_models(state, entry.model_ids) if can_wait else state
         choice = await trio.to_thread.run_sync(choose_entry_format, state, entry, command, stored_ids)
     return await _obtain_format(node, entry, choice, stored_ids)
 
@@ -183,7 +194,9 @@ async def resolve_stored_name(node: ModelHost, name: str) -> str:
         return name
     stored_ids = await _list_stored(node, entry, with_partial=True)
     if len(stored_ids) > 1:
-        stored_ids = [_choose_default_format(node.state, entry, node.engine_name(None), stored_ids).model_id]
+        state, engine = node.state.copy(), node.engine_name(None)
+        choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, engine, stored_ids)
+        stored_ids = [choice.model_id]
     return next((model_id for model_id in stored_ids if model_id != entry.repository), name)
 
 

@@ -1,18 +1,21 @@
 """The plans and refusals that the owners of typical households would expect."""
 
 import shlex
+from functools import partial
 
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.placement import score
+from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.topology import LlamaRpcFacts
 from exo_cli.engine.rpc.recommendations import Recommender
 from exo_cli.engine.store.catalogue import load_catalog
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, prepare_instance
 from tests.support import stand_in_node
-from tests.support.households import HOUSEHOLDS, make_gpu, make_household, make_pc
+from tests.support.builders import make_state
+from tests.support.households import HOUSEHOLDS, WIFI, make_gpu, make_household, make_mac, make_pc, with_speed
 from tests.support.stand_in_node import StandInNode
 
 
@@ -175,3 +178,48 @@ def test_launch_shrinks_the_cache_rather_than_leave_the_gpu():
     item = prepare_instance(Host(), None, ModelRequest(AGENTS["claude"], "llama3.2-3b-8bit"), [])
     assert (item["engine"], len(list_gpu_layers(item))) == ("mlx", 1)
     assert warnings[0].startswith("warning: 65536 tokens of context do not fit the GPU; using")
+
+
+# Other models
+
+
+def place_idle(node, model, **params):
+    instance = node.state.instances[node.place(model, **params)["item"]["instance_id"]]
+    node.state.runners |= make_state(runners=dict.fromkeys(instance.runner_ids, "Ready")).runners
+    return instance.instance_id
+
+
+def test_eviction_frees_more_than_a_few_tokens_for_the_stored_format():
+    repository = load_catalog()["qwen3-14b"].repository
+    node = StandInNode(HOUSEHOLDS["mac-24"](), stored_ids=[repository])
+    idle_id = place_idle(node, "qwen3-8b", context_tokens=12_000)
+    item = node.place("qwen3-14b", evict=True)["item"]
+    assert (item["model"], item["context_tokens"], item["evicted"]) == (repository, 32_768, [idle_id])
+
+
+def test_slightly_longer_context_is_not_worth_a_download():
+    entry = load_catalog()["mistral-small-24b"]
+    for stored_ids, expected in (((), entry.gguf), ([entry.repository], entry.repository)):
+        node = StandInNode(HOUSEHOLDS["mac-24"](), stored_ids=stored_ids)
+        assert node.place(entry.name, dry_run=True)["item"]["model"] == expected
+
+
+def test_small_gpu_is_not_added_to_a_faster_cpu():
+    state = make_household(with_speed(make_pc("pc", 64)), with_speed(make_mac("mac", 8, 20)), link=WIFI)
+    assert StandInNode(state).place("qwen3-14b", dry_run=True)["item"]["nodes"] == ["pc"]
+
+
+def test_busy_model_makes_place_take_another_format_and_a_request_wait(monkeypatch):
+    node = StandInNode(HOUSEHOLDS["nvidia-pc"]())
+    busy_id = place_idle(node, "qwen3-8b")
+    monkeypatch.setattr(stand_in_node, "decide", partial(decide, busy=[busy_id]))
+    with pytest.raises(InfeasibleError) as raised:
+        node.place("qwen3-4b", evict=True, again=True)
+    assert raised.value.details["in_use"] == [busy_id]
+    item = node.place("qwen3-4b", evict=True)["item"]
+    assert (item["engine"], "evicted" in item) == ("llamacpp", False)
+
+
+def test_hint_keeps_the_engine_that_was_asked_for():
+    error = refuse("mac-24", "qwen3-14b", engine="mlx", context_tokens=40_960, min_nodes=2)
+    assert error.hints[0].startswith("exo place qwen3-14b --engine mlx")

@@ -23,15 +23,15 @@ def place_params(command: PlaceInstance) -> dict[str, object]:
     }
 
 
-def format_place_command(command: PlaceInstance, name: str | None = None) -> str:
+def format_place_command(command: PlaceInstance, name: str | None = None, *, names_engine: bool = False) -> str:
     """Format a placement command as an `exo place` command line, by default for its own card.
 
-    A hint never repeats `--force`.
+    A hint never repeats `--force`, and omits an engine that every install has unless `names_engine` is set.
     """
     params = place_params(command) | {"force": None}
     if command.is_default_context:
         params["context_tokens"] = None
-    if command.engine == AUTO or not engine_profile(command.engine).is_optional:
+    if command.engine == AUTO or not (names_engine or engine_profile(command.engine).is_optional):
         del params["engine"]
     if command.layers is not None:
         shares = [f"{name}={count}" for name, count in zip(command.nodes, command.layers, strict=True)]

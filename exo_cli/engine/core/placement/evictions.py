@@ -8,9 +8,9 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.eligibility import least_recently_used
 from exo_cli.engine.core.placement.ledger import without_instances
-from exo_cli.engine.core.placement.pipeline import can_fit, choose_unfinished_plan, finish_plan
+from exo_cli.engine.core.placement.pipeline import can_fit, choose_unfinished_plan, finish_plan, list_context_lengths
 from exo_cli.engine.core.placement.plan import Plan, Scope
-from exo_cli.engine.core.placement.score import keeps_gpus
+from exo_cli.engine.core.placement.score import is_nearly_as_good
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 
@@ -32,16 +32,21 @@ def _select_evictions(
     state: State, command: PlaceInstance, idle: Sequence[Instance], scope: Scope
 ) -> tuple[tuple[Instance, ...], Plan | Rejection]:
     current = choose_unfinished_plan(state, command, scope)
-    if not idle or isinstance(current, Rejection) or (current.gpu_fraction == 1 and not current.missing_bytes):
+    if not idle or isinstance(current, Rejection) or _is_ideal(current):
         return (), current
     best = choose_unfinished_plan(without_instances(state, idle), command, scope)
     if isinstance(best, Rejection) or best.missing_bytes:
         return (), current if command.force else best
-    # A model that could run from RAM must get nearly as much of the GPUs as it would after all evictions.
-    if keeps_gpus(current, best):
+    # Fitting is not enough: a model could run from RAM, or with a few tokens of context.
+    if is_nearly_as_good(current, best):
         return (), current
     evicted = _find_needed_evictions(state, idle, best)
     return evicted, choose_unfinished_plan(without_instances(state, evicted), command, scope)
+
+
+def _is_ideal(plan: Plan) -> bool:
+    has_context = plan.context_tokens == list_context_lengths(plan.problem.command)[-1]
+    return has_context and plan.gpu_fraction == 1 and not plan.missing_bytes
 
 
 def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -> tuple[Instance, ...]:
@@ -57,7 +62,7 @@ def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -
         if len(evicted) in (0, len(idle)):
             return bool(evicted)
         plan = choose_unfinished_plan(without_instances(state, evicted), command, scope)
-        return isinstance(plan, Plan) and keeps_gpus(plan, best)
+        return isinstance(plan, Plan) and is_nearly_as_good(plan, best)
 
     return find_minimal_evictions(idle, is_enough) or ()
 

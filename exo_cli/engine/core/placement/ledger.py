@@ -216,19 +216,22 @@ class Ledger:
     # What fits
 
     def budget(self, node_id: str, earlier: Iterable[Claim] = ()) -> Budget:
-        """Return what a shard may take on a node, after the `earlier` ranks of its instance have taken their part."""
+        """Return what a shard may take on a node, after the `earlier` claims have taken their part."""
         accounts, neighbors = self._get_accounts(node_id), self.neighbors(node_id)
         if node_id not in self._budgets:
             usable = {pool: account.memory.usable_bytes for pool, account in accounts.items()}
             if (allowance := self._find_allowance(node_id)) is not None:
                 usable[NODE_LIMIT] = max(0, allowance)
             self._budgets[node_id] = usable
-        if len(neighbors) == 1:
+        nearby = [claim for claim in earlier if claim.node_id in neighbors]
+        if not nearby:
             return self._budgets[node_id]
         budget, taken = dict(self._budgets[node_id]), Counter[str]()
-        for claim in earlier:
-            if claim.node_id in neighbors:
-                taken.update(self.list_charges(claim))
+        for claim in nearby:
+            charges = self.list_charges(claim)
+            taken.update(charges)
+            if claim.node_id == node_id:  # It also counts against the node's own limits.
+                budget = {pool: max(0, size - charges.get(pool, 0)) for pool, size in budget.items()}
         for pool, account in accounts.items():
             budget[pool] = max(0, min(budget[pool], account.unreserved_bytes - taken[pool]))
         return budget
@@ -252,7 +255,7 @@ class Ledger:
         return budgets
 
     def check(self, claims: Sequence[Claim]) -> list[list[Overcommitment]]:
-        """Return the pools that each of an instance's claims would exceed. It fits if all the lists are empty."""
+        """Return the pools that each claim would exceed after those before it. They fit if all the lists are empty."""
         results = list[list[Overcommitment]]()
         for rank, claim in enumerate(claims):
             budget, exceeded = self.budget(claim.node_id, claims[:rank]), list[Overcommitment]()

@@ -99,6 +99,27 @@ def _measure_change(candidate: Candidate) -> tuple[float, bool]:
     return plan.download_fraction, not is_same
 
 
+def _select_relying_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep the plans that rely on GPUs, unless each of them is slower than one on fewer nodes that does not."""
+    on_gpus = [candidate for candidate in candidates if candidate.plan.relies_on_gpus]
+    others = [candidate.plan for candidate in candidates if not candidate.plan.relies_on_gpus]
+
+    def is_worthwhile(plan: Plan) -> bool:
+        smaller = (other for other in others if len(other.shards) < len(plan.shards))
+        return all(plan.expected_seconds < other.expected_seconds for other in smaller)
+
+    return on_gpus if any(is_worthwhile(candidate.plan) for candidate in on_gpus) else list(candidates)
+
+
+def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep the plans with the longest context. Only twice the context is worth downloading another format."""
+    lengths = [min(candidate.plan.context_tokens, CONTEXT_DEFAULT) for candidate in candidates]
+    pairs = list(zip(candidates, lengths, strict=True))
+    longest_stored = max((length for candidate, length in pairs if candidate.is_stored), default=0)
+    needed = longest_stored if 2 * longest_stored > max(lengths) else max(lengths)
+    return [candidate for candidate, length in pairs if length >= needed]
+
+
 def _select_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the plans that are wholly on GPUs, unless all of them are far slower than one that is not.
 
@@ -206,8 +227,8 @@ CRITERIA = (
     Criterion("reads experts from disk", _least(lambda each: each.plan.mapped_bytes)),
     Criterion("has too short a context", _least(_has_tiny_context)),
     *_SAFEGUARDS,
-    Criterion("runs mostly on CPUs", _least(lambda each: not each.plan.relies_on_gpus)),
-    Criterion("has a shorter context", _least(lambda each: -min(each.plan.context_tokens, CONTEXT_DEFAULT))),
+    Criterion("runs mostly on CPUs", _select_relying_on_gpus),
+    Criterion("has a shorter context", _select_long_contexts),
     Criterion("runs partly on CPUs", _select_on_gpus),
     Criterion("changes more of the former layout", _least(_measure_change)),
     Criterion("is slower", _select_enough_nodes),
@@ -246,6 +267,7 @@ def keeps_safeguards(plan: Plan, baseline: Plan) -> bool:
     return not plan.missing_bytes and all(kept[-1] is candidate for kept in selections)
 
 
-def keeps_gpus(plan: Plan, baseline: Plan) -> bool:
-    """Return whether a plan fits, and has nearly as much of the model on GPUs as `baseline`."""
-    return not plan.missing_bytes and plan.gpu_fraction >= _MIN_GPU_RATIO * baseline.gpu_fraction
+def is_nearly_as_good(plan: Plan, baseline: Plan) -> bool:
+    """Return whether a plan fits, with nearly as much on GPUs as `baseline` and at least half its useful context."""
+    keeps_context = 2 * plan.context_tokens >= min(baseline.context_tokens, CONTEXT_DEFAULT)
+    return not plan.missing_bytes and keeps_context and plan.gpu_fraction >= _MIN_GPU_RATIO * baseline.gpu_fraction

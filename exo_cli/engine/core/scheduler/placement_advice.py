@@ -60,14 +60,18 @@ def suggest_alternative(state: State, request: PlacementRequest) -> Nearest | No
         return nearest
     for description, relaxed in _relax_constraints(request):
         if plan := plan_request(state, relaxed):
-            return _describe_change(description, relaxed, plan)
+            return _describe_change(description, request, relaxed, plan)
     for instance in sorted(state.instances.values(), key=_count_reserved_bytes)[:_MAX_DELETE_CANDIDATES]:
         if plan_request(without_instances(state, [instance]), request):
             description = f"it fits once {instance.instance_id} ({instance.served_card.model_id}) is deleted"
             return Nearest(what=description, command=f"exo delete {instance.instance_id}")
     mapped = request.amend(mmap_experts=True)
     plan = plan_request(state, mapped)
-    return _describe_change("with some experts left on disk, which is much slower", mapped, plan) if plan else None
+    return (
+        _describe_change("with some experts left on disk, which is much slower", request, mapped, plan)
+        if plan
+        else None
+    )
 
 
 def _relax_constraints(request: PlacementRequest) -> Iterator[tuple[str, PlacementRequest]]:
@@ -92,23 +96,33 @@ def _relax_constraints(request: PlacementRequest) -> Iterator[tuple[str, Placeme
         yield "as {model} ({size})", replace(request, formats=[substitute], name=None)
 
 
-def _format_command(request: PlacementRequest, plan: Plan) -> str:
+def _format_command(request: PlacementRequest, plan: Plan, *, changes_engine: bool = False) -> str:
     """Return the command line of a request that has this plan: by its catalog name, or else by the plan's files."""
-    command = plan.problem.command
+    command, requested = plan.problem.command, request.command.engine
+    has_choice = bool(request.name) or command.model_card.source == "gguf"
+    names_engine = changes_engine or (has_choice and requested == "mlx")
     if request.name:
-        command = copy_with(command, {"engine": request.command.engine})
-    return format_place_command(command, request.name)
+        command = copy_with(command, {"engine": requested})
+    return format_place_command(command, request.name, names_engine=names_engine)
 
 
-def _describe_change(description: str, request: PlacementRequest, plan: Plan) -> Nearest:
+def _describe_change(description: str, original: PlacementRequest, request: PlacementRequest, plan: Plan) -> Nearest:
     command, n_nodes = plan.problem.command, len(plan.shards)
     change = description.format(
-        nodes=", ".join(plan.node_ids) if n_nodes <= _MAX_NODES_LISTED else f"{n_nodes} nodes",
+        nodes=", ".join(_format_name(plan.problem.state.nodes[key].facts) for key in plan.node_ids)
+        if n_nodes <= _MAX_NODES_LISTED
+        else f"{n_nodes} nodes",
         engine=command.engine,
         model=command.model_card.model_id,
         size=format_bytes(command.model_card.storage_bytes),
     )
-    return Nearest(what=f"it fits {change}", command=_format_command(request, plan))
+    changes_engine = request.command.engine != original.command.engine
+    return Nearest(what=f"it fits {change}", command=_format_command(request, plan, changes_engine=changes_engine))
+
+
+def _format_name(facts: NodeFacts) -> str:
+    """Keep an untrusted node name on one short line."""
+    return " ".join(facts.name.split())[:40]
 
 
 def _count_reserved_bytes(instance: Instance) -> int:
@@ -217,9 +231,9 @@ def _assume(state: State, changes: Sequence[Callable[[NodeFacts], NodeFacts]]) -
 def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_SetupStep]:
     allowed = request.command.nodes or state.nodes
     servers = {key: node.facts for key, node in state.nodes.items() if key in allowed and not node.facts.is_client}
-    if names := ", ".join(facts.name for facts in servers.values() if not runs_on("llamacpp", facts)):
+    if names := ", ".join(_format_name(facts) for facts in servers.values() if not runs_on("llamacpp", facts)):
         yield _SetupStep(f"llama.cpp on {names}", install_hint("llamacpp"), _install_llamacpp)
-    if names := ", ".join(facts.name for facts in servers.values() if _enable_gpus(facts) != facts):
+    if names := ", ".join(_format_name(facts) for facts in servers.values() if _enable_gpus(facts) != facts):
         yield _SetupStep(f"a GPU build of llama.cpp on {names}", Hint("exo doctor", f"on {names}"), _enable_gpus)
     if len(servers) > 1 and (rejection := reject_rpc_nodes(state, list(servers))):
         yield _SetupStep("a split over llama.cpp's RPC", rejection.hint or "exo doctor", _enable_rpc, rejection.reason)

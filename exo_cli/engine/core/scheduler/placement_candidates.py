@@ -172,6 +172,8 @@ def _explain(state: State, plan: Plan, variant: Variant, winner: Outcome) -> str
         return "is not the split of --layers"
     if (command.strategy or "pipeline") not in (AUTO_STRATEGY, strategy) or winner.candidate is None:
         return f"needs --strategy {strategy}"
+    if plan.problem.is_auto and command.strategy != AUTO_STRATEGY:
+        return f"needs --strategy {AUTO_STRATEGY}"
     candidate = variant.to_candidate(state, plan)
     is_shorter = plan.context_tokens < winner.candidate.plan.context_tokens
     if is_shorter and choose_best([winner.candidate, candidate]) is candidate:  # It won until the default grew.

@@ -13,7 +13,7 @@ from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.placement.evictions import find_minimal_evictions
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT
-from exo_cli.engine.core.placement.score import keeps_gpus
+from exo_cli.engine.core.placement.score import is_nearly_as_good
 from exo_cli.engine.core.scheduler.placement_advice import add_advice
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, plan_request, refuse_request
 from exo_cli.engine.core.state import State, is_serving
@@ -118,7 +118,7 @@ def _select_evictions(
             and plan.problem.card.model_id == target.problem.card.model_id
             and plan.context_tokens >= min(target.context_tokens, CONTEXT_DEFAULT)
             and len(plan.shards) <= len(target.shards)
-            and keeps_gpus(plan, target)
+            and is_nearly_as_good(plan, target)
             and count_shared_hosts(plan) <= count_shared_hosts(target)
         )
 

@@ -37,6 +37,7 @@ from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.context_fit import fit_conversation
+from exo_cli.engine.rpc.handlers.placement_resolver import plan_in_thread
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.request_progress import RequestProgress
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
@@ -302,7 +303,7 @@ class _Generation:
                     if isinstance(frame, Finish):
                         is_finished = True
                         finish = response.finish(frame, trio.current_time())
-                        return _result_or_raise(self._node.state, finish, task_id, instance)
+                        return await _result_or_raise(self._node, finish, task_id, instance)
                     self._progress.add_frame(frame)
                     chunk = response.add_chunk(frame, trio.current_time())
                     if chunk is not None and (self._reports_progress or not isinstance(chunk, ProgressChunk)):
@@ -385,7 +386,9 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     return Hint(nearest.command, nearest.what) if is_partial else nearest.command
 
 
-def _result_or_raise(state: State, frame: Finish, task_id: str, instance: Instance) -> rpc.ItemResult[rpc.Generation]:
+async def _result_or_raise(
+    node: RpcContext, frame: Finish, task_id: str, instance: Instance
+) -> rpc.ItemResult[rpc.Generation]:
     model, instance_id = instance.served_card.model_id, instance.instance_id
     item: rpc.Generation = {
         "task_id": task_id,
@@ -407,7 +410,8 @@ def _result_or_raise(state: State, frame: Finish, task_id: str, instance: Instan
     if instance.engine == "mlx-embedding" and frame.code in {"context_overflow", "bad_request"}:
         raise UsageError(frame.error or frame.reason, "exo embed --help", code=frame.code, details=details)
     if frame.code == "context_overflow":
-        raise UsageError(frame.error or frame.reason, _overflow_hint(state, instance), code=frame.code, details=details)
+        advice = await plan_in_thread(node, _overflow_hint, instance)
+        raise UsageError(frame.error or frame.reason, advice, code=frame.code, details=details)
     if frame.code == "bad_template":
         hint = Hint("exo models search instruct", "or put a valid chat_template.jinja in the model's directory")
         raise UsageError(f"{model}: {frame.error}", hint, code=frame.code, details=details)

@@ -1,5 +1,6 @@
 """RPC handlers that place, delete and restart instances, and placement dry runs."""
 
+from collections.abc import Iterable
 from typing import TypeVar, cast
 
 import trio
@@ -15,7 +16,7 @@ from exo_cli.engine.core.errors import (
     UnavailableError,
     rejection_to_error,
 )
-from exo_cli.engine.core.events import By
+from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.health import describe_condition
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance, split_counts
@@ -68,6 +69,7 @@ from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
 from exo_cli.engine.rpc.handlers.placement_resolver import (
     PlacementResolver,
     ResolvedPlacement,
+    can_wait,
     check_same_files,
     plan_in_thread,
 )
@@ -204,16 +206,15 @@ def _explain_refusal(state: State, request: PlacementRequest, error: ExoError) -
     return add_advice(error, state, request)
 
 
-def _predict_side_effects(state: State, command: PlaceInstance) -> rpc.Empty:
-    """Return by how much a new instance would overcommit memory, and what it would evict."""
-    if not (command.force or command.evict) or find_existing_instance(state, command):
-        return {}
-    evicted, plan = choose_plan_with_evictions(state, command)
-    effects: dict[str, object] = {
-        "missing_bytes": plan.missing_bytes if isinstance(plan, Plan) else 0,
-        "evicted": [instance.instance_id for instance in evicted],
-    }
-    return cast("rpc.Empty", {key: value for key, value in effects.items() if value})
+def _predict_shortfall(state: State, command: PlaceInstance) -> int:
+    """Return the bytes by which a forced placement overcommits memory, or 0."""
+    plan = choose_plan_with_evictions(state, command)[1] if command.force else None
+    return plan.missing_bytes if isinstance(plan, Plan) else 0
+
+
+def _list_evicted(state: State, former_ids: Iterable[str]) -> list[str]:
+    tombstones = ((instance_id, state.endings.get(instance_id)) for instance_id in former_ids)
+    return [instance_id for instance_id, ending in tombstones if ending and ending.reason is DeleteReason.EVICTED]
 
 
 class InstanceHandlers:
@@ -270,6 +271,11 @@ class InstanceHandlers:
         try:
             item = await self._create(resolved)
         except InfeasibleError as error:
+            # The master knows of requests that are not in the log yet. Another variant may fit beside their instances.
+            if "in_use" in error.details and not can_wait(params):
+                plan = await plan_in_thread(self._node, plan_request, resolved.request.amend(evict=False))
+                if plan is not None:
+                    return await self.place({**params, "evict": False, "command_id": None}, None)
             raise await plan_in_thread(self._node, _explain_refusal, resolved.request, error) from None
         return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
 
@@ -289,7 +295,7 @@ class InstanceHandlers:
         if _unpinned_cards(requested) and self._may_have_peers() and not find_existing_instance(node.state, requested):
             requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
         command = await plan_in_thread(node, select_context, requested)
-        side_effects = await plan_in_thread(node, _predict_side_effects, command)
+        shortfall, former_ids = await plan_in_thread(node, _predict_shortfall, command), list(node.state.instances)
         storage_warning = await trio.to_thread.run_sync(node.store.describe_download_fallback, command.model_card)
         result = await self._submit_placement(requested, command, params)
         instance = self._get_placed_instance(result)
@@ -303,7 +309,11 @@ class InstanceHandlers:
         if storage_warning and instance.shard_on_node(node.node_id):
             item["storage_warning"] = storage_warning
         await plan_in_thread(node, _add_gpu_alternative, resolved.request, instance, item)
-        return {**item, **side_effects}
+        if shortfall:
+            item["missing_bytes"] = shortfall
+        if command.evict and (evicted := _list_evicted(node.state, former_ids)):
+            item["evicted"] = evicted
+        return item
 
     async def _update_keep_alive(
         self, item: rpc.Instance, command: PlaceInstance, params: rpc.PlaceParams
@@ -326,7 +336,8 @@ class InstanceHandlers:
             if not client_retries:
                 return command
             # Do not make the user wait for the digest of a model that does not fit.
-            if isinstance(plan := plan_with_evictions(self._node.state, command)[1], Rejection):
+            plan = (await plan_in_thread(self._node, plan_with_evictions, command))[1]
+            if isinstance(plan, Rejection):
                 raise rejection_to_error(plan) from None
             raise
 

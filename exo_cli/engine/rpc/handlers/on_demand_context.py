@@ -2,7 +2,7 @@
 
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
-from exo_cli.engine.core.placement.score import keeps_gpus
+from exo_cli.engine.core.placement.score import is_nearly_as_good
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, plan_request
 from exo_cli.engine.core.state import State
 
@@ -22,7 +22,7 @@ def select_shared_context(state: State, request: PlacementRequest, min_tokens: i
     headroom = min(1 << (min_tokens - 1).bit_length(), max_tokens) - min_tokens
     while shortest and headroom > 0:
         plan = plan_request(state, request.amend(context_tokens=min_tokens + headroom))
-        if plan and keeps_gpus(plan, shortest):
+        if plan and is_nearly_as_good(plan, shortest):
             return min_tokens + headroom
         headroom = headroom // 2 if headroom >= CONTEXT_STEP else 0
     return min_tokens

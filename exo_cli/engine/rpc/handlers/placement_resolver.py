@@ -49,11 +49,18 @@ from exo_cli.engine.core.scheduler.instances import (
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import (
     PlacementRequest,
+    Variant,
     choose_variant,
     plan_request,
 )
 from exo_cli.engine.core.state import State
-from exo_cli.engine.rpc.catalog_names import ResolvedName, add_related_formats, find_entry, resolve_catalog_name
+from exo_cli.engine.rpc.catalog_names import (
+    ResolvedName,
+    add_related_formats,
+    find_entry,
+    resolve_catalog_name,
+    without_other_models,
+)
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.presets import warning_field
@@ -161,11 +168,27 @@ class ResolvedPlacement(NamedTuple):
     preset: Preset | None = None
 
 
+def can_wait(params: rpc.PlaceParams) -> bool:
+    """Return whether a placement is for a request that queues until the models in its way are idle.
+
+    It must not settle for a worse engine or format, and download that, only because those models are busy now.
+    """
+    return bool(params.get("again") and params.get("evict"))
+
+
+def _choose_variant(state: State, request: PlacementRequest, params: rpc.PlaceParams) -> Variant:
+    if can_wait(params):
+        state = without_other_models(state, [request.command.model_card.model_id])
+    return choose_variant(state, request)
+
+
 def _find_better_format(state: State, resolved: ResolvedPlacement) -> str | None:
     """Return another format that fits, if the real files of the chosen one do not, unlike the catalog's estimate."""
     request = resolved.request
     if len(request.formats) == 1 or find_existing_instance(state, resolved.command):
         return None
+    if can_wait(resolved.params):
+        state = without_other_models(state, [resolved.command.model_card.model_id])
     if plan_request(state, replace(request, formats=request.formats[:1])):
         return None
     plan = plan_request(state, request)
@@ -242,7 +265,7 @@ class PlacementResolver:
             has_secret=self._node.secret is not None,
             capability=params.get("capability"),
         )
-        variant = await plan_in_thread(self._node, choose_variant, request)
+        variant = await plan_in_thread(self._node, _choose_variant, request, params)
         if variant.error:
             raise variant.error
         command = await self._check_models(variant.command, client_retries=bool(params.get("retry_hashing")))
@@ -299,7 +322,7 @@ class PlacementResolver:
             context_tokens = max(0, params.get("context_tokens") or 0) or None
             return command.model_copy(update={"draft": draft, "context_tokens": context_tokens})
 
-        return await resolve_catalog_name(self._node, name, build_command)
+        return await resolve_catalog_name(self._node, name, build_command, can_wait=can_wait(params))
 
     async def _resolve_draft(self, name: str | None, engine: str, target: ModelCard | None) -> Draft | None:
         """Resolve a draft source. A catalog name takes the format of the `target`, and is None without one."""

@@ -33,6 +33,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_item, instance_status
 from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PREFIX
 from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, ChatParams, GenerationParams, ImageParams
@@ -262,7 +263,7 @@ class RequestRouter:
         }
         try:
             if params.pop("context_is_minimum", False) and (min_tokens := params.pop("context_tokens", None)):
-                request = (await PlacementResolver(self._node).resolve(params)).request
+                request = PlacementRequest.for_command((await PlacementResolver(self._node).resolve(params)).command)
                 params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, request, min_tokens)
             return (await self._commands.place(params, None))["item"]
         except UnavailableError as error:

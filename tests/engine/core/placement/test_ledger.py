@@ -1,8 +1,10 @@
 """Memory that several nodes or both engines share is counted once."""
 
+import pytest
+
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import plan_placement
-from exo_cli.engine.core.placement.ledger import DEVICE_HEADROOM_BYTES, Ledger, node_memory
+from exo_cli.engine.core.placement.ledger import DEVICE_HEADROOM_BYTES, Claim, Ledger, node_memory
 from exo_cli.engine.core.topology import is_significant_change
 from tests.support.builders import make_card, make_instance, make_place_command, make_state
 from tests.support.machines import (
@@ -99,3 +101,10 @@ def test_only_a_large_change_on_a_card_is_logged():
     assert not is_significant_change(with_free(15), with_free(14.5))
     assert is_significant_change(with_free(15), with_free(13.5))
     assert is_significant_change(with_free(15), make_machine("a", 64))
+
+
+@pytest.mark.parametrize("limit", [{}, {"max_memory_bytes": 50 * GIB}])
+def test_claims_on_one_node_add_up(limit):
+    ledger = Ledger(make_state(nodes={"a": make_machine("a", 64, **limit)}))
+    size = (26 if limit else 31) * GIB
+    assert [bool(exceeded) for exceeded in ledger.check([Claim("a", size)] * 2)] == [False, True]

@@ -473,9 +473,9 @@ class PlanOption(TypedDict):
     """A candidate plan, or the reason (`why_not`) that a strategy or node count (null: every count) has none.
 
     The first item with a strategy and node count is the best one in the chosen format. `is_chosen` marks the plan that
-    `place` would use, and `lost_because` says of another that fits why it is not. `tokens_per_second` is the predicted
-    decode rate of one request, whose `speed_source` is `measured` or `estimated`. `is_auto` marks the choice of
-    `--strategy auto`.
+    a new instance would get, and `lost_because` says of another that fits why it is not. `tokens_per_second` is the
+    predicted decode rate of one request, whose `speed_source` is `measured` or `estimated`. `is_auto` marks the choice
+    of `--strategy auto`.
     """
 
     model: str
