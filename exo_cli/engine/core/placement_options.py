@@ -77,7 +77,7 @@ class EngineOptions:
         str | None,
         Option(
             "--draft",
-            "Speculative decoding: a small draft model, lookup (prompt lookup), mtp (the model's own head) or none.",
+            "Speculative decoding: a draft model or head, lookup (prompt lookup), mtp (the model's own head) or none.",
             metavar="MODEL",
             default_help="lookup on mlx",
             keywords=DRAFT_KEYWORDS,

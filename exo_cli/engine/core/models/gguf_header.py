@@ -249,7 +249,8 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     metadata = {key: value for key, value in metadata.items() if not (".attention." in key and value == 0)}
     heads = _require_positive_int(metadata, f"{architecture}.attention.head_count", 1)
     n_layers = _require_positive_int(metadata, f"{architecture}.block_count")
-    if n_layers > len(tensors):
+    # A file with only an MTP head declares the layers of its model too.
+    if n_layers > len(tensors) and not any(".nextn." in tensor.name for tensor in tensors):
         raise ValueError(f"the GGUF header declares {n_layers} layers but only {len(tensors)} tensors")
     bits = max(tensors, key=lambda tensor: tensor.size_bytes if tensor.name.startswith("blk.") else -1).type.bits
     return ModelCard(

@@ -6,14 +6,14 @@ that cannot be recognized is charged full attention.
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from exo_cli.engine.core.cards import ModelCard, parse_optional_size
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.families import FAMILIES, find_family
 from exo_cli.engine.core.models.gguf_header import Header, Tensor
 from exo_cli.engine.core.models.gguf_metadata import flag_all_but_every
-from exo_cli.engine.core.models.layout import GgufLayer, GgufLayout
+from exo_cli.engine.core.models.layout import DraftHead, GgufLayer, GgufLayout
 
 _LAYER_TENSOR = re.compile(r"blk\.(\d{1,5})\.(.+)")
 _EXPERT_TENSOR = re.compile(r"ffn_\w+_(ch)?exps\.")
@@ -50,6 +50,7 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         largest_tensor_bytes=max((tensor.size_bytes for each in by_layer for tensor in each.values()), default=0),
         activation_size=min(_MAX_SIZE, max(map(reader.count_activations, by_layer))),
         is_tied=bool(tied_bytes),
+        draft_head=reader.read_draft_head(by_layer, others),
     )
     return copy_with(card, {"gguf_layout": layout})
 
@@ -90,6 +91,26 @@ class _LayerReader:
             window=self._window if self._window and self._is_sliding[index] else None,
             state_size=min(_MAX_SIZE, self._count_state(tensors)) if is_recurrent else 0,
         )
+
+    def read_draft_head(self, layers: Sequence[Tensors], other_names: Collection[str]) -> DraftHead | None:
+        """Return the head that the file is, or the MTP layers that follow its model."""
+        card = self._card
+        if card.family in {"eagle3", "dflash"}:
+            inputs = self._metadata.get(f"{card.family}.target_layers")
+            is_dspark = "markov_w1.weight" in other_names
+            return DraftHead(
+                kind="eagle3" if card.family == "eagle3" else "dspark" if is_dspark else "dflash",
+                hidden_size=self._get_size("target_hidden_size") or card.hidden_size,
+                n_inputs=inputs[0] if isinstance(inputs, tuple) else 0,
+                last_input_layer=self._get_size("target_layers"),
+            )
+        if card.family == "gemma4-assistant":  # It attends to the model's caches.
+            return DraftHead(kind="mtp", hidden_size=self._get_size("embedding_length_out"))
+        mtp_layers = [tensors for tensors in layers[self._n_cached :] if "nextn.eh_proj.weight" in tensors]
+        if not mtp_layers:
+            return None
+        kv_size = min(_MAX_SIZE, sum(map(self._count_kv, mtp_layers)))
+        return DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=kv_size, is_whole_file=not layers[0])
 
     def _count_inactive(self, expert_bytes: int) -> int:
         n_experts, n_used = self._get_size("expert_count"), self._get_size("expert_used_count")

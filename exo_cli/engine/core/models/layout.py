@@ -1,7 +1,7 @@
 """The per-layer dimensions on a model card. Sizes count elements unless their name says bytes."""
 
 import math
-from typing import Annotated, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -143,6 +143,25 @@ class GgufLayer(FrozenModel):
     state_size: Size = 0
 
 
+class DraftHead(FrozenModel):
+    """Layers that draft tokens from a model's hidden states.
+
+    Attributes:
+        hidden_size: The width of the model that it was trained for.
+        n_inputs: How many of that model's layers it reads.
+        last_input_layer: The last of them, unless it reads the final hidden state.
+        kv_size: The cache elements per position of its MTP layers, which have a cache only while they draft.
+        is_whole_file: Whether the file holds only the head, and no model.
+    """
+
+    kind: Literal["mtp", "eagle3", "dflash", "dspark"]
+    hidden_size: Size
+    n_inputs: Size = 1
+    last_input_layer: Size = 0
+    kv_size: Size = 0
+    is_whole_file: bool = True
+
+
 class GgufLayout(FrozenModel):
     """A GGUF model's distinct layer types, for each layer an index into them, and its other weights.
 
@@ -152,6 +171,7 @@ class GgufLayout(FrozenModel):
         largest_tensor_bytes: The largest tensor of any layer. During prefill, a GPU copies such tensors from RAM.
         activation_size: The most intermediate values per token that any layer needs.
         is_tied: Whether the output head is that second copy.
+        draft_head: The head that the file is or contains. Absent before format 6.
     """
 
     specs: tuple[GgufLayer, ...] = Field(min_length=1, max_length=10_000)
@@ -161,6 +181,7 @@ class GgufLayout(FrozenModel):
     largest_tensor_bytes: Size
     activation_size: Size
     is_tied: bool = Field(default=False, exclude_if=lambda value: not value)
+    draft_head: DraftHead | None = omitted_if_unset(None)
 
     @model_validator(mode="after")
     def _check_pattern(self) -> Self:

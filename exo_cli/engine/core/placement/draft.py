@@ -4,6 +4,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.instance import Draft, Precision
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES
+from exo_cli.engine.core.placement.gguf_drafts import find_draft_head
 from exo_cli.engine.core.placement.memory import bits_per_weight
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, RuntimeMemory
 
@@ -23,10 +24,8 @@ def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str |
         return None
     if engine not in {"mlx", "llamacpp"}:
         return f"the {engine!a} engine does not support speculative decoding"
-    if draft == "mtp" and (engine != "mlx" or target.source == "gguf" or target.own_code):
-        return "mtp needs the mlx engine and a safetensors model without remote code"
-    if draft == "mtp" and target.family not in MTP_FAMILIES:
-        return f"mtp supports {', '.join(MTP_FAMILIES)}, but {target.model_id} has architecture {target.family!a}"
+    if draft == "mtp":
+        return _validate_mtp(target, engine)
     return None if isinstance(draft, str) else _validate_draft_model(target, draft, engine)
 
 
@@ -39,12 +38,27 @@ def estimate_mtp_bytes(card: ModelCard, *, on_cpu: bool, precision: Precision | 
     return int(element_bytes * n_weights) + cache_bytes + LIBRARY_BYTES * (not card.supports("vision"))
 
 
+def _validate_mtp(target: ModelCard, engine: str) -> str | None:
+    if engine == "llamacpp":
+        if find_draft_head(target, "mtp"):
+            return None
+        return f"found no MTP head in {target.model_id}; name a GGUF file that keeps it, or pass the head's own file"
+    if target.source == "gguf" or target.own_code:
+        return "on the mlx engine, mtp needs a safetensors model without remote code"
+    if target.family not in MTP_FAMILIES:
+        return f"mtp supports {', '.join(MTP_FAMILIES)}, but {target.model_id} has architecture {target.family!a}"
+    return None
+
+
 def _validate_draft_model(target: ModelCard, draft: ModelCard, engine: str) -> str | None:
     if draft.model_id == target.model_id:
         return f"{target.model_id} cannot be its own draft model"
     if abs(draft.vocab_size - target.vocab_size) > _MAX_VOCABULARY_PADDING:
         sizes = f"{draft.vocab_size} and {target.vocab_size} tokens"
         return f"{draft.model_id} and {target.model_id} have different vocabularies ({sizes})"
+    head = find_draft_head(target, draft)
+    if head and (head.hidden_size != target.hidden_size or head.last_input_layer > target.n_layers):
+        return f"{draft.model_id} is a draft head for a model of other dimensions than {target.model_id}"
     if draft.own_code:
         return f"{draft.model_id} requires remote code, which a draft model may not run"
     if engine == "mlx" and draft.source != "gguf" and draft.family not in ARCHITECTURES:

@@ -24,13 +24,17 @@ _GRAPH_LAYER_BYTES, _GRAPH_EXPERT_BYTES, _GRAPH_RECURRENT_BYTES = 44 << 10, 28 <
 
 @dataclass(frozen=True, slots=True)
 class GgufMemory:
-    """The memory of a model whose card has a `gguf_layout`, at one configuration of the server."""
+    """The memory of a model whose card has a `gguf_layout`, at one configuration of the server.
+
+    `n_snapshots` is how many earlier recurrent states each slot keeps, in order to reject the drafts of a head.
+    """
 
     card: ModelCard
     cache_tokens: int
     n_slots: int
     batch_tokens: int
     kv_bits: int | None = None
+    n_snapshots: int = 0
 
     @property
     def layout(self) -> GgufLayout:
@@ -43,7 +47,7 @@ class GgufMemory:
         if layer.window is not None:
             n_tokens = min(n_tokens, self.n_slots * layer.window + self.batch_tokens)
         n_tokens += -n_tokens % _CACHE_ALIGNMENT_TOKENS
-        return self._kv_bytes(layer, n_tokens) + 4 * self.n_slots * layer.state_size
+        return self._kv_bytes(layer, n_tokens) + 4 * self.n_slots * (1 + self.n_snapshots) * layer.state_size
 
     def _kv_bytes(self, layer: GgufLayer, n_tokens: int) -> int:
         return n_tokens * layer.kv_size * _KV_BLOCK_BYTES[self.kv_bits] // _KV_BLOCK_VALUES

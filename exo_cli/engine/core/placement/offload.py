@@ -16,6 +16,12 @@ from typing import NamedTuple
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device, DeviceReservation, OffloadPlan
 from exo_cli.engine.core.placement.engines import engine_profile
+from exo_cli.engine.core.placement.gguf_drafts import (
+    count_draft_tokens,
+    count_head_bytes,
+    count_verification_bytes,
+    find_draft_head,
+)
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory, count_rpc_graph_bytes
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 
@@ -151,6 +157,7 @@ class _Planner:
         self._stage, self._is_first = stage, stage is None or stage.is_first
         # The draft model of an instance from before format 5 has no layout.
         self._draft = draft if isinstance(draft := command.draft, ModelCard) and draft.gguf_layout else None
+        self._draft_head = find_draft_head(card, command.draft)
         self._on_gpu = self._size_model(card, on_gpu=True)
         self._layout = layout = self._on_gpu.layout
         # In a split, the head is moved to rank 0 by its name, which a tied head shares with the embeddings.
@@ -176,7 +183,8 @@ class _Planner:
         batch_tokens = self._settings.gpu_batch_tokens if is_large else CPU_BATCH_TOKENS
         cache_tokens = self._settings.n_contexts * self._context_tokens
         kv_bits = self._command.kv_bits if card is self._card else None  # A draft model's cache is not quantized.
-        return GgufMemory(card, cache_tokens, self._settings.n_slots, batch_tokens, kv_bits)
+        n_snapshots = count_draft_tokens(self._draft_head) if self._draft_head else 0
+        return GgufMemory(card, cache_tokens, self._settings.n_slots, batch_tokens, kv_bits, n_snapshots)
 
     def plan(self) -> Offload:
         devices = self._select_devices()
@@ -228,6 +236,8 @@ class _Planner:
             fixed_bytes += 0 if device.shares_ram else DEVICE_MARGIN_BYTES
             if position == 0 and self._is_first:
                 fixed_bytes += staging_bytes + self._count_companions(on_gpu=True)
+            if not parts:
+                fixed_bytes += self._count_own_head(on_gpu=True)
             count_bytes = partial(self._count_gpu_bytes, end, first_expert_layer)
             n_layers = bisect_right(range(1, end + 1), usable_bytes - fixed_bytes, key=count_bytes)
             if n_layers:
@@ -250,7 +260,23 @@ class _Planner:
         size = self._card.projector_bytes + PROJECTOR_WORKSPACE_BYTES if self._card.projector_bytes else 0
         if self._draft is not None:
             size += self._size_model(self._draft, on_gpu=on_gpu).resident_bytes()
+        if self._draft_head is not None and self._draft_head.is_whole_file:
+            size += count_head_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
         return size
+
+    def _count_own_head(self, *, on_gpu: bool) -> int:
+        """Return the buffers of the model's own MTP head, if it drafts. They go on the last GPU, or else in RAM."""
+        if self._draft_head is None or self._draft_head.is_whole_file:
+            return 0
+        return count_head_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
+
+    def _count_speculation_ram(self, *, on_gpu: bool) -> int:
+        """Return the RAM for drafting and verifying, besides the layers of a draft model."""
+        if self._command.draft in (None, "none"):
+            return 0
+        size = count_verification_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
+        size += self._draft.embedding_bytes if self._draft else 0
+        return size if on_gpu else size + self._count_own_head(on_gpu=False)
 
     def _count_ram(self, assignment: _Assignment, plan: OffloadPlan, checkpoint_bytes: int) -> int:
         """Return the RAM that the CPU's part of the model needs."""
@@ -264,7 +290,7 @@ class _Planner:
             return size + self._graph_bytes + (memory.compute_bytes(has_head=False) if assignment.first_layer else 0)
         size += (profile.vocab_token_bytes + 4 * plan.n_slots) * card.vocab_size
         size += 0 if on_gpu else self._count_companions(on_gpu=False)
-        size += self._draft.embedding_bytes if self._draft else 0
+        size += self._count_speculation_ram(on_gpu=on_gpu)
         size += memory.compute_bytes(has_head=not (on_gpu and self._has_gpu_head))
         size += plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
         return size + self._layout.input_bytes + (0 if self._has_gpu_head else self._layout.output_bytes)

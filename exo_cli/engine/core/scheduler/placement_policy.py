@@ -58,6 +58,12 @@ class ModelFormat:
             return False
         return self.card.projector_bytes is not None or bool(list_requantized_types(self.headers, native=True))
 
+    @property
+    def is_draft_head(self) -> bool:
+        """Whether a GGUF file only drafts for another model."""
+        layout = self.size_for("llamacpp").gguf_layout
+        return bool(layout and layout.draft_head and layout.draft_head.is_whole_file)
+
     def size_for(self, engine: str) -> ModelCard:
         """Return the card with the sizes that the model has in an engine."""
         if not self.headers or engine not in {"mlx", "llamacpp"}:
@@ -88,6 +94,9 @@ def resolve_command(
         InfeasibleError: the engine cannot run the model with these options.
         UsageError: the instance would lack `capability`.
     """
+    if model.is_draft_head:
+        name = quote(format_model_argument(model.card))
+        raise _unsupported(f"{model.card.model_id} is a draft head, not a model", f"exo place BASE_MODEL --draft {name}")
     command = copy_with(command, {"model_card": _size_model(state, model, command.engine)})
     command = _resolve_draft(state, command, draft)
     if command.adapter and (reason := validate_adapter(command.model_card, command.adapter, command.engine)):
@@ -131,7 +140,7 @@ def _size_model(state: State, model: ModelFormat, engine: str) -> ModelCard:
     if engine == "llamacpp" and card.source != "gguf":
         reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
         raise _unsupported(reason, f"{format_place_command(PlaceInstance(model_card=card))} --engine mlx")
-    if engine == "llamacpp":
+    if engine == "llamacpp" and not model.is_draft_head:
         _check_is_causal(model)
     return model.size_for(engine)
 
@@ -162,6 +171,9 @@ def _resolve_draft(state: State, command: PlaceInstance, model: ModelFormat | No
     if isinstance(draft := command.draft, ModelCard):
         if not draft.supports("completion"):
             raise _unsupported(f"--draft: {draft.model_id} does not generate text")
+        if model and model.is_draft_head and command.engine != "llamacpp":
+            hint = format_place_command(copy_with(command, {"engine": "llamacpp"}))
+            raise _unsupported(f"--draft: {draft.model_id} is a draft head, which needs the llamacpp engine", hint)
         draft = _size_model(state, model or ModelFormat(draft), command.engine)
     if reason := validate_draft(command.model_card, draft, command.engine):
         raise _unsupported(f"--draft: {reason}", format_place_command(copy_with(command, {"draft": None})))

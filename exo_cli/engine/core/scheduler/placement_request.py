@@ -16,6 +16,7 @@ from exo_cli.engine.core.placement.capability_match import dedicated_engine
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.engines import AUTO, runs_on
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
+from exo_cli.engine.core.placement.gguf_drafts import find_draft_head
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.refusal import reject_insufficient_memory
 from exo_cli.engine.core.placement.score import Candidate, choose_best, explain_loss
@@ -188,6 +189,10 @@ def _find_implied_engine(command: PlaceInstance) -> str | None:
     """Return the only engine that has one of a command's options, if there is such an option."""
     if command.mmap_experts:
         return "llamacpp"
-    has_mlx_draft = command.draft == "mtp" or (isinstance(command.draft, ModelCard) and command.draft.source != "gguf")
+    if command.draft == "mtp":
+        return "llamacpp" if command.model_card.source == "gguf" else "mlx"
+    if isinstance(command.draft, ModelCard) and find_draft_head(command.model_card, command.draft):
+        return "llamacpp"
+    has_mlx_draft = isinstance(command.draft, ModelCard) and command.draft.source != "gguf"
     has_mlx_split = command.strategy == "tensor" or command.transport == "rdma"
     return "mlx" if has_mlx_draft or has_mlx_split or command.adapter else None

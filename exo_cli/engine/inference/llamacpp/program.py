@@ -48,13 +48,16 @@ class ProgramBackend(Backend):
 
     def start(self, cancelled: Cancelled) -> None:
         environment = self._build_environment()
-        options = self._list_options(environment)
+        help_text = self._read_help(environment)
+        options = frozenset(re.findall(r"--[a-z][a-z0-9-]*", help_text))
         arguments = server_arguments(self.settings, options)
         _check_options(self._program, arguments, options)
+        if (draft_type := self.settings.draft_type) and draft_type not in help_text:
+            raise _draft_error(self._program, draft_type)
         argv = self._network.wrap_command([str(self._program), "--host", str(self._folder.socket_path), *arguments])
         self._process = process = ServerProcess("llama-server", argv, environment, self._folder.process_group)
         if not process.wait_until(self._is_healthy, cancelled):
-            raise load_error(self.settings.model_path.name, list(process.log), process.describe_exit())
+            raise load_error(self.settings.file_names, list(process.log), process.describe_exit())
         self._report_fallbacks(list(process.log))
         process.supervise(self._on_exit)
 
@@ -79,7 +82,7 @@ class ProgramBackend(Backend):
             environment["XDG_CONFIG_HOME"] = str(self._folder.path)
         return environment
 
-    def _list_options(self, environment: Mapping[str, str]) -> frozenset[str]:
+    def _read_help(self, environment: Mapping[str, str]) -> str:
         try:
             result = subprocess.run(
                 [self._program, "--help"],
@@ -98,7 +101,7 @@ class ProgramBackend(Backend):
             cause = result.stderr.strip().rpartition("\n")[2] or describe_exit_code(result.returncode)
             code = "load_failed" if result.returncode == -signal.SIGKILL else "no_backend"
             raise EngineError(f"cannot run {self._program}: {cause}", code)
-        return frozenset(re.findall(r"--[a-z][a-z0-9-]*", result.stdout))
+        return result.stdout
 
     def _is_healthy(self) -> bool:
         with suppress(ConnectionError):
@@ -106,12 +109,16 @@ class ProgramBackend(Backend):
         return False
 
 
+def _draft_error(program: Path, missing: str) -> EngineError:
+    reason = f"{program} is too old for --draft (it has no {missing})"
+    return EngineError(f"{reason}: update llama.cpp, or place the model without --draft", "no_backend")
+
+
 def _check_options(program: Path, arguments: list[str], options: frozenset[str]) -> None:
     """Raise EngineError if the build lacks an option that the plan needs."""
     missing = [argument for argument in arguments if argument.startswith("--") and argument not in options]
     if missing and all(option.startswith("--spec-") for option in missing) and options & VERSION_MARKERS:
-        reason = f"{program} is too old for --draft (it has no {missing[0]})"
-        raise EngineError(f"{reason}: update llama.cpp, or place the model without --draft", "no_backend")
+        raise _draft_error(program, missing[0])
     if missing or not options & VERSION_MARKERS:
         reason = f"{program} is unsupported (it has no {[*missing, min(VERSION_MARKERS)][0]})"
         remedy = f"install llama.cpp b{OLDEST_BUILD} or later, or start the node with --llama-server wheel"

@@ -14,6 +14,7 @@ _LOAD_FAILURES = (
     ("no_backend", r"invalid argument: -|error while handling argument|error while loading shared|not loaded: "),
     ("unsupported_model", r"unknown (model architecture|pre-tokenizer|tokenizer|projector)|invalid ggml type"),
     ("unsupported_model", r"cache type .* does not divide|cache (quantization )?requires|was requested, but this"),
+    ("unsupported_model", r"failed to create MTP context"),
     ("bad_model", r"missing tensor|tensor '.*' not found|wrong (shape|number of tensors|type|array length)"),
     ("bad_model", r"key not found|not within the file bounds|mismatch between text model|unable to find tensor"),
     ("bad_model", r"error loading model (hyperparameters|vocabulary)|invalid magic"),

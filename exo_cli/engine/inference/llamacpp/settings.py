@@ -7,13 +7,15 @@ from pathlib import Path
 
 from exo_cli.engine.core.devices import OffloadPlan
 from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.models.layout import DraftHead
 from exo_cli.engine.core.placement.engines import ENGINES
+from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count_draft_tokens, find_draft_head
 from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS
 from exo_cli.engine.inference import EngineError
 
 LOG_LEVEL_ERROR, _LOG_LEVEL_WARNING = 1, 2
-LOOKUP_NGRAM_TOKENS, LOOKUP_DRAFT_TOKENS = 5, 7
-MAX_DRAFT_TOKENS, MIN_DRAFT_PROBABILITY = 3, 0.6
+LOOKUP_NGRAM_TOKENS = 5
+_MIN_DRAFT_PROBABILITY = 0.6
 ALL_LAYERS = 99_999
 _GPU_LOGICAL_BATCH_TOKENS = 2048
 _CHECKPOINTS, _MIN_CHECKPOINTS_CONTEXT_TOKENS = 3, 16384
@@ -29,7 +31,7 @@ class ServerSettings:
         context_tokens: The most tokens of one request.
         gpu_layers: The layer count of each device, in layer order. None lets llama.cpp spread all over all devices.
         maps_file: Whether the weights are memory-mapped rather than read.
-        speculates: Whether prompt lookup is on, along with any draft model.
+        speculates: Whether prompt lookup is on, along with any draft model or head.
         rpc_endpoints: The RPC servers of the other ranks, as `host:port`.
         remote_layers: The layer count of each of their devices. These layers follow those of `gpu_layers`.
     """
@@ -46,6 +48,24 @@ class ServerSettings:
     projector_path: Path | None
     rpc_endpoints: tuple[str, ...] = ()
     remote_layers: tuple[int, ...] = ()
+    draft_head: DraftHead | None = None
+
+    @property
+    def file_names(self) -> str:
+        """The model and any draft file, for an error that either may have caused."""
+        return " with ".join(path.name for path in (self.model_path, self.draft_path) if path)
+
+    @property
+    def draft_type(self) -> str | None:
+        """llama.cpp's name for the source of drafts besides lookup."""
+        if self.draft_head is not None:
+            return f"draft-{self.draft_head.kind}"
+        return "draft-simple" if self.draft_path else None
+
+    @property
+    def min_draft_probability(self) -> float:
+        """The confidence below which a draft ends. A DSpark head without a confidence output refuses any."""
+        return 0.0 if self.draft_type == "draft-dspark" else _MIN_DRAFT_PROBABILITY
 
     @property
     def device_layers(self) -> dict[str, int]:
@@ -155,6 +175,7 @@ def plan_settings(
         projector_path=projector_path,
         rpc_endpoints=tuple(rpc_endpoints),
         remote_layers=remote_layers,
+        draft_head=find_draft_head(instance.model_card, instance.draft),
     )
 
 
@@ -227,19 +248,19 @@ def _device_values(settings: ServerSettings) -> dict[str, object]:
 
 
 def _speculation_values(settings: ServerSettings) -> dict[str, object]:
-    """Enable prompt lookup and any draft model. Only long matches and confident predictions become drafts."""
+    """Enable prompt lookup and any draft model or head. Only long matches and confident predictions become drafts."""
     values: dict[str, object] = {
         "--spec-type": "ngram-simple",
         "--spec-ngram-simple-size-n": LOOKUP_NGRAM_TOKENS,
         "--spec-ngram-simple-size-m": LOOKUP_DRAFT_TOKENS,
     }
-    if settings.draft_path is None:
+    if settings.draft_type is None:
         return values
     return values | {
-        "--spec-type": "ngram-simple,draft-simple",
+        "--spec-type": f"ngram-simple,{settings.draft_type}",
         "--spec-draft-model": settings.draft_path,
-        "--spec-draft-n-max": MAX_DRAFT_TOKENS,
-        "--spec-draft-p-min": MIN_DRAFT_PROBABILITY,
+        "--spec-draft-n-max": count_draft_tokens(settings.draft_head),
+        "--spec-draft-p-min": settings.min_draft_probability,
         "--spec-draft-threads": settings.threads,
         "--spec-draft-threads-batch": settings.threads,
         "--spec-draft-device": None if settings.gpu_layers is None else settings.first_device or "none",

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count_draft_tokens
 from exo_cli.engine.inference import Cancelled, EngineError
 from exo_cli.engine.inference.llamacpp import settings as constants
 from exo_cli.engine.inference.llamacpp.backend import Backend, ChunkCallback, Payload
@@ -46,7 +47,7 @@ class WheelBackend(Backend):
                 self._server = xllamacpp.Server(params)
         except RuntimeError as error:
             lines = log.read_text(errors="replace").splitlines()
-            raise load_error(self.settings.model_path.name, lines, str(error)) from error
+            raise load_error(self.settings.file_names, lines, str(error)) from error
         self._report_fallbacks(log.read_text(errors="replace").splitlines())
 
     def _stream_constrained(self, payload: Payload, on_chunk: ChunkCallback) -> None:
@@ -117,16 +118,17 @@ def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSet
     from xllamacpp import common_speculative_type
 
     lookup, draft = params.speculative.ngram_simple, params.speculative.draft
-    lookup.size_n, lookup.size_m = constants.LOOKUP_NGRAM_TOKENS, constants.LOOKUP_DRAFT_TOKENS
+    lookup.size_n, lookup.size_m = constants.LOOKUP_NGRAM_TOKENS, LOOKUP_DRAFT_TOKENS
     types = [common_speculative_type.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
-    if settings.draft_path is not None:
-        draft.mparams.path = str(settings.draft_path)
-        draft.n_max, draft.p_min = constants.MAX_DRAFT_TOKENS, constants.MIN_DRAFT_PROBABILITY
+    if settings.draft_type is not None:
+        draft.mparams.path = str(settings.draft_path or "")
+        draft.n_max, draft.p_min = count_draft_tokens(settings.draft_head), settings.min_draft_probability
         draft.cpuparams.n_threads = draft.cpuparams_batch.n_threads = settings.threads
         draft.n_gpu_layers = 0 if settings.gpu_layers == {} else constants.ALL_LAYERS
         if len(settings.gpu_layers or ()) > 1:  # Otherwise the main GPU applies to the draft model too.
             draft.devices = settings.first_device
-        types.append(common_speculative_type.COMMON_SPECULATIVE_TYPE_DRAFT_SIMPLE)
+        name = f"COMMON_SPECULATIVE_TYPE_{settings.draft_type.upper().replace('-', '_')}"
+        types.append(getattr(common_speculative_type, name))
     params.speculative.types = types
 
 

@@ -37,7 +37,7 @@ def test_options_select_the_engine_and_strategy(options, engine, strategy):
         ({"transport": "tls", "engine": "theirs"}, "requires the mlx or llamacpp engine", "--transport tls"),
         ({"transport": "rdma", "engine": "llamacpp"}, "the tensor strategy", "--strategy tensor --transport rdma"),
         ({"kv_bits": 8, "engine": "llamacpp"}, "not a multiple of 32", "--engine llamacpp"),
-        ({"draft": "mtp", "engine": "llamacpp"}, "mtp needs the mlx engine", "--engine llamacpp"),
+        ({"draft": "mtp", "engine": "llamacpp"}, "found no MTP head", "--engine llamacpp"),
         ({"kv_bits": 8, "engine": "mlx", "reschedule": False}, "cannot be quantized", " --no-reschedule"),
     ],
 )

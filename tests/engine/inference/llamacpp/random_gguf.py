@@ -98,3 +98,66 @@ def write_projector(path, *, hidden=64):
     metadata = {"general.type": "mmproj", "clip.has_vision_encoder": True, "clip.projector_type": "gemma3"}
     metadata |= {f"clip.vision.{name}": size for name, size in sizes.items()}
     return write_gguf(path, "clip", metadata, _random_tensors(shapes))
+
+
+def write_hybrid_model(path, *, parts=("model", "mtp"), hidden=64, context=512):
+    """Write a Qwen3.5 model of a recurrent and an attention layer, its MTP layer, or both."""
+    shared = {"attn_norm": (hidden,), "post_attention_norm": (hidden,), **_mlp_shapes(hidden)}
+    attention = shared | _attention_shapes(hidden, hidden) | {"attn_q": (2 * hidden, hidden)}
+    attention |= dict.fromkeys(("attn_q_norm", "attn_k_norm"), (_HEAD_DIM,))
+    recurrent = shared | {
+        "attn_qkv": (3 * _HEAD_DIM, hidden), "attn_gate": (_HEAD_DIM, hidden), "ssm_alpha": (1, hidden),
+        "ssm_beta": (1, hidden), "ssm_out": (hidden, _HEAD_DIM), "ssm_conv1d": (3 * _HEAD_DIM, 4),
+        "ssm_norm": (_HEAD_DIM,),
+    }  # fmt: skip
+    mtp = attention | {"nextn.eh_proj": (hidden, 2 * hidden), "nextn.enorm": (hidden,), "nextn.hnorm": (hidden,)}
+    layers = ({0: recurrent, 1: attention} if "model" in parts else {}) | ({2: mtp} if "mtp" in parts else {})
+    shapes = {"token_embd": (len(VOCAB), hidden), "output": (len(VOCAB), hidden), "output_norm": (hidden,)}
+    shapes |= {f"blk.{index}.{name}": shape for index, layer in layers.items() for name, shape in layer.items()}
+    extra = {"blk.0.ssm_a": np.full(1, -0.05, np.float32), "blk.0.ssm_dt.bias": np.ones(1, np.float32)}
+    keys = {
+        "block_count": 2 + ("mtp" in parts), "nextn_predict_layers": 1 if "mtp" in parts else None,
+        "full_attention_interval": 2, "rope.dimension_count": 32, "rope.dimension_sections": [6, 5, 5, 0],
+        "ssm.conv_kernel": 4, "ssm.inner_size": _HEAD_DIM, "ssm.state_size": _HEAD_DIM, "ssm.group_count": 1,
+        "ssm.time_step_rank": 1, "context_length": context,
+    }  # fmt: skip
+    return _write_ascii_file(path, "qwen35", hidden, keys, shapes, extra if "model" in parts else {})
+
+
+def write_draft_head(path, kind, *, hidden=64, target_layers=(0, 1, 1)):
+    """Write an EAGLE-3 or DFlash head of one layer, which borrows the embeddings and output head of its model."""
+    layer = {"attn_norm": (hidden,), "ffn_norm": (hidden,), **_mlp_shapes(hidden)}
+    shapes = {"fc": (hidden, len(target_layers) * hidden), "output_norm": (hidden,)}
+    keys = {"block_count": 1, "context_length": 512, "target_layers": list(target_layers)}
+    if kind == "eagle3":
+        layer |= _attention_shapes(hidden, 2 * hidden) | {"attn_norm_2": (hidden,)}
+        keys["target_hidden_size"] = hidden
+    else:
+        layer |= _attention_shapes(hidden, hidden) | dict.fromkeys(("attn_q_norm", "attn_k_norm"), (_HEAD_DIM,))
+        shapes["enc.output_norm"] = (hidden,)
+        keys["block_size"] = 8
+    shapes |= {f"blk.0.{name}": shape for name, shape in layer.items()}
+    return _write_ascii_file(path, kind, hidden, keys, shapes, {})
+
+
+def _mlp_shapes(hidden):
+    return dict.fromkeys(("ffn_gate", "ffn_up", "ffn_down"), (hidden, hidden))
+
+
+def _attention_shapes(hidden, n_inputs):
+    return dict.fromkeys(("attn_q", "attn_k", "attn_v"), (hidden, n_inputs)) | {"attn_output": (hidden, hidden)}
+
+
+def _write_ascii_file(path, architecture, hidden, keys, shapes, extra_tensors):
+    """The output head is so sharp that drafts pass llama.cpp's confidence threshold."""
+    tensors = _random_tensors({f"{name}.weight": shape for name, shape in shapes.items()}) | extra_tensors
+    tensors["output_norm.weight"] *= 16
+    if "output.weight" in tensors:
+        tensors["output.weight"][128:] = 0
+    keys = keys | {
+        "embedding_length": hidden, "feed_forward_length": hidden, "attention.head_count": hidden // _HEAD_DIM,
+        "attention.head_count_kv": hidden // _HEAD_DIM, "attention.key_length": _HEAD_DIM,
+        "attention.value_length": _HEAD_DIM, "attention.layer_norm_rms_epsilon": 1e-5,
+    }  # fmt: skip
+    metadata = {f"{architecture}.{key}": value for key, value in keys.items()} | _TOKENIZER
+    return write_gguf(path, architecture, metadata | {"tokenizer.ggml.mask_token_id": len(VOCAB) - 2}, tensors)

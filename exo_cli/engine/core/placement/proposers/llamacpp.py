@@ -11,6 +11,7 @@ from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.lib.apportionment import apportion
 from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.disk import downloaded_fraction, storable_layers
+from exo_cli.engine.core.placement.gguf_drafts import find_draft_head
 from exo_cli.engine.core.placement.gguf_memory import count_weight_bytes
 from exo_cli.engine.core.placement.offload import SETTINGS, Settings
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan
@@ -34,6 +35,8 @@ class LlamaCppProposer:
         problem = self._problem
         if n_nodes > 1 and (problem.strategy != "pipeline" or problem.command.transport in {"tcp", "rdma"}):
             return "the llamacpp engine splits a model only as an encrypted pipeline"
+        if n_nodes > 1 and find_draft_head(self._card, problem.command.draft):
+            return "the llamacpp engine cannot split a model that drafts with a head"
         if n_nodes > _MAX_NODES:
             return f"the llamacpp engine splits a model over at most {_MAX_NODES} nodes"
         return problem.rules.validate(self._card, n_nodes)

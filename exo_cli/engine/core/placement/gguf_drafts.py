@@ -1,0 +1,48 @@
+"""What speculative decoding adds to llama.cpp's memory, besides the file of a draft model.
+
+tests/engine/inference/llamacpp/test_draft_heads.py compares the sizes with what llama.cpp reports.
+"""
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.instance import Draft
+from exo_cli.engine.core.models.layout import DraftHead, GgufLayer
+from exo_cli.engine.core.placement.gguf_memory import GgufMemory
+
+LOOKUP_DRAFT_TOKENS = 7
+_MODEL_DRAFT_TOKENS = 3
+_FEATURE_COPIES = 3
+"""The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
+
+
+def find_draft_head(target: ModelCard, draft: Draft | None) -> DraftHead | None:
+    """Return the head that `draft` names: the model's own, or one in a file of its own."""
+    source = target if draft == "mtp" else draft
+    if not isinstance(source, ModelCard) or source.gguf_layout is None:
+        return None
+    head = source.gguf_layout.draft_head
+    return head if head and head.is_whole_file == (source is draft) else None
+
+
+def count_draft_tokens(head: DraftHead | None) -> int:
+    """Return the longest draft of a head or, with None, of a draft model. Some heads draft a block in one pass."""
+    return LOOKUP_DRAFT_TOKENS if head and head.kind in {"dflash", "dspark"} else _MODEL_DRAFT_TOKENS
+
+
+def count_head_bytes(memory: GgufMemory, head: DraftHead) -> int:
+    """Return what a head adds on its device: the cache of MTP layers, and a compute buffer for the model's own."""
+    unquantized = GgufMemory(memory.card, memory.cache_tokens, memory.n_slots, memory.batch_tokens)
+    size = unquantized.cache_bytes(GgufLayer(dense_bytes=0, kv_size=head.kv_size)) + _count_features(memory, head)
+    return size if head.is_whole_file else size + memory.compute_bytes(has_head=True)
+
+
+def count_verification_bytes(memory: GgufMemory, head: DraftHead | None) -> int:
+    """Return the RAM for verifying drafts: their logits, a recurrent state to roll back to, and a head's inputs."""
+    state_bytes = 4 * sum(layer.state_size for layer in memory.layout.layers)
+    size = memory.n_slots * (4 * LOOKUP_DRAFT_TOKENS * memory.card.vocab_size + state_bytes)
+    if head is not None:
+        size += _FEATURE_COPIES * _count_features(memory, head) + memory.compute_bytes(has_head=False)
+    return size
+
+
+def _count_features(memory: GgufMemory, head: DraftHead) -> int:
+    return 4 * memory.batch_tokens * head.n_inputs * head.hidden_size
