@@ -96,7 +96,9 @@ def resolve_command(
     """
     if model.is_draft_head:
         name = quote(format_model_argument(model.card))
-        raise _unsupported(f"{model.card.model_id} is a draft head, not a model", f"exo place BASE_MODEL --draft {name}")
+        raise _unsupported(
+            f"{model.card.model_id} is a draft head, not a model", f"exo place BASE_MODEL --draft {name}"
+        )
     command = copy_with(command, {"model_card": _size_model(state, model, command.engine)})
     command = _resolve_draft(state, command, draft)
     if command.adapter and (reason := validate_adapter(command.model_card, command.adapter, command.engine)):
