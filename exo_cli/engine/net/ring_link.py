@@ -80,7 +80,7 @@ class RingLink:
                 neighbor, address = ("previous", self._own) if pipes[1] else ("next", self._following)
                 raise TimeoutError(
                     f"no authenticated connection to the {neighbor} rank within {timeout_seconds:g} s;"
-                    f" a firewall may block TCP {address}"
+                    f" a firewall may block TCP {address}, or the nodes have different secrets"  # nng does not say.
                 )
             self._check_wait(start)
             time.sleep(0.01)

@@ -20,6 +20,7 @@ from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 
 CONNECT_SECONDS = 60.0
 _HANDSHAKE_SECONDS, _RETRY_SECONDS = 10.0, 0.05
+_CERTIFICATE_ALERTS = ("TLSV1_ALERT_UNKNOWN_CA", "TLSV1_ALERT_DECRYPT_ERROR", "SSLV3_ALERT_BAD_CERTIFICATE")
 
 
 class Connection(NamedTuple):
@@ -81,16 +82,33 @@ def _establish(
 ) -> Connection:
     deadline, is_server = time.monotonic() + CONNECT_SECONDS, listener is not None
     context = _create_context(key, is_server=is_server) if key else None
+    handshake_error: OSError | None = None
     while time.monotonic() < deadline and not is_interrupted():
+        raw = None
         try:
             raw = listener.accept()[0] if listener else socket.create_connection(address, _HANDSHAKE_SECONDS)
             return _shake_hands(raw, context, is_server=is_server)
-        except OSError:
+        except OSError as error:
+            if raw is not None and not _is_key_mismatch(handshake_error):
+                handshake_error = error
             time.sleep(0 if is_server else _RETRY_SECONDS)
-    raise TimeoutError(
-        f"no authenticated connection to {peer} within {CONNECT_SECONDS:g} s;"
-        f" a firewall may block TCP port {address[1]} on {address[0]}"
-    )
+    cause = _explain_failure(handshake_error, f"TCP port {address[1]} on {address[0]}")
+    raise TimeoutError(f"no authenticated connection to {peer} within {CONNECT_SECONDS:g} s; {cause}")
+
+
+def _is_key_mismatch(error: OSError | None) -> bool:
+    """Return whether this end rejected the peer's certificate, or the peer rejected ours."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return True
+    return isinstance(error, ssl.SSLError) and getattr(error, "reason", None) in _CERTIFICATE_ALERTS
+
+
+def _explain_failure(handshake_error: OSError | None, port: str) -> str:
+    if handshake_error is None:
+        return f"a firewall may block {port}"
+    if _is_key_mismatch(handshake_error):
+        return f"{port} is open, but the two ends have different keys: check that both nodes have the same secret"
+    return f"a connection on {port} failed its handshake: {handshake_error}"
 
 
 def _shake_hands(connection: socket.socket, context: ssl.SSLContext | None, *, is_server: bool) -> Connection:
