@@ -106,3 +106,25 @@ def test_corrupt_peers_file_is_rewritten_with_warning(new_home):
     home.start()
     wait_until(lambda: "is not a valid peers file" in home.node.err, "a warning")
     wait_until(lambda: peers_file(home.paths).read_text() != "{", "the file to be rewritten")
+
+
+@pytest.mark.accept
+def test_node_with_a_lost_peer_survives_the_renaming_of_its_log(new_home):
+    """While a peer is lost, the node searches each new record for that peer's departure."""
+    first, second = new_home(), new_home()
+    first.start()
+    second.start(peer=first)
+    file = peers_file(first.paths)
+    wait_until(lambda: file.exists() and second.address in file.read_text(), "an address on disk")
+    moved = first.paths.log.rename(first.paths.log.with_name("moved"))
+    second.stop()
+
+    def list_conditions():
+        return [fault.get("kind") for fault in first.call("status")["item"]["faults"]]
+
+    with first.fast_forward():
+        wait_until(lambda: len(first.nodes()) == 1, "the second node to be lost")
+        wait_until(lambda: "log_unwritable" in list_conditions(), "the condition")
+        moved.rename(first.paths.log)
+        wait_until(lambda: "log_unwritable" not in list_conditions(), "the condition to end")
+    first.stop().ok()

@@ -94,11 +94,12 @@ def list_segments(directory: Path) -> list[Path]:
 
 
 def log_size_bytes(directory: Path) -> int:
-    """Return the total size of a log's segments, ignoring any that are deleted concurrently."""
+    """Return the total size of a log's segments, ignoring any that are deleted concurrently or cannot be read."""
     total = 0
-    for path in list_segments(directory):
-        with suppress(FileNotFoundError):
-            total += path.stat().st_size
+    with suppress(OSError):  # `exo status` has to work, so that it can report the failed disk.
+        for path in list_segments(directory):
+            with suppress(FileNotFoundError):
+                total += path.stat().st_size
     return total
 
 

@@ -242,7 +242,10 @@ class KnownPeerTracker:
         self._peers = merge_known_peers(self._event_loop.replica, self._peers)
         since, self._scanned_index = self._scanned_index, self._event_loop.replica.state.index
         if self._lost_ids():
-            self._peers = exclude_peers(self._peers, await self._departed_since(since))
+            try:
+                self._peers = exclude_peers(self._peers, await self._departed_since(since))
+            except BadDataError:  # The log monitor reports a failed disk. The scan is repeated until it is back.
+                self._scanned_index = min(since, self._scanned_index)
 
     async def _departed_since(self, index: int) -> set[str]:
         """Return the IDs of nodes that left permanently after `index`, as far as the log retains them."""

@@ -202,12 +202,16 @@ class EventLoop:
 
         Raises:
             NotFoundError: the log no longer retains `first_index`.
+            BadDataError: its files are damaged, unreadable or gone.
         """
         async with self._disk_lock:
             if first_index > (last_index := self.replica.state.index):
                 return []
             read = partial(self.log.read, first_index, limit_bytes=READ_BATCH_BYTES)
-            records = await trio.to_thread.run_sync(read) if self._writes_to_disk else read()
+            try:
+                records = await trio.to_thread.run_sync(read) if self._writes_to_disk else read()
+            except OSError as error:
+                raise BadDataError(f"cannot read the event log: {error}", "exo status") from error
         return [record for record in records if record.index <= last_index]
 
     async def _apply_effects(self, initial: Effects) -> None:

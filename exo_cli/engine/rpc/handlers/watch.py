@@ -15,6 +15,7 @@ import trio
 
 from exo_cli.engine.core.desired_state import desired_instances, placement_status
 from exo_cli.engine.core.errors import (
+    BadDataError,
     BadStateError,
     ExitCode,
     ExoError,
@@ -210,7 +211,7 @@ class StateCursor:
         if not self._pending_records:
             try:
                 self._pending_records.extend(await self._node.read_records(self.state.index + 1))
-            except NotFoundError:  # the log no longer retains these records
+            except (NotFoundError, BadDataError):  # the log no longer retains these records, or cannot be read
                 self._skip_to_latest()
                 return True
         if self._node.state is not self._live_state:

@@ -5,12 +5,13 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.errors import NotFoundError, UsageError
+from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.events import TaskDeleted
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
+from exo_cli.engine.log.reader import log_size_bytes
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.rpc.handlers.status import EventLogHandlers
 from tests.support.builders import make_record, make_state
@@ -92,6 +93,14 @@ async def test_pruned_or_invalid_start_index_is_rejected(node):
         await collect_events(node, after=3)
     with pytest.raises(UsageError):
         await collect_events(node, after=-2)
+
+
+@pytest.mark.parametrize("node", ["disk"], indirect=True)
+async def test_missing_log_directory_is_a_clear_error(node, tmp_path):
+    (tmp_path / "log").rename(tmp_path / "moved")
+    with pytest.raises(BadDataError, match=r"cannot read the event log: .*No such file"):
+        await collect_events(node, after=BASE_INDEX)
+    assert log_size_bytes(tmp_path / "log") == 0
 
 
 async def test_state_method_returns_full_state():
