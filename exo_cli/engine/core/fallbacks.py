@@ -30,6 +30,7 @@ class FallbackKind(StrEnum):
     KV_RANGE = "kv_range"
     SAVED_PREFIXES = "saved_prefixes"
     ALL_REDUCE = "all_reduce"
+    TENSOR_CACHE = "tensor_cache"
 
 
 class Fallback(FrozenModel):
@@ -100,5 +101,10 @@ FALLBACK_TYPES: Final[Mapping[FallbackKind, FallbackType]] = {
         "runs without the native all-reduce",
         "the ranks take longer to sum each layer's results",
         "exo runners restart {runner}",
+    ),
+    FallbackKind.TENSOR_CACHE: FallbackType(
+        "does not keep all of its weights on disk",
+        "its next load must receive them over the network again",
+        Hint.advice("free disk space on its node, or make its cache directory writable"),
     ),
 }

@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.inference import EngineError, OperationCancelledError
+from exo_cli.engine.inference import EngineError, OperationCancelledError, fallbacks
 from exo_cli.engine.inference.llamacpp.rpc import client, server
 from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_rank
 from exo_cli.engine.inference.llamacpp.rpc.server import RpcRelay, ServerDisconnectedError
@@ -227,7 +227,7 @@ def test_tunnel_needs_the_key_and_then_closes_its_port(stack):
 
         wait_until(is_refused, "the listener")
         attempts = iter([False, False, True])
-        with pytest.raises(EngineError, match="no authenticated connection to rank 1"):
+        with pytest.raises(EngineError, match=r"no authenticated connection to rank 1.*different keys"):
             open_tunnel(ring, 0, 1, Secret(b"\1" * 32), lambda: next(attempts))
         stack.enter_context(closing(open_tunnel(ring, 0, 1, KEY, lambda: False)))
         stack.enter_context(closing(waiting.result()))
@@ -254,22 +254,25 @@ def test_cache_evicts_the_oldest_idle_model_and_stays_within_its_limit(tmp_path)
     store_blocks(TensorCache(tmp_path, "new", 30), b"n" * 10).close()
     busy.close()
     assert [count_blocks(tmp_path, name) for name in ("busy", "old", "recent", "new")] == [1, 0, 1, 1]
+    assert not fallbacks.list_fallbacks()
 
 
-def test_full_cache_makes_room_for_the_layers_of_a_new_split(tmp_path, capsys):
+def test_full_cache_makes_room_for_the_layers_of_a_new_split(tmp_path):
     store_blocks(TensorCache(tmp_path, "m", 20), b"a" * 10, b"b" * 10).close()
     cache = store_blocks(TensorCache(tmp_path, "m", 20), b"c" * 10)
     assert cache.read(digest_block(b"b" * 10)) == b"b" * 10
     cache.close()
     assert [file.read_bytes() for file in tmp_path.glob("*/*")] == [b"b" * 10]
-    assert "it is full" in capsys.readouterr().err
+    [fallback] = fallbacks.list_fallbacks()
+    assert (fallback.kind, fallback.cause) == ("tensor_cache", f"cannot use {tmp_path}: it is full")
 
 
-def test_unusable_cache_folder_is_reported_and_stores_nothing(tmp_path, capsys):
+def test_unusable_cache_folder_is_reported_and_stores_nothing(tmp_path):
     (tmp_path / "file").touch()
     with closing(store_blocks(TensorCache(tmp_path / "file", "m"), b"a")) as cache:
         assert cache.list_digests() == []
-    assert capsys.readouterr().err.count("must send some weights again") == 1
+    [fallback] = fallbacks.list_fallbacks()
+    assert "Not a directory" in fallback.cause
 
 
 def test_private_network_hides_a_server_from_the_machine(stack, program):

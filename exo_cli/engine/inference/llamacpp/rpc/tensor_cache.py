@@ -8,9 +8,11 @@ import hashlib
 import os
 import re
 import shutil
-import sys
 from contextlib import suppress
 from pathlib import Path
+
+from exo_cli.engine.core.fallbacks import FallbackKind
+from exo_cli.engine.inference.fallbacks import report_fallback
 
 DIGEST_BYTES, BLOCK_BYTES = 32, 4 << 20
 MAX_CACHE_BYTES = 100 << 30
@@ -30,7 +32,7 @@ class TensorCache:
     """
 
     def __init__(self, root: Path, model_id: str, max_bytes: int = MAX_CACHE_BYTES) -> None:
-        """Open the folder. If the disk fails, the cache says so in the log and stores nothing."""
+        """Open the folder. If the disk fails, the cache reports a fallback and stores nothing."""
         self._folder = root / hashlib.sha256(model_id.encode()).hexdigest()[:16]
         self._lock: int | None = None
         self._used: set[str] = set()
@@ -79,8 +81,7 @@ class TensorCache:
         self._room_bytes -= len(block)
 
     def _stop_storing(self, reason: str) -> None:
-        if not self._is_full:
-            sys.stderr.write(f"the next load must send some weights again: cannot use {self._folder}: {reason}\n")
+        report_fallback(FallbackKind.TENSOR_CACHE, f"cannot use {self._folder.parent}: {reason}")
         self._room_bytes, self._evictable, self._is_full = 0, [], True
 
     def close(self) -> None:
