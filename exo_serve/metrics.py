@@ -11,6 +11,15 @@ from exo_serve.generation import ChoiceResult, Generation
 METRICS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _LATENCY_BUCKETS = (0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300)
 _TOKEN_RATE_BUCKETS = (1, 2, 5, 10, 20, 50, 100, 200, 500)
+_MISS_CAUSES = (
+    "tools_changed",
+    "message_changed",
+    "options_changed",
+    "history_rewritten",
+    "evicted",
+    "reloaded",
+    "other_replica",
+)
 # (key in the node's status, metric name, help text)
 _NODE_GAUGES = (
     ("index", "exo_log_events", "Events in the cluster log"),
@@ -30,6 +39,15 @@ class Metrics:
         self._requests = Counter("exo_requests", "HTTP requests", ["path", "status"], registry=registry)
         self._tokens = Counter("exo_tokens", "Prompt and generated tokens", ["kind"], registry=registry)
         self._cached_tokens = Counter("exo_cached_tokens", "Prompt tokens from the prefix cache", registry=registry)
+        self._misses = Counter(
+            "exo_prefix_cache_misses", "Requests that prefilled their history again", ["cause"], registry=registry
+        )
+        self._lost_tokens = Counter(
+            "exo_prefix_cache_lost_tokens", "Prompt tokens that were prefilled again", ["cause"], registry=registry
+        )
+        for cause in _MISS_CAUSES:
+            self._misses.labels(cause)
+            self._lost_tokens.labels(cause)
         self._call_issues = Counter(
             "exo_tool_call_issues",
             "Tool calls that were repaired, named an unknown tool, were malformed or truncated, or had no grammar",
@@ -67,6 +85,10 @@ class Metrics:
         self._requests.labels(path, str(status)).inc()
 
     def record_usage(self, results: Sequence[ChoiceResult]) -> None:
+        for result in results:
+            if miss := result.item.get("cache_miss"):
+                self._misses.labels(miss["cause"]).inc()
+                self._lost_tokens.labels(miss["cause"]).inc(miss["lost_tokens"])
         for usage in (result.item["usage"] for result in results):
             self._tokens.labels("prompt").inc(usage["prompt_tokens"])
             self._tokens.labels("generated").inc(usage["tokens"])

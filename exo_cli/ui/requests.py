@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from exo_cli.engine.core.hints import format_hint
 from exo_cli.engine.core.lib.units import format_count, format_latency
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role
@@ -26,6 +27,12 @@ def _format_local_time(at: str | None, pattern: str) -> str:
         return at or "-"
 
 
+def _format_miss(item: Item) -> str:
+    if not (miss := item.get("cache_miss")):
+        return "-"
+    return f"message {miss['message']} changed" if "message" in miss else str(miss["cause"]).replace("_", " ")
+
+
 FINISHED_TASK = Kind(
     "FinishedTask",
     "task",
@@ -42,6 +49,7 @@ FINISHED_TASK = Kind(
         Column("PROMPT", field_formatter("prompt_tokens")),
         Column("CACHED", field_formatter("cached_tokens")),
         Column("TOKENS", field_formatter("tokens")),
+        Column("MISS", _format_miss, hides_if_empty=True),
         Column("TOKENS/S", field_formatter("tokens_per_second"), wide=True),
         Column("TOTAL", _latency_formatter("seconds"), wide=True),
         Column("DATE", lambda item: _format_local_time(item.get("finished_at"), "%Y-%m-%d"), wide=True),
@@ -55,6 +63,16 @@ FINISHED_TASK = Kind(
 def format_request_report(report: "RequestReport", name: Callable[[str], str]) -> Iterator[str]:
     """State where a request's time went, then list its phases and what overlapped it. `name` replaces IDs in a text."""
     return map(sanitize, _format_report(report, name))
+
+
+def _format_miss_report(report: "RequestReport") -> Iterator[str]:
+    explanation, miss = report["cache_miss"], report["task"].get("cache_miss")
+    if explanation and miss:
+        yield ""
+        yield f"cache miss: {explanation['what']}"
+        tokens, seconds = format_count(miss["lost_tokens"], "token"), format_latency(miss.get("lost_seconds"))
+        yield f"  {tokens} were prefilled again, which took about {seconds}"
+        yield from (f"  {line}" for line in format_hint(explanation["remedy"]))
 
 
 def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Iterator[str]:
@@ -74,6 +92,11 @@ def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Itera
             yield f"  {phase['phase']:<8}{seconds:>11}{usual:>11}  {phase['detail']}"
         if n_compared := report["compared_requests"]:
             yield f"  (medians of {format_count(n_compared, 'other request')}, scaled to these token counts)"
+    yield from _format_miss_report(report)
+    yield from _format_overlaps(report)
+
+
+def _format_overlaps(report: "RequestReport") -> Iterator[str]:
     yield ""
     yield "meanwhile, on its hosts:" if report["overlaps"] else "the log has nothing else on its hosts at that time"
     requests = [overlap for overlap in report["overlaps"] if overlap["kind"] == "request"]

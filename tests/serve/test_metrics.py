@@ -1,8 +1,11 @@
 """Prometheus metrics."""
 
+from typing import get_args
+
 from prometheus_client.parser import text_string_to_metric_families
 
 from exo_cli.api import NotFoundError
+from exo_cli.engine.core.cache_misses import MissCause
 from tests.serve.client import CHAT_PATH, MESSAGES
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
@@ -49,6 +52,16 @@ async def test_metrics_count_tool_call_issues(node, api):
     await api.chat()
     values = await scrape_metrics(api)
     assert [values["exo_tool_call_issues_total", issue] for issue in ("repaired", "malformed")] == [2, 0]
+
+
+async def test_metrics_count_cache_misses_by_cause(node, api):
+    result = CHAT_RESULT | {"cache_miss": {"cause": "evicted", "lost_tokens": 300, "previous_task_id": "t-0"}}
+    node(chat=reply_with_events(STARTED, outcome={"item": result}), status=reply_with(STATUS), runners=NO_RUNNERS)
+    await api.chat()
+    values = await scrape_metrics(api)
+    counts = {cause: values["exo_prefix_cache_misses_total", cause] for cause in get_args(MissCause)}
+    assert counts == dict.fromkeys(get_args(MissCause), 0) | {"evicted": 1}
+    assert values["exo_prefix_cache_lost_tokens_total", "evicted"] == 300
 
 
 async def test_cache_gauges_follow_the_runners(node, api):

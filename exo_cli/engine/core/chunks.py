@@ -7,9 +7,11 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
+from exo_cli.engine.core.cache_misses import CacheMiss
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.tools import ToolCall
 
 MAX_STREAMS_PER_POLL = 1024
@@ -166,6 +168,7 @@ class Finish(FrozenModel):
     """The terminal frame, sent exactly once per stream.
 
     `error` and `code` are set if `reason` is "error". `stopped_by` is the stop string that matched.
+    The accepting node keeps `prompt_checksums` for the conversation's next request.
     """
 
     type: Literal["Finish"] = "Finish"
@@ -178,6 +181,8 @@ class Finish(FrozenModel):
     seed: int | None = None
     stopped_by: str | None = None
     embeddings: Embeddings | None = Field(default=None, exclude_if=lambda value: value is None)
+    prompt_checksums: PromptChecksums | None = omitted_if_unset(None)
+    cache_miss: CacheMiss | None = omitted_if_unset(None)
 
 
 Chunk = TokenChunk | CallChunk | ImageChunk | ProgressChunk | PromptChunk

@@ -10,6 +10,7 @@ from typing import Annotated, ClassVar, Literal, cast
 
 from pydantic import Field
 
+from exo_cli.engine.core.cache_misses import CacheMiss
 from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.fair_share import ClientId
 from exo_cli.engine.core.ids import Identifier
@@ -64,6 +65,7 @@ class RequestTiming(FrozenModel):
         prefill_seconds: Until the first token, or the end of a task that generates none.
         decode_seconds: From the first token to the last.
         cached_tokens: The part of `prompt_tokens` that came from the prefix cache.
+        cache_miss: Why more of it did not, although its conversation had been prefilled before.
     """
 
     load_seconds: float = omitted_if_unset(0.0)
@@ -72,6 +74,7 @@ class RequestTiming(FrozenModel):
     decode_seconds: float = omitted_if_unset(0.0)
     prompt_tokens: int = omitted_if_unset(0)
     cached_tokens: int = omitted_if_unset(0)
+    cache_miss: CacheMiss | None = omitted_if_unset(None)
 
 
 def _is_none(value: object) -> bool:

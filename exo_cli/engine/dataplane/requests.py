@@ -10,6 +10,7 @@ from contextlib import nullcontext, suppress
 
 import trio
 
+from exo_cli.engine.core.cache_misses import CacheMiss, PreviousTurn
 from exo_cli.engine.core.chunks import Finish, FinishReason, Frame
 from exo_cli.engine.core.consensus.effects import Input, TaskAdmitted, TaskCancelled, TaskEnded
 from exo_cli.engine.core.desired_state import PAUSE_SECONDS
@@ -83,6 +84,7 @@ class RequestManager:
         client: str | None,
         migration: Migration | None = None,
         load_seconds: float = 0.0,
+        previous_turn: PreviousTurn | None = None,
     ) -> Stream:
         """Admit a request as rank 0 and return its output stream. It has waited `load_seconds` for the instance.
 
@@ -98,6 +100,7 @@ class RequestManager:
         self._admitted_ids.append(task_id)
         stream = self.streams.open(task_id, instance_id)
         stream.started_at, stream.load_seconds = trio.current_time(), load_seconds
+        stream.previous_turn = previous_turn
         kind = GENERATION_TYPES_BY_KIND[params.kind]
         task = kind(
             task_id=task_id, instance_id=instance_id, client=client, sampling=params.sampling, migration=migration
@@ -197,36 +200,25 @@ class RequestManager:
         if done.task_id in self._abandoned:
             self._abandoned.remove(done.task_id)
             done, logged_error = done.model_copy(update={"reason": "error"}), _READER_LOST
-        usage, error = done.usage, done.error
+        usage = done.usage
+        admitted = self._admitted_streams.pop(done.task_id, None)
+        timing = measure_request(admitted, done, trio.current_time()) if admitted else None
         if (stream := self.streams.find(done.task_id)) is not None:
-            # Watchdog errors already name the phase.
-            if error and done.code in _INFRASTRUCTURE_ERROR_CODES and " while " not in error:
-                error += f", while {'prefilling' if stream.first_token_at is None else 'decoding'}"
-            stream.finish(
-                trio.current_time(),
-                done.reason,
-                error=error,
-                code=done.code,
-                usage=usage,
-                seed=done.seed,
-                stopped_by=done.stopped_by,
-                embeddings=done.embeddings,
-            )
+            _finish_stream(stream, done, timing.cache_miss if timing else None)
         if task is None:
             return
-        stream = self._admitted_streams.pop(done.task_id, None)
         is_deleted = done.code == "instance_deleted" and not self._state().was_deleted_automatically(task.instance_id)
         status = TaskStatus.CANCELLED if is_deleted else _STATUS_BY_FINISH_REASON[done.reason]
         finished_task = task.model_copy(
             update={
                 "task_status": status,
-                "tokens": usage.tokens or (stream.tokens if stream else 0),
+                "tokens": usage.tokens or (admitted.tokens if admitted else 0),
                 "prompt_tokens": usage.prompt_tokens or None,
                 "seconds": round(usage.seconds, 3),
                 "finish_reason": done.reason,
                 "error_message": (logged_error or "")[:500] or None,
                 "digest": done.digest,
-                "timing": measure_request(stream, done, trio.current_time()) if stream else None,
+                "timing": timing,
             }
         )
         await self._submit_input(TaskEnded(finished_task))
@@ -276,7 +268,13 @@ class RequestManager:
             case StartGeneration():
                 try:
                     stream = await self.admit(
-                        body.task_id, body.instance_id, body.params, body.client, body.migration, body.load_seconds
+                        body.task_id,
+                        body.instance_id,
+                        body.params,
+                        body.client,
+                        body.migration,
+                        body.load_seconds,
+                        body.previous_turn,
                     )
                     stream.polled_at = trio.current_time()
                 except BadStateError as error:
@@ -326,3 +324,22 @@ class RequestManager:
                         yield frame
                         return
                     yield frame
+
+
+def _finish_stream(stream: Stream, done: Done, cache_miss: CacheMiss | None) -> None:
+    error = done.error
+    # Watchdog errors already name the phase.
+    if error and done.code in _INFRASTRUCTURE_ERROR_CODES and " while " not in error:
+        error += f", while {'prefilling' if stream.first_token_at is None else 'decoding'}"
+    stream.finish(
+        trio.current_time(),
+        done.reason,
+        error=error,
+        code=done.code,
+        usage=done.usage,
+        seed=done.seed,
+        stopped_by=done.stopped_by,
+        embeddings=done.embeddings,
+        prompt_checksums=done.prompt_checksums,
+        cache_miss=cache_miss,
+    )

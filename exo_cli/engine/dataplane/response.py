@@ -39,6 +39,7 @@ class ResponseTracker:
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
         self._is_resumed = False
+        self._first_call_id = ""
 
     @property
     def n_tokens(self) -> int:
@@ -54,6 +55,11 @@ class ResponseTracker:
     def can_resume(self) -> bool:
         """Whether another attempt can continue the response. Plugins and image engines report no tokens."""
         return not self.has_output or bool(self._tokens)
+
+    @property
+    def reply(self) -> tuple[str, str]:
+        """The text so far and the ID of the first tool call, by which a later request is known to follow this one."""
+        return self._delivered["text"].getvalue(), self._first_call_id
 
     def start_attempt(self, engine: str) -> GenerationParams:
         """Return the parameters for a new attempt on `engine`."""
@@ -80,23 +86,18 @@ class ResponseTracker:
         if isinstance(chunk, TokenChunk) and chunk.kind == "prompt_logprobs":
             return self._strip_scored(chunk)  # Any attempt scores the whole prompt, so the request can still move.
         if isinstance(chunk, TokenChunk):
-            self._tokens += chunk.generated
-            self._n_logprobs += len(chunk.logprobs)
-            if self._first_token_seconds is None:
-                self._first_token_seconds = now - self._started_at
-            text = self._strip_delivered(chunk.kind, chunk.text)
-            if not text and not chunk.logprobs:
-                return None
-            chunk = chunk if text == chunk.text else copy_with(chunk, {"text": text})
-        elif isinstance(chunk, ProgressChunk):
+            return self._add_text(chunk, now)
+        if isinstance(chunk, ProgressChunk):
             if isinstance(chunk.progress, PrefillProgress) and not self._tokens:
                 self._n_prefilled = max(self._n_prefilled, chunk.progress.prefilled_tokens)
             return chunk  # Not output: the request can still start again elsewhere.
-        elif isinstance(chunk, PromptChunk):
+        if isinstance(chunk, PromptChunk):
             is_first, self._prompt_usage = self._prompt_usage is None, self._prompt_usage or chunk.usage
             return chunk if is_first and isinstance(self.request, ChatParams) and self.request.report_prompt else None
-        elif isinstance(chunk, CallChunk) and not self._strip_delivered("call", chunk.call.model_dump_json()):
-            return None
+        if isinstance(chunk, CallChunk):
+            self._first_call_id = self._first_call_id or chunk.call.id
+            if not self._strip_delivered("call", chunk.call.model_dump_json()):
+                return None
         self.has_output = True
         return chunk
 
@@ -115,6 +116,17 @@ class ResponseTracker:
             "seconds": now - self._started_at,
         }
         return copy_with(frame, {"usage": copy_with(self._prompt_usage or frame.usage, totals)})
+
+    def _add_text(self, chunk: TokenChunk, now: float) -> TokenChunk | None:
+        self._tokens += chunk.generated
+        self._n_logprobs += len(chunk.logprobs)
+        if self._first_token_seconds is None:
+            self._first_token_seconds = now - self._started_at
+        text = self._strip_delivered(chunk.kind, chunk.text)
+        if not text and not chunk.logprobs:
+            return None
+        self.has_output = True
+        return chunk if text == chunk.text else copy_with(chunk, {"text": text})
 
     def _strip_scored(self, chunk: TokenChunk) -> TokenChunk | None:
         logprobs = chunk.logprobs[self._n_scored - self._n_scored_in_attempt :]

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from exo_cli.engine.core.cache_misses import CacheMiss, PreviousTurn
 from exo_cli.engine.core.chunks import (
     CallChunk,
     Embeddings,
@@ -29,6 +30,7 @@ from exo_cli.engine.core.chunks import (
 )
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.tools import ToolCall
 
 # The worst case for JSON-escaped text. Base64 needs no escaping.
@@ -118,6 +120,7 @@ class Stream:
     polled_at: float | None = None
     started_at: float = 0.0
     load_seconds: float = 0.0
+    previous_turn: PreviousTurn | None = None
     first_token_at: float | None = None
     canceled_at: float | None = None
     tokens: int = 0
@@ -208,6 +211,8 @@ class Stream:
         seed: int | None = None,
         stopped_by: str | None = None,
         embeddings: Embeddings | None = None,
+        prompt_checksums: PromptChecksums | None = None,
+        cache_miss: CacheMiss | None = None,
     ) -> bool:
         """Append the terminal frame. Return False if the stream was already finished."""
         if not self.is_open:
@@ -224,6 +229,8 @@ class Stream:
                 seed=seed,
                 stopped_by=stopped_by,
                 embeddings=embeddings,
+                prompt_checksums=prompt_checksums,
+                cache_miss=cache_miss,
             )
         )
         self._notify_readers()

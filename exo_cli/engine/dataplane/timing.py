@@ -1,5 +1,6 @@
 """The division of a request's time into phases, on the node that admitted it."""
 
+from exo_cli.engine.core.cache_misses import CacheMiss, classify_miss
 from exo_cli.engine.core.tasks import RequestTiming
 from exo_cli.engine.dataplane.streams import Stream
 from exo_cli.engine.runner.protocol import Done
@@ -27,7 +28,17 @@ def measure_request(stream: Stream, done: Done, now: float) -> RequestTiming:
         decode_seconds=_round(decode),
         prompt_tokens=prompt.prompt_tokens,
         cached_tokens=prompt.cached_tokens,
+        cache_miss=_find_miss(stream, done),
     )
+
+
+def _find_miss(stream: Stream, done: Done) -> CacheMiss | None:
+    usage = done.usage
+    if stream.previous_turn is None or done.prompt_checksums is None:
+        return None
+    if usage.first_token_seconds is None and stream.prefill is None:  # It ended before the engine searched its cache.
+        return None
+    return classify_miss(stream.previous_turn, done.prompt_checksums, usage.prompt_tokens, usage.cached_tokens)
 
 
 def _round(seconds: float) -> float:

@@ -2,7 +2,9 @@
 
 import pytest
 
+from exo_cli.engine.core.cache_misses import PreviousTurn
 from exo_cli.engine.core.chunks import PrefillProgress, Usage
+from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.tasks import RequestTiming
 from exo_cli.engine.dataplane.streams import Stream
 from exo_cli.engine.dataplane.timing import measure_request
@@ -32,3 +34,12 @@ def test_phases_add_up_to_the_time_since_admission(observed, result, phases):
 def test_request_that_is_cancelled_before_it_starts_was_only_queued():
     timing = measure_request(Stream("t", "i", started_at=100), Done(task_id="t", reason="cancelled"), now=110)
     assert timing == RequestTiming(queue_seconds=10)
+
+
+@pytest.mark.parametrize(("prefill", "cause"), [(PROGRESS, "evicted"), (None, None)])
+def test_cancelled_request_misses_only_if_its_prefill_began(prefill, cause):
+    checksums = checksum_prompt("x" * 3600)
+    previous = PreviousTurn(task_id="t-0", prompt_tokens=900, checksums=checksums)
+    done = Done(task_id="t", reason="cancelled", usage=Usage(prompt_tokens=900), prompt_checksums=checksums)
+    miss = measure_request(Stream("t", "i", previous_turn=previous, prefill=prefill), done, now=1).cache_miss
+    assert (miss and miss.cause) == cause

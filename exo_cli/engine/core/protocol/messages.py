@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, ValidationError
 
+from exo_cli.engine.core.cache_misses import PreviousTurn
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL, Frame
 from exo_cli.engine.core.errors import format_validation_error
@@ -265,6 +266,7 @@ class StartGeneration(FrozenModel):
     client: str | None = Field(default=None, max_length=64)
     migration: Migration | None = Field(default=None, exclude_if=lambda value: value is None)
     load_seconds: float = Field(default=0.0, ge=0, allow_inf_nan=False, exclude_if=lambda value: not value)
+    previous_turn: PreviousTurn | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class AdmitTask(FrozenModel):

@@ -2,7 +2,9 @@
 
 from collections.abc import Sequence
 from datetime import datetime
+from typing import cast
 
+from exo_cli.engine.core.cache_misses import CacheMiss
 from exo_cli.engine.core.events import TaskStatusUpdated
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
@@ -51,7 +53,18 @@ def finished_task_item(
         item["seconds"] = round(sum(phases) + item.get("pause_seconds", 0), 3)
         if timing.decode_seconds and (n_steps := count_decode_steps(task, end)):
             item["tokens_per_second"] = round(n_steps / timing.decode_seconds, 1)
+        if (miss := timing.cache_miss) is not None:
+            lost_share = miss.lost_tokens / max(1, timing.prompt_tokens - timing.cached_tokens)
+            item["cache_miss"] = {
+                **cache_miss_item(miss),
+                "lost_seconds": round(timing.prefill_seconds * lost_share, 3),
+            }
     return item
+
+
+def cache_miss_item(miss: CacheMiss) -> rpc.CacheMiss:
+    """Describe a cache miss."""
+    return cast("rpc.CacheMiss", miss.model_dump())
 
 
 def count_decode_steps(task: GenerationTask, end: TaskStatusUpdated) -> int:

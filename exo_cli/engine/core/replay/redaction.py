@@ -24,7 +24,7 @@ _ALIAS_PREFIXES: Final = {
     "nodes": "n", "origin": "n", "observer_id": "n", "peer_id": "n",
     "instance_id": "i", "subject": "i", "replaces": "i", "placement_id": "i",
     "runner_id": "r",
-    "task_id": "t", "cancelled_task_id": "t",
+    "task_id": "t", "cancelled_task_id": "t", "previous_task_id": "t",
     "model_id": "m",
     "cluster_id": "c",
     "command_id": "k",

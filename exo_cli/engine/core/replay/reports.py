@@ -142,6 +142,13 @@ class Overlap(TypedDict):
     seconds: float
 
 
+class MissReport(TypedDict):
+    """What caused the task's `cache_miss`, and a hint on how to avoid the next one."""
+
+    what: str
+    remedy: str
+
+
 class RequestReport(TypedDict):
     """Where a request's time went. `overlaps` has at most 100 of the `overlapping_requests`."""
 
@@ -152,6 +159,7 @@ class RequestReport(TypedDict):
     overlaps: list[Overlap]
     overlapping_requests: int
     resumed_as: str | None
+    cache_miss: MissReport | None
 
 
 class History(TypedDict):

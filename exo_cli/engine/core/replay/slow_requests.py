@@ -7,11 +7,14 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from statistics import median
 
-from exo_cli.engine.core.events import TaskCreated, TaskStatusUpdated
+from exo_cli.engine.core.events import InstanceDeleted, RunnerStatusUpdated, TaskCreated, TaskStatusUpdated
+from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.lib.units import format_count, format_latency
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.protocol.task_json import count_decode_steps, find_model_and_nodes, finished_task_item
 from exo_cli.engine.core.replay.history import IndexedEvent
+from exo_cli.engine.core.replay.miss_report import explain_miss
 from exo_cli.engine.core.replay.overlaps import Span, SpanTracker
 from exo_cli.engine.core.replay.reports import Overlap, Phase, RequestReport
 from exo_cli.engine.core.state import State
@@ -23,6 +26,8 @@ _SIMILAR_PROMPTS = 9
 _MAX_MATCHES, _MAX_LISTED_REQUESTS = 20, 100
 # A request is slow if it exceeds its usual time by both.
 _SLOW_RATIO, _SLOW_SECONDS = 1.3, 0.1
+_MAIN_CAUSE_FRACTION = 0.5
+_LOAD_STATUSES = frozenset({"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +39,8 @@ class LoggedRequest:
     node_ids: tuple[str, ...]
     admitted_at: datetime
     neighbor_ids: frozenset[str] = frozenset()
+    saves_prefixes: bool = False
+    is_first_since_load: bool = False
     end: TaskStatusUpdated | None = None
     ended_at: datetime | None = None
 
@@ -77,6 +84,7 @@ class RequestAnalyzer:
         self.matches: dict[str, LoggedRequest] = {}
         self._running: dict[str, LoggedRequest] = {}
         self._spans = SpanTracker()
+        self._cold_instance_ids = set[str]()
         self._samples = defaultdict[tuple[str | None, str], deque[_Sample]](lambda: deque(maxlen=BASELINE_REQUESTS))
         self._successor_id: str | None = None
         self._last_at = datetime.min
@@ -97,6 +105,10 @@ class RequestAnalyzer:
                 self._finish(event, at)
         else:
             self._spans.observe(state, event, at)
+            if isinstance(event, RunnerStatusUpdated) and event.runner_status.type in _LOAD_STATUSES:
+                self._cold_instance_ids.add(instance_id_from_runner_id(event.runner_id))
+            elif isinstance(event, InstanceDeleted):
+                self._cold_instance_ids.discard(event.instance_id)
 
     def _is_subject(self, task_id: str) -> bool:
         """Return whether a task is the one in question. A full ID takes precedence over those it is a prefix of."""
@@ -109,7 +121,9 @@ class RequestAnalyzer:
             self._spans.period = None
         if self._is_subject(task.task_id) and len(self.matches) < _MAX_MATCHES:
             request = self.matches[task.task_id] = replace(
-                request, neighbor_ids=_find_neighbors(state, request.node_ids)
+                request,
+                neighbor_ids=_find_neighbors(state, request.node_ids),
+                saves_prefixes=_saves_prefixes(state, request.node_ids),
             )
         if task.migration and task.migration.task_id in self.matches:
             self._successor_id = task.task_id
@@ -122,6 +136,9 @@ class RequestAnalyzer:
         seconds = timing.queue_seconds + timing.prefill_seconds + timing.decode_seconds if timing else end.seconds or 0
         request = replace(request, admitted_at=min(request.admitted_at, _subtract(at, seconds)), end=end, ended_at=at)
         self._spans.add(request.to_span())
+        if end.tokens and request.task.instance_id in self._cold_instance_ids:
+            self._cold_instance_ids.remove(request.task.instance_id)
+            request = replace(request, is_first_since_load=True)
         if end.task_id in self.matches:
             self.matches[end.task_id] = request
             self._spans.period = request.started_at, at
@@ -136,7 +153,7 @@ class RequestAnalyzer:
         task = request.task
         end = request.end or TaskStatusUpdated(task_id=task.task_id, task_status=TaskStatus.RUNNING)
         samples = self._samples[request.model, task.type]
-        phases = _compare_phases(task, end, samples)
+        phases = _compare_phases(request, end, samples)
         start, stop = request.started_at, request.ended_at or self._last_at
         overlaps, n_requests = list[Overlap](), 0
         spans = self._spans.find_overlaps(request.neighbor_ids, start, stop)
@@ -147,16 +164,17 @@ class RequestAnalyzer:
             if n_requests <= _MAX_LISTED_REQUESTS:
                 at = format_rfc3339(span.start)
                 overlaps.append({"kind": span.kind, "what": span.what, "at": at, "seconds": round(seconds, 3)})
+        item = finished_task_item(task, end, request.ended_at, request.model, [*map(format_host, request.node_ids)])
+        miss = end.timing.cache_miss if end.timing else None
         return {
-            "task": finished_task_item(
-                task, end, request.ended_at, request.model, [*map(format_host, request.node_ids)]
-            ),
-            "why": _summarize(phases) if end.timing else _explain_missing_timing(end, (stop - start).total_seconds()),
+            "task": item,
+            "why": _summarize(phases, item) if end.timing else _explain_missing_timing(end, stop - start),
             "phases": phases,
             "compared_requests": len(samples),
             "overlaps": overlaps,
             "overlapping_requests": n_requests,
             "resumed_as": self._successor_id,
+            "cache_miss": explain_miss(miss, saves_prefixes=request.saves_prefixes) if miss else None,
         }
 
 
@@ -166,14 +184,18 @@ def _find_neighbors(state: State, node_ids: Sequence[str]) -> frozenset[str]:
     return frozenset({*node_ids, *(node_id for node_id, host_id in hosts.items() if host_id in own_hosts)})
 
 
+def _saves_prefixes(state: State, node_ids: Sequence[str]) -> bool:
+    return all(node_id in state.nodes and state.nodes[node_id].facts.saves_prefixes for node_id in node_ids)
+
+
 def _is_typical(task: GenerationTask, end: TaskStatusUpdated) -> bool:
     """Exclude the tasks that only count a prompt's tokens, and those that also prefill an earlier attempt's output."""
     return task.migration is None and (task.type != "TextGeneration" or bool(end.tokens))
 
 
-def _compare_phases(task: GenerationTask, end: TaskStatusUpdated, samples: Sequence[_Sample]) -> list[Phase]:
-    """Return each phase with its median among the samples, scaled to this request's token counts."""
-    phases = list[Phase]()
+def _compare_phases(request: LoggedRequest, end: TaskStatusUpdated, samples: Sequence[_Sample]) -> list[Phase]:
+    """Return each phase with its median among the samples, scaled to this request's token counts without a miss."""
+    task, phases = request.task, list[Phase]()
 
     def add(name: str, seconds: float, others: Sequence[float], detail: str) -> None:
         usual = round(median(others), 3) if others else None
@@ -189,12 +211,9 @@ def _compare_phases(task: GenerationTask, end: TaskStatusUpdated, samples: Seque
     add("queue", timing.queue_seconds, [each.timing.queue_seconds for each in samples], "waiting for the engine")
     # The time per token depends on the prompt's length, so only the most similar prompts are compared.
     similar = sorted(samples, key=lambda each: abs(math.log(each.n_prefilled / own.n_prefilled)))[:_SIMILAR_PROMPTS]
-    scaled = [each.timing.prefill_seconds * own.n_prefilled / each.n_prefilled for each in similar]
-    detail = f"{format_count(timing.prompt_tokens, 'prompt token')}, {timing.cached_tokens} cached"
-    if samples:
-        hit_rate = median(each.timing.cached_tokens / max(1, each.timing.prompt_tokens) for each in samples)
-        detail += f" (usually {hit_rate:.0%})"
-    add("prefill", timing.prefill_seconds, scaled, detail)
+    n_new = own.n_prefilled - (timing.cache_miss.lost_tokens if timing.cache_miss else 0)
+    scaled = [each.timing.prefill_seconds * n_new / each.n_prefilled for each in similar]
+    add("prefill", timing.prefill_seconds, scaled, _describe_prompt(request, timing))
     step_seconds = [each.timing.decode_seconds / each.n_steps for each in samples if each.n_steps]
     detail = format_count(end.tokens or 0, "token")
     if own.n_steps and timing.decode_seconds:
@@ -204,7 +223,24 @@ def _compare_phases(task: GenerationTask, end: TaskStatusUpdated, samples: Seque
     return phases
 
 
-def _summarize(phases: Sequence[Phase]) -> str:
+def _describe_prompt(request: LoggedRequest, timing: RequestTiming) -> str:
+    detail = f"{format_count(timing.prompt_tokens, 'prompt token')}, {timing.cached_tokens} cached"
+    if timing.cache_miss:
+        return f"{detail} instead of {timing.cached_tokens + timing.cache_miss.lost_tokens}"
+    if request.is_first_since_load and not timing.cached_tokens:  # A restarted node knows no earlier conversation.
+        return f"{detail}; the first request since the model was loaded"
+    return detail
+
+
+def _summarize(phases: Sequence[Phase], item: rpc.FinishedTask) -> str:
+    if miss := item.get("cache_miss"):
+        total, lost = item["seconds"] or 0, miss.get("lost_seconds", 0)
+        if lost >= _MAIN_CAUSE_FRACTION * total:
+            return f"took {format_latency(total)}, of which a cache miss cost {format_latency(lost)}"
+    return _compare_totals(phases)
+
+
+def _compare_totals(phases: Sequence[Phase]) -> str:
     def usual_seconds(phase: Phase) -> float:
         return phase["seconds"] if phase["usual_seconds"] is None else phase["usual_seconds"]
 
@@ -219,7 +255,8 @@ def _summarize(phases: Sequence[Phase]) -> str:
     return f"took {format_latency(total)} instead of the usual {format_latency(usual)}; {worst['phase']} added {excess}"
 
 
-def _explain_missing_timing(end: TaskStatusUpdated, seconds: float) -> str:
+def _explain_missing_timing(end: TaskStatusUpdated, elapsed: timedelta) -> str:
+    seconds = elapsed.total_seconds()
     if end.task_status is TaskStatus.RUNNING:
         return f"had run for at least {format_latency(seconds)} when the log ends"
     cause = "it predates log format 5" if end.finish_reason else "it ended with its instance or node"

@@ -12,7 +12,9 @@ from typing import cast
 
 import trio
 
+from exo_cli.engine.core.cache_misses import PreviousTurn
 from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, ProgressChunk, PromptChunk, TokenLogprob
+from exo_cli.engine.core.conversations import Turn
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
 from exo_cli.engine.core.fair_share import ClientId
 from exo_cli.engine.core.hints import Hint, quote
@@ -27,6 +29,7 @@ from exo_cli.engine.core.placement.model_kind import missing_capability_error
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import StartGeneration
+from exo_cli.engine.core.protocol.task_json import cache_miss_item
 from exo_cli.engine.core.scheduler.instances import replacement_command
 from exo_cli.engine.core.scheduler.placement_advice import suggest_context
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
@@ -264,6 +267,33 @@ class _Generation:
             raise missing_capability_error(instance.model_card, instance.engine, served, request.capability)
         return request if "vision" in served else replace_images(request, lambda _: describe_omission())
 
+    def _start_turn(self, request: GenerationParams, instance: Instance) -> Turn | None:
+        """Look up the conversation of a chat request that uses the prefix cache."""
+        if not isinstance(request, ChatParams) or request.raw or request.count_only or request.benchmark:
+            return None
+        return self._router.conversations.start_turn(request, self._node.state, instance)
+
+    async def _admit(
+        self, task_id: str, route: Route, request: GenerationParams, previous_turn: PreviousTurn | None
+    ) -> None:
+        requests, instance_id = self._node.requests, route.instance.instance_id
+        if route.address is None:
+            await requests.admit(
+                task_id, instance_id, request, self._client, self._migration, self._load_seconds, previous_turn
+            )
+        else:
+            open_message = StartGeneration(
+                task_id=task_id,
+                instance_id=instance_id,
+                params=request,
+                client=self._client,
+                migration=self._migration,
+                load_seconds=self._load_seconds,
+                previous_turn=previous_turn,
+            )
+            await requests.remote.open(route.address, open_message)
+        self._load_seconds = 0.0  # A later attempt's wait is its migration's pause.
+
     async def stream_task(
         self, task_id: str, route: Route, response: ResponseTracker
     ) -> rpc.ItemResult[rpc.Generation]:
@@ -272,22 +302,9 @@ class _Generation:
         self._progress.start_task(task_id, instance)
         warning = await warning_field(self._node, instance.model_card)
         request, is_finished = self._omit_unreadable_images(response.start_attempt(instance.engine), instance), False
+        turn = self._start_turn(request, instance)
         try:
-            if route.address is None:
-                await requests.admit(
-                    task_id, instance.instance_id, request, self._client, self._migration, self._load_seconds
-                )
-            else:
-                open_message = StartGeneration(
-                    task_id=task_id,
-                    instance_id=instance.instance_id,
-                    params=request,
-                    client=self._client,
-                    migration=self._migration,
-                    load_seconds=self._load_seconds,
-                )
-                await requests.remote.open(route.address, open_message)
-            self._load_seconds = 0.0  # A later attempt's wait is its migration's pause.
+            await self._admit(task_id, route, request, turn.previous if turn and not response.n_tokens else None)
             started: rpc.GenerationEvent = {
                 "type": "started",
                 "task_id": task_id,
@@ -303,6 +320,8 @@ class _Generation:
                     if isinstance(frame, Finish):
                         is_finished = True
                         finish = response.finish(frame, trio.current_time())
+                        if turn is not None:
+                            self._router.conversations.record(turn, finish, response.reply)
                         return await _result_or_raise(self._node, finish, task_id, instance)
                     self._progress.add_frame(frame)
                     chunk = response.add_chunk(frame, trio.current_time())
@@ -386,24 +405,31 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     return Hint(nearest.command, nearest.what) if is_partial else nearest.command
 
 
-async def _result_or_raise(
-    node: RpcContext, frame: Finish, task_id: str, instance: Instance
-) -> rpc.ItemResult[rpc.Generation]:
-    model, instance_id = instance.served_card.model_id, instance.instance_id
+def _generation_item(frame: Finish, task_id: str, instance: Instance) -> rpc.Generation:
     item: rpc.Generation = {
         "task_id": task_id,
-        "instance_id": instance_id,
-        "model": model,
+        "instance_id": instance.instance_id,
+        "model": instance.served_card.model_id,
         "finish_reason": frame.reason,
         "usage": cast("rpc.Usage", frame.usage.model_dump()),
         "seed": frame.seed,
     }
     if frame.stopped_by is not None:
         item["stopped_by"] = frame.stopped_by
+    if frame.cache_miss is not None:
+        item["cache_miss"] = cache_miss_item(frame.cache_miss)
     if frame.embeddings is not None:
         item |= {"vectors": list(frame.embeddings.vectors), "truncated": list(frame.embeddings.truncated)}
         if frame.embeddings.decoded:
             item["decoded"] = list(frame.embeddings.decoded)
+    return item
+
+
+async def _result_or_raise(
+    node: RpcContext, frame: Finish, task_id: str, instance: Instance
+) -> rpc.ItemResult[rpc.Generation]:
+    model, instance_id = instance.served_card.model_id, instance.instance_id
+    item = _generation_item(frame, task_id, instance)
     if frame.reason in {"stop", "length"}:
         return {"item": item}
     details = dict(item)

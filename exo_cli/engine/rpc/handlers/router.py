@@ -5,11 +5,11 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from hashlib import blake2b
 from typing import cast
 
 import trio
 
+from exo_cli.engine.core.conversations import ConversationHistory, digest_conversation
 from exo_cli.engine.core.desired_state import describe_pending
 from exo_cli.engine.core.errors import (
     BadStateError,
@@ -69,7 +69,7 @@ class LoadBalancer:
         """Select the instance that served the longest prefix, unless it is much busier than the least loaded one."""
         load = self._count_requests(ready, state)
         selected = min(ready, key=lambda instance: load[instance.instance_id])
-        digests = _prefix_digests(request)
+        digests = digest_conversation(request).digest_prefixes() if isinstance(request, ChatParams) else []
         affinity_id = next(
             (self._affinity[digest] for digest in reversed(digests) if self._affinity.get(digest) in load), None
         )
@@ -105,18 +105,6 @@ class LoadBalancer:
             self._affinity.popitem(last=False)
 
 
-def _prefix_digests(request: GenerationParams) -> list[bytes]:
-    """Hash each message prefix of a conversation, shortest first."""
-    if not isinstance(request, ChatParams):
-        return []
-    hasher = blake2b(repr(request.listed_tools).encode("utf-8", "replace"), digest_size=16)
-    digests = list[bytes]()
-    for message in request.messages:
-        hasher.update(message.model_dump_json().encode() + b"\n")
-        digests.append(hasher.digest())
-    return digests
-
-
 @dataclass(frozen=True, slots=True)
 class Route:
     """A request's destination: the instance and the address of its rank 0 node (None if local)."""
@@ -131,6 +119,7 @@ class RequestRouter:
     def __init__(self, node: RpcContext) -> None:
         self._node, self._commands = node, InstanceHandlers(node)
         self.balancer = LoadBalancer()
+        self.conversations = ConversationHistory()
 
     async def route(
         self,

@@ -1,17 +1,20 @@
 """The explanation of a request's latency, and the listing of finished requests, from a log."""
 
 from types import SimpleNamespace
+from typing import get_args
 
 import pytest
 
 from exo_cli.engine.core import events
+from exo_cli.engine.core.cache_misses import CacheMiss, MissCause
 from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.replay.miss_report import explain_miss
 from exo_cli.engine.core.replay.slow_requests import RequestAnalyzer
 from exo_cli.engine.core.tasks import Migration, RequestTiming, TaskStatus
 from exo_cli.engine.rpc.handlers.finished_tasks import FinishedTaskHandlers
-from exo_cli.ui.requests import format_request_report
+from exo_cli.ui.requests import FINISHED_TASK, format_request_report
 from tests.support.builders import make_card, make_instance, make_record, make_status, make_task
 from tests.support.machines import make_machine
 
@@ -83,6 +86,40 @@ def test_slow_request_names_only_what_overlapped_it_on_its_hosts():
     condition, request = report.partition("meanwhile, on its hosts:\n")[2].splitlines()
     assert condition.endswith("96 kbit/s (for 5.0 s)")
     assert request == "  request: t-beside on tiny, 100 tokens to prefill (for 1.0 s)"
+
+
+def test_cache_miss_is_named_with_its_cost_and_remedy():
+    log = Log()
+    miss = CacheMiss(
+        cause="message_changed", lost_tokens=900, previous_task_id="t-usual2", message=3, changed_at_token=408
+    )
+    log.finish(100, "t-miss", prompt_tokens=1408, cached_tokens=408, prefill_seconds=10, cache_miss=miss)
+    report = log.explain("t-miss")
+    assert "took 11.0 s, of which a cache miss cost 9.0 s" in report
+    assert "10.0 s      1.0 s  1408 prompt tokens, 408 cached instead of 1308" in report
+    assert "cache miss: message 3 changed after t-usual2, from about token 408" in report
+    assert "900 tokens were prefilled again, which took about 9.0 s\n  hint: have the client" in report
+    assert "cache miss" not in log.explain("t-usual2")
+    [column] = [column for column in FINISHED_TASK.columns if column.header == "MISS"]
+    assert column.cell({"cache_miss": miss.model_dump()}) == "message 3 changed"
+
+
+def test_first_request_after_a_load_says_so():
+    log = Log()
+    for status in ("Loading", "Ready"):
+        log.add(50, events.RunnerStatusUpdated(runner_id="j-0", runner_status=make_status(status), attempt=2))
+    log.finish(60, "t-cold", "j")
+    log.finish(70, "t-warm", "j")
+    assert "0 cached; the first request since the model was loaded" in log.explain("t-cold")
+    assert "first request" not in log.explain("t-warm")
+
+
+@pytest.mark.parametrize("cause", get_args(MissCause))
+def test_remedy_of_a_miss_is_never_an_option_that_is_already_on(cause):
+    miss = CacheMiss(cause=cause, lost_tokens=900, previous_task_id="t-1")
+    assert "restart --save-prefixes" not in explain_miss(miss, saves_prefixes=True)["remedy"]
+    suggests_saving = "restart --save-prefixes" in explain_miss(miss, saves_prefixes=False)["remedy"]
+    assert suggests_saving == (cause in {"evicted", "reloaded"})
 
 
 def test_migrated_request_links_its_tasks_and_names_the_pause():

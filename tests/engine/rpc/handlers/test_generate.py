@@ -49,7 +49,7 @@ class FakeNode:
     async def wait_changed(self, _seconds):
         apply(self.state, make_record(self._events.pop(0), self.state.index + 1))
 
-    async def admit(self, _task_id, instance_id, params, _client, migration, _load_seconds):
+    async def admit(self, _task_id, instance_id, params, _client, migration, _load_seconds, _previous_turn):
         self.params, self.migration = params, migration
         self.admitted.append(instance_id)
 

@@ -653,6 +653,22 @@ class Task(TypedDict):
     node: NotRequired[str]
 
 
+class CacheMiss(TypedDict):
+    """Why a request prefilled `lost_tokens` that the previous request of its conversation had prefilled.
+
+    `cause` is tools_changed, message_changed, options_changed, history_rewritten, evicted, reloaded or other_replica.
+    `message` is the first one that changed, counted from 1. `lost_seconds`, the share of the prefill time, is given
+    for logged requests.
+    """
+
+    cause: str
+    lost_tokens: int
+    previous_task_id: str
+    message: NotRequired[int]
+    changed_at_token: NotRequired[int]
+    lost_seconds: NotRequired[float]
+
+
 class FinishedTask(TypedDict):
     """A finished request, without its text. `seconds` is the sum of its phases: load, queue, prefill and decode.
 
@@ -681,6 +697,7 @@ class FinishedTask(TypedDict):
     tokens_per_second: float | None
     resumes: NotRequired[str]
     pause_seconds: NotRequired[float]
+    cache_miss: NotRequired[CacheMiss]
 
 
 class RankTime(TypedDict):
@@ -721,6 +738,7 @@ class Completion(TypedDict):
     usage: Usage
     seed: int | None
     stopped_by: NotRequired[str]
+    cache_miss: NotRequired[CacheMiss]
 
 
 class Generation(Completion, total=False):

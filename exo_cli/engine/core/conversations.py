@@ -1,0 +1,238 @@
+"""Recognize a conversation from digests of its messages, even after the client has changed some. No text is kept."""
+
+from collections import OrderedDict
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import NamedTuple
+
+from exo_cli.engine.core.cache_misses import ClientChange, PreviousTurn, RunnerChange
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.chunks import Finish
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.prompt_checksums import PromptChecksums
+from exo_cli.engine.core.state import State, is_serving
+from exo_cli.engine.core.tasks import ChatParams
+
+MAX_CONVERSATIONS = 1024
+_TEMPLATE_OPTIONS = {"think", "reasoning_effort", "template_kwargs", "tool_choice", "several_calls", "json_schema"}
+
+
+def _digest(text: str) -> bytes:
+    return blake2b(text.encode(errors="replace"), digest_size=16).digest()
+
+
+def _digest_reply(text: str, call_id: str) -> bytes | None:
+    """Identify an assistant message by a part that clients send back unchanged: its text, or else its first call."""
+    key = text.strip() or call_id
+    return _digest(key) if key else None
+
+
+@dataclass(frozen=True, slots=True)
+class Conversation:
+    """Digests of the parts of a request from which its prompt is rendered.
+
+    Attributes:
+        sizes: The characters in each message's text and tool arguments.
+        n_system: How many system messages it starts with.
+        replies: The index of each assistant message but a final prefill, with the digest that identifies it.
+    """
+
+    tools: bytes
+    options: bytes
+    messages: tuple[bytes, ...]
+    sizes: tuple[int, ...]
+    n_system: int
+    replies: tuple[tuple[int, bytes | None], ...]
+
+    def digest_prefixes(self) -> list[bytes]:
+        """Hash the tools with each prefix of the messages, shortest first."""
+        hasher, digests = blake2b(self.tools, digest_size=16), list[bytes]()
+        for message in self.messages:
+            hasher.update(message)
+            digests.append(hasher.digest())
+        return digests
+
+
+def digest_conversation(request: ChatParams) -> Conversation:
+    """Hash a request's tools, its template options and each of its messages."""
+    messages, replies = request.messages, list[tuple[int, bytes | None]]()
+    for index, message in enumerate(messages[:-1]):
+        if message.role == "assistant":
+            replies.append((index, _digest_reply(message.content, message.calls[0].id if message.calls else "")))
+    is_system = [message.role in {"system", "developer"} for message in messages]
+    return Conversation(
+        tools=_digest(repr(request.listed_tools)),
+        options=_digest(repr(request.model_dump(include=_TEMPLATE_OPTIONS))),
+        messages=tuple(_digest(message.model_dump_json()) for message in messages),
+        sizes=tuple(len(message.content) + sum(len(call.arguments) for call in message.calls) for message in messages),
+        n_system=[*is_system, False].index(False),
+        replies=tuple(replies),
+    )
+
+
+class Destination(NamedTuple):
+    """Where a request runs.
+
+    Attributes:
+        processes: The node incarnation and the attempt of each runner, which change when the model is loaded again.
+        replica_ids: The instances that serve the model at this time.
+    """
+
+    model_id: str
+    instance_id: str
+    processes: tuple[tuple[int | None, int | None], ...]
+    replica_ids: frozenset[str]
+    needs_checkpoints: bool
+
+
+def _describe_destination(state: State, instance: Instance) -> Destination:
+    model_id, processes = instance.served_card.model_id, list[tuple[int | None, int | None]]()
+    for shard in instance.shards:
+        node, runner = state.nodes.get(shard.node_id), state.runners.get(shard.runner_id)
+        processes.append((node.incarnation if node else None, runner.attempt if runner else None))
+    replica_ids = frozenset(
+        other.instance_id
+        for other in state.instances.values()
+        if other.served_card.model_id == model_id and is_serving(state, other)
+    )
+    return Destination(
+        model_id, instance.instance_id, tuple(processes), replica_ids, _needs_checkpoints(instance.model_card)
+    )
+
+
+def _needs_checkpoints(card: ModelCard) -> bool:
+    if card.gguf_layout is not None:
+        return any(layer.state_size or layer.window for layer in card.gguf_layout.specs)
+    layers = card.layout.specs if card.layout else ()
+    return any(layer.state_size or layer.conv_size or (layer.attention and layer.attention.window) for layer in layers)
+
+
+class Turn(NamedTuple):
+    """A running request, and the one that it follows."""
+
+    conversation: Conversation
+    destination: Destination
+    previous: PreviousTurn | None
+
+
+@dataclass(frozen=True, slots=True)
+class _FinishedTurn:
+    task_id: str
+    conversation: Conversation
+    reply: bytes | None
+    destination: Destination
+    prompt_tokens: int
+    checksums: PromptChecksums
+
+
+class _Match(NamedTuple):
+    """How a request relates to an earlier one.
+
+    Attributes:
+        n_common: How many messages both start with.
+        n_recurring: How many of the earlier request's other messages, and its reply, come somewhere after those.
+        first_new_index: Where the messages begin that were added since, including that reply.
+    """
+
+    n_common: int
+    n_recurring: int
+    has_same_tools: bool
+    first_new_index: int
+    is_branch: bool
+
+    @property
+    def rank(self) -> tuple[int, int, bool]:
+        return self.n_common, self.n_recurring, self.has_same_tools
+
+
+class ConversationHistory:
+    """The latest finished request of each recent conversation."""
+
+    def __init__(self) -> None:
+        self._turns = OrderedDict[str, _FinishedTurn]()
+
+    def start_turn(self, request: ChatParams, state: State, instance: Instance) -> Turn:
+        """Find the request that this one follows. There is none unless it has a message from the model."""
+        conversation, destination = digest_conversation(request), _describe_destination(state, instance)
+        return Turn(conversation, destination, self._find_previous(conversation, destination))
+
+    def _find_previous(self, conversation: Conversation, destination: Destination) -> PreviousTurn | None:
+        if not conversation.replies:
+            return None
+        positions = {digest: index for index, digest in (*enumerate(conversation.messages), *conversation.replies)}
+        candidates = [
+            (match, turn)
+            for turn in reversed(self._turns.values())  # The most recent one wins a tie.
+            if turn.destination.model_id == destination.model_id and (match := _match(turn, conversation, positions))
+        ]
+        if not candidates:
+            return None
+        match, turn = max(candidates, key=lambda candidate: candidate[0].rank)
+        is_edited = match.n_common < min(len(turn.conversation.messages), len(conversation.messages))
+        return PreviousTurn(
+            task_id=turn.task_id,
+            prompt_tokens=turn.prompt_tokens,
+            checksums=turn.checksums,
+            client_change=_find_client_change(turn.conversation, conversation, is_edited=is_edited),
+            runner_change=_find_runner_change(turn.destination, destination),
+            message=match.n_common + 1 if is_edited else 0,
+            new_chars=sum(conversation.sizes[match.first_new_index :]),
+            is_branch=match.is_branch,
+            needs_checkpoints=destination.needs_checkpoints,
+        )
+
+    def record(self, turn: Turn, finish: Finish, reply: tuple[str, str]) -> None:
+        """Remember a completed request in place of the one that it followed. `reply` is its text and first call ID."""
+        if finish.prompt_checksums is None or finish.reason not in {"stop", "length"}:
+            return
+        if turn.previous is not None and not turn.previous.is_branch:
+            self._turns.pop(turn.previous.task_id, None)
+        self._turns[finish.task_id] = _FinishedTurn(
+            finish.task_id,
+            turn.conversation,
+            _digest_reply(*reply),
+            turn.destination,
+            finish.usage.prompt_tokens,
+            finish.prompt_checksums,
+        )
+        if len(self._turns) > MAX_CONVERSATIONS:
+            self._turns.popitem(last=False)
+
+
+def _match(turn: _FinishedTurn, conversation: Conversation, positions: dict[bytes | None, int]) -> _Match | None:
+    """Compare a request with an earlier one, or return None if they belong to different conversations.
+
+    `positions` has the last index of each message and reply in the request. After a message that differs, the same
+    conversation repeats most of what followed. A branch does not, but shares more than the system prompt.
+    """
+    earlier, n_common = turn.conversation.messages, 0
+    for old, new in zip(earlier, conversation.messages, strict=False):
+        if old != new:
+            break
+        n_common += 1
+    later = [positions[digest] for digest in earlier[n_common:] if positions.get(digest, -1) >= n_common]
+    reply_index = positions.get(turn.reply, -1) if turn.reply else -1
+    n_recurring = len(later) + (reply_index >= n_common)
+    # After an answer was generated again, the user may well repeat the same questions, which are half of the messages.
+    is_new_answer = any(index == n_common for index, _ in conversation.replies)
+    is_branch = n_common < len(earlier) and 2 * n_recurring < len(earlier) - n_common + is_new_answer
+    if is_branch and n_common <= conversation.n_system:
+        return None
+    has_same_tools = turn.conversation.tools == conversation.tools
+    first_new_index = max(n_common, reply_index, max(later, default=-1) + 1)
+    return _Match(n_common, n_recurring, has_same_tools, first_new_index, is_branch)
+
+
+def _find_client_change(old: Conversation, new: Conversation, *, is_edited: bool) -> ClientChange | None:
+    if old.tools != new.tools:
+        return "tools_changed"
+    if is_edited:
+        return "message_changed"
+    return "options_changed" if old.options != new.options else None
+
+
+def _find_runner_change(old: Destination, new: Destination) -> RunnerChange | None:
+    if old.instance_id == new.instance_id:
+        return None if old.processes == new.processes else "reloaded"
+    have_coexisted = old.instance_id in new.replica_ids or new.instance_id in old.replica_ids
+    return "other_replica" if have_coexisted else "reloaded"

@@ -1,0 +1,54 @@
+"""Put a logged cache miss into words, with its remedy."""
+
+from collections.abc import Mapping
+
+from exo_cli.engine.core.cache_misses import CacheMiss, MissCause
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.replay.reports import MissReport
+
+_SAVE_PREFIXES = "exo node restart --save-prefixes 20GB"
+# What happened since the `previous` request, and the remedy.
+_EXPLANATIONS: Mapping[MissCause, tuple[str, Hint]] = {
+    "tools_changed": (
+        "the tools changed after {previous}",
+        Hint.advice("have the client send the same tools in the same order, and connect MCP servers before it starts"),
+    ),
+    "message_changed": (
+        "message {message} changed after {previous}",
+        Hint.advice("have the client only append messages, and keep times and other changing text out of earlier ones"),
+    ),
+    "options_changed": (
+        "the reasoning, tool choice, schema or template options changed after {previous}",
+        Hint.advice("have the client keep these options the same within a conversation"),
+    ),
+    "history_rewritten": (
+        "the chat template rewrote the history of {previous}",
+        Hint.advice("if it drops earlier reasoning, use a model whose template can keep it, or turn reasoning off"),
+    ),
+    "evicted": (
+        "the prefix of {previous} was evicted",
+        Hint(_SAVE_PREFIXES, "on the model's nodes, to keep prefixes on disk; or free some memory there"),
+    ),
+    "reloaded": (
+        "the model was loaded again after {previous}",
+        Hint(_SAVE_PREFIXES, "on the model's nodes, so that prefixes survive a reload"),
+    ),
+    "other_replica": (
+        "the request went to another replica than {previous}",
+        Hint("exo runners", "a conversation leaves a replica that is busy, impaired, draining, too small or gone"),
+    ),
+}
+_LARGER_DISK_CACHE = Hint(
+    "exo doctor", "no saved prefix was used; if it reports no fallback, give --save-prefixes a larger size"
+)
+
+
+def explain_miss(miss: CacheMiss, *, saves_prefixes: bool) -> MissReport:
+    """Describe a miss. `saves_prefixes` says whether all of the instance's nodes already had that option."""
+    template, remedy = _EXPLANATIONS[miss.cause]
+    what = template.format(previous=miss.previous_task_id, message=miss.message)
+    if miss.changed_at_token:
+        what += f", from about token {miss.changed_at_token}"
+    if saves_prefixes and remedy.startswith(_SAVE_PREFIXES):
+        remedy = _LARGER_DISK_CACHE
+    return {"what": what, "remedy": str(remedy)}
