@@ -1,12 +1,13 @@
-"""Conversion of a SmolLM2 or SmolLM3 checkpoint to an F16 GGUF file, the input of llama-quantize."""
+"""Conversion of SmolLM checkpoints to F16 GGUF files, the input of llama-quantize, and of BERT checkpoints."""
 
 import json
+import re
 
 import gguf
 import mlx.core as mx
 import numpy as np
 
-from tests.support.gguf_files import create_gguf
+from tests.support.gguf_files import create_gguf, write_gguf
 
 
 def write_f16_gguf(checkpoint, target):
@@ -62,3 +63,47 @@ def _add_tensors(writer, config, weights):
             # GGUF interleaves the two RoPE halves of each head.
             tensor = tensor.reshape(n_heads, 2, -1, *tensor.shape[1:]).swapaxes(1, 2).reshape(tensor.shape)
         writer.add_tensor(names.get_name(name, try_suffixes=(".weight", ".bias")), tensor)
+
+
+_BERT_MODULES = {
+    "embeddings.word_embeddings": "token_embd", "embeddings.position_embeddings": "position_embd",
+    "embeddings.token_type_embeddings": "token_types", "embeddings.LayerNorm": "token_embd_norm",
+    "attention.self.query": "attn_q", "attention.self.key": "attn_k", "attention.self.value": "attn_v",
+    "attention.output.dense": "attn_output", "attention.output.LayerNorm": "attn_output_norm",
+    "intermediate.dense": "ffn_up", "output.dense": "ffn_down", "output.LayerNorm": "layer_output_norm",
+    "pooler.dense": "cls", "classifier": "cls.output",
+}  # fmt: skip
+
+
+def write_bert_gguf(checkpoint, target, *, n_query_tokens=None):
+    """Convert a BERT embedding model, or a cross-encoder for queries of `n_query_tokens` with their special tokens.
+
+    llama.cpp has no token types, so a cross-encoder's are added to the position embeddings.
+    """
+    config = json.loads((checkpoint / "config.json").read_bytes())
+    tensors = {}
+    for name, value in mx.load(str(checkpoint / "model.safetensors")).items():
+        match = re.fullmatch(r"(?:bert\.)?(?:encoder\.layer\.(\d+)\.)?(.+)\.(weight|bias)", name)
+        if match and (n_query_tokens or match[2] != "pooler.dense"):
+            prefix = f"blk.{match[1]}." if match[1] else ""
+            tensors[f"{prefix}{_BERT_MODULES[match[2]]}.{match[3]}"] = np.array(value)
+    if n_query_tokens:
+        query_type, document_type = tensors["token_types.weight"]
+        tensors["position_embd.weight"][n_query_tokens:] += document_type - query_type
+        tensors["token_types.weight"] = query_type[None]
+    words = (checkpoint / "vocab.txt").read_text().removesuffix("\n").split("\n")
+    special = {"[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]"}
+    sizes = {
+        "block_count": config["num_hidden_layers"], "context_length": config["max_position_embeddings"],
+        "embedding_length": config["hidden_size"], "feed_forward_length": config["intermediate_size"],
+        "attention.head_count": config["num_attention_heads"], "attention.causal": False,
+        "attention.layer_norm_epsilon": config["layer_norm_eps"], "pooling_type": None if n_query_tokens else 1,
+    }  # fmt: skip
+    tokenizer = {
+        "model": "bert", "token_type_count": len(tensors["token_types.weight"]),
+        "tokens": [word if word in special else word[2:] if word.startswith("##") else f"▁{word}" for word in words],
+        "token_type": [3 if word in special else 1 for word in words], "add_eos_token": True, "add_sep_token": False,
+        "bos_token_id": words.index("[CLS]"), "eos_token_id": words.index("[SEP]"),
+    }  # fmt: skip
+    metadata = {f"bert.{key}": value for key, value in sizes.items()}
+    return write_gguf(target, "bert", metadata | {f"tokenizer.ggml.{k}": v for k, v in tokenizer.items()}, tensors)

@@ -265,7 +265,7 @@ class ReconnectableEngine(Protocol):
 Factory = Callable[[EngineConfig, str], Engine]
 
 ENGINES: Mapping[str, tuple[str, str]] = {
-    "llamacpp": ("exo_cli.engine.inference.llamacpp.engine", "create_engine"),
+    "llamacpp": ("exo_cli.engine.inference.llamacpp.factory", "create_engine"),
     "mlx": ("exo_cli.engine.inference.mlx.engine", "MlxEngine"),
     "mlx-diffusion": ("exo_cli.engine.inference.mlx.diffusion.engine", "DiffusionEngine"),
     "mlx-embedding": ("exo_cli.engine.inference.mlx.embedding.engine", "EmbeddingEngine"),

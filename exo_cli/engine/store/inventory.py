@@ -66,6 +66,7 @@ from exo_cli.engine.system.files import read_json
 
 _GGUF_NOT_CAUSAL = b".attention.causal\x07\0\0\0\0"
 """The end of a GGUF key, the boolean type and the value false. It precedes the vocabulary, which is slow to parse."""
+_GGUF_POOLING = b".pooling_type"
 
 
 def card_from_path(path: Path) -> ModelCard:
@@ -118,13 +119,15 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
 
 
 def read_capabilities(path: Path) -> tuple[Capability, ...]:
-    """Return the capabilities of a stored model, or none if it is unreadable or a GGUF encoder."""
+    """Return the capabilities of a stored model, or none if it is unreadable or of a kind that exo does not serve."""
     try:
         if (file := load_path(path) if path.is_dir() else path).is_dir():
             return card_from_folder(path, "model", "folder").capabilities or TEXT_ONLY
         with file.open("rb") as stream:
-            if _GGUF_NOT_CAUSAL in stream.read(1 << 16):
-                return ()
+            head = stream.read(1 << 16)
+        if _GGUF_NOT_CAUSAL in head or _GGUF_POOLING in head:
+            card = card_from_gguf_file(file, "model")
+            return card.capabilities or (() if _GGUF_NOT_CAUSAL in head else TEXT_ONLY)
         return (*TEXT_ONLY, "vision") if find_projector(file) else TEXT_ONLY
     except (OSError, AuthError, BadDataError):
         return ()
@@ -187,6 +190,8 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
         candidates.append(card_from_headers(card.model_id, headers[:1]))
     has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
     ignored = {"path", *(("n_heads", "n_kv_heads", "head_dim") if has_per_layer_heads else ())}
+    if not stored.supports("completion"):  # Cards before format 6 took an embedding model for a language model.
+        ignored.add("context_length")
     fields = (stored.model_fields_set | {"commit"}) - ignored - {"projector_bytes", "capabilities"}
     return any(candidate.model_dump(include=fields) == card.model_dump(include=fields) for candidate in candidates)
 

@@ -11,6 +11,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from exo_cli.engine.core.cards import ModelCard, parse_optional_size
+from exo_cli.engine.core.models.capabilities import MAX_EMBEDDING_CONTEXT
+from exo_cli.engine.core.models.layout import Pooling
 
 MAGIC = b"GGUF"
 _PROJECTOR_ARCHITECTURE = "clip"
@@ -18,6 +20,7 @@ _MAX_METADATA_ENTRIES, _MAX_TENSORS, _MAX_STRINGS, _MAX_DIMENSIONS = 4096, 1 << 
 _MAX_TEXT_BYTES = 1 << 16
 _BOOL, _STRING, _ARRAY = 7, 8, 9
 _MAX_LAYERS = 10_000
+_POOLING_TYPES: Mapping[int, Pooling] = {1: "mean", 2: "cls", 3: "last", 4: "rank"}
 GROUP_SIZE = 32
 EMBEDDING_PREFIXES = ("token_embd.", "output.")
 NORMAL, UNKNOWN, CONTROL, USER_DEFINED = 1, 2, 3, 4
@@ -237,7 +240,7 @@ def _read_metadata(reader: _Reader, arrays: Collection[str] = ()) -> tuple[dict[
 
 
 def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | None = None) -> ModelCard:
-    """Build a model's card from the headers of all its parts. Raises ValueError if it is not a language model."""
+    """Build a model's card from the headers of all its parts. Raises ValueError if it is not a text model."""
     metadata, tensors = headers[0].metadata, [tensor for header in headers for tensor in header.tensors]
     architecture = metadata.get("general.architecture")
     if not isinstance(architecture, str) or not re.fullmatch(r"[a-z0-9_.-]{1,64}", architecture):
@@ -253,7 +256,7 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     if n_layers > len(tensors) and not any(".nextn." in tensor.name for tensor in tensors):
         raise ValueError(f"the GGUF header declares {n_layers} layers but only {len(tensors)} tensors")
     bits = max(tensors, key=lambda tensor: tensor.size_bytes if tensor.name.startswith("blk.") else -1).type.bits
-    return ModelCard(
+    card = ModelCard(
         model_id=model_id,
         n_layers=n_layers,
         hidden_size=hidden,
@@ -273,6 +276,31 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
         source="gguf",
         path=path,
     )
+    if (pooling := read_pooling(headers)) is None:
+        return card
+    context_length = min(card.context_length, MAX_EMBEDDING_CONTEXT)
+    capabilities = ("rerank",) if pooling == "rank" else ("embedding",)
+    return card.model_copy(update={"capabilities": capabilities, "context_length": context_length})
+
+
+def is_causal(header: Header) -> bool:
+    """Return whether a model's tokens attend only to earlier ones."""
+    return header.metadata.get(f"{header.metadata.get('general.architecture')}.attention.causal") is not False
+
+
+def read_pooling(headers: Sequence[Header]) -> Pooling | None:
+    """Return the pooling of an embedding or reranking model, or None for any other."""
+    metadata = headers[0].metadata
+    architecture = str(metadata.get("general.architecture"))
+    stated = metadata.get(f"{architecture}.pooling_type")
+    pooling = _POOLING_TYPES.get(stated) if isinstance(stated, int) else None
+    if pooling == "rank" or is_causal(headers[0]):
+        return pooling
+    shapes = {tensor.name: tensor.shape for header in headers for tensor in header.tensors}
+    if classifier := shapes.get("cls.output.weight") or shapes.get("cls.weight"):
+        return "rank" if math.prod(classifier[:-1]) == 1 else None
+    # Diffusion language models are not causal either.
+    return pooling or ("mean" if "bert" in architecture else None)
 
 
 def _require_positive_int(metadata: Mapping[str, object], name: str, default: int | None = None) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from exo_cli.engine.core.cards import ModelCard, parse_optional_size
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.families import FAMILIES, find_family
-from exo_cli.engine.core.models.gguf_header import Header, Tensor
+from exo_cli.engine.core.models.gguf_header import Header, Tensor, is_causal, read_pooling
 from exo_cli.engine.core.models.gguf_metadata import flag_all_but_every
 from exo_cli.engine.core.models.layout import DraftHead, GgufLayer, GgufLayout
 
@@ -37,8 +37,12 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         else:
             others[tensor.name] = tensor.size_bytes
     input_bytes = sum(size for name, size in others.items() if name.startswith(_INPUT_PREFIXES))
+    pooling = read_pooling(headers)
+    is_encoder = pooling is not None and not is_causal(headers[0])
     tied_bytes = 0 if "output.weight" in others else others.get("token_embd.weight", 0)
-    reader = _LayerReader(card, headers[0].metadata)
+    if is_encoder:
+        tied_bytes = 0
+    reader = _LayerReader(card, headers[0].metadata, is_encoder=is_encoder)
     indexes: dict[GgufLayer, int] = {}
     layers = (reader.read_layer(index, tensors) for index, tensors in enumerate(by_layer))
     pattern = tuple(indexes.setdefault(layer, len(indexes)) for layer in layers)
@@ -51,16 +55,17 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         activation_size=min(_MAX_SIZE, max(map(reader.count_activations, by_layer))),
         is_tied=bool(tied_bytes),
         draft_head=reader.read_draft_head(by_layer, others),
+        pooling=pooling,
     )
     return copy_with(card, {"gguf_layout": layout})
 
 
 class _LayerReader:
-    def __init__(self, card: ModelCard, metadata: Mapping[str, object]) -> None:
+    def __init__(self, card: ModelCard, metadata: Mapping[str, object], *, is_encoder: bool) -> None:
         self._card, self._metadata = card, metadata
         # The last layers may attend to the caches of earlier ones, or be a draft head that does not run.
         n_uncached = self._get_size("attention.shared_kv_layers") + self._get_size("nextn_predict_layers")
-        self._n_cached = card.n_layers - n_uncached
+        self._n_cached = 0 if is_encoder else card.n_layers - n_uncached
         self._window = self._get_size("attention.sliding_window")
         self._is_sliding = self._read_window_pattern()
 

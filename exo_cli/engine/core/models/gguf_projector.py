@@ -65,7 +65,7 @@ def projects_into(projector: "Header", model: "Header") -> bool:
 
 def add_projector(card: "ModelCard", projector_bytes: int | None) -> "ModelCard":
     """Return the card of a GGUF model with the size of its projector, if it has one, and with image input."""
-    if not projector_bytes:
+    if not projector_bytes or not card.supports("completion"):
         return card
     return card.model_copy(update={"projector_bytes": projector_bytes, "capabilities": ("completion", "vision")})
 

@@ -9,6 +9,8 @@ from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.models.tensor_split import TensorSlice
 
 Size = Annotated[int, Field(ge=0, lt=1 << 60)]
+Pooling = Literal["mean", "cls", "last", "rank"]
+"""How llama.cpp reduces an input's hidden states to a vector, or with `rank` to a score."""
 KV_GROUP_SIZE = 32
 """The features of a quantized key or value that share a 16-bit scale."""
 
@@ -172,6 +174,7 @@ class GgufLayout(FrozenModel):
         activation_size: The most intermediate values per token that any layer needs.
         is_tied: Whether the output head is that second copy.
         draft_head: The head that the file is or contains. Absent before format 6.
+        pooling: Set for an embedding or reranking model. Absent before format 6.
     """
 
     specs: tuple[GgufLayer, ...] = Field(min_length=1, max_length=10_000)
@@ -182,11 +185,17 @@ class GgufLayout(FrozenModel):
     activation_size: Size
     is_tied: bool = Field(default=False, exclude_if=lambda value: not value)
     draft_head: DraftHead | None = omitted_if_unset(None)
+    pooling: Pooling | None = omitted_if_unset(None)
 
     @model_validator(mode="after")
     def _check_pattern(self) -> Self:
         _check_indexes(self.pattern, len(self.specs))
         return self
+
+    @property
+    def has_cache(self) -> bool:
+        """False for an encoder."""
+        return any(spec.kv_size or spec.state_size for spec in self.specs)
 
     @property
     def has_experts(self) -> bool:

@@ -19,6 +19,8 @@ def dedicated_engine(card: ModelCard) -> str | None:
     """Return the built-in engine for a model that does not generate text, or None for one that does."""
     if card.supports("completion"):
         return None
+    if card.source == "gguf":
+        return "llamacpp"
     engines = (name for name, profile in ENGINES.items() if any(map(card.supports, profile.capabilities)))
     return next(filter(reads_model_files, engines), None)
 

@@ -24,6 +24,8 @@ def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str |
         return None
     if engine not in {"mlx", "llamacpp"}:
         return f"the {engine!a} engine does not support speculative decoding"
+    if not target.supports("completion"):
+        return f"{target.model_id} does not generate text"
     if draft == "mtp":
         return _validate_mtp(target, engine)
     return None if isinstance(draft, str) else _validate_draft_model(target, draft, engine)

@@ -16,6 +16,10 @@ _KV_BLOCK_VALUES, _KV_BLOCK_BYTES = 32, {None: 64, 8: 34, 4: 18}
 _CACHE_ALIGNMENT_TOKENS = 256
 _MASK_BYTES = 6
 """Per batch token and cache position: the attention mask in float32, and its float16 copy."""
+_ENCODER_MASK_BYTES = 16
+"""Per pair of batch tokens: masks with and without a sliding window, and the weights of mean pooling."""
+_VECTOR_BYTES = 64 << 20
+"""NumPy, and the vectors of running requests."""
 _RPC_GRAPHS = 1024
 """The graphs that an RPC server keeps before it drops them all. Each new batch shape or cache length adds one."""
 _GRAPH_LAYER_BYTES, _GRAPH_EXPERT_BYTES, _GRAPH_RECURRENT_BYTES = 44 << 10, 28 << 10, 36 << 10
@@ -72,9 +76,17 @@ class GgufMemory:
     def compute_bytes(self, *, has_head: bool) -> int:
         """Return the size of a device's compute buffer. The logits reuse the space of the layers' activations."""
         n_values = self.layout.activation_size
+        if self.layout.pooling and not self.layout.has_cache:  # An encoder attends only within its batch.
+            return self.batch_tokens * (4 * n_values + _ENCODER_MASK_BYTES * self.batch_tokens)
         if has_head:
             n_values = max(n_values, self.card.vocab_size + 2 * self.card.hidden_size)
         return self.batch_tokens * (4 * n_values + _MASK_BYTES * self.cache_tokens)
+
+    def pooling_bytes(self) -> int:
+        """Return the RAM for the outputs of an embedding or reranking model, with unused logits for every token."""
+        if self.layout.pooling is None:
+            return 0
+        return _VECTOR_BYTES + 4 * self.batch_tokens * (self.card.vocab_size + self.card.hidden_size)
 
     def resident_bytes(self) -> int:
         """Return the size of all but the embeddings, if one device holds the whole model."""

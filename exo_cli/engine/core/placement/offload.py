@@ -181,6 +181,8 @@ class _Planner:
         # The tokens of an image may attend to each other, so they must fit in one batch.
         is_large = on_gpu or self._card.projector_bytes or (self._stage and self._stage.group_has_gpu)
         batch_tokens = self._settings.gpu_batch_tokens if is_large else CPU_BATCH_TOKENS
+        if (layout := card.gguf_layout) and layout.pooling and not (layout.pooling == "last" and layout.has_cache):
+            batch_tokens = self._context_tokens  # An input must fit in one batch.
         cache_tokens = self._settings.n_contexts * self._context_tokens
         kv_bits = self._command.kv_bits if card is self._card else None  # A draft model's cache is not quantized.
         n_snapshots = count_draft_tokens(self._draft_head) if self._draft_head else 0
@@ -290,7 +292,7 @@ class _Planner:
             return size + self._graph_bytes + (memory.compute_bytes(has_head=False) if assignment.first_layer else 0)
         size += (profile.vocab_token_bytes + 4 * plan.n_slots) * card.vocab_size
         size += 0 if on_gpu else self._count_companions(on_gpu=False)
-        size += self._count_speculation_ram(on_gpu=on_gpu)
+        size += self._count_speculation_ram(on_gpu=on_gpu) + memory.pooling_bytes()
         size += memory.compute_bytes(has_head=not (on_gpu and self._has_gpu_head))
         size += plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
         return size + self._layout.input_bytes + (0 if self._has_gpu_head else self._layout.output_bytes)
@@ -300,7 +302,7 @@ class _Planner:
         memory = self._size_model(self._card, on_gpu=bool(assignment.devices))
         checkpoint_bytes = memory.checkpoint_bytes(self._context_tokens)
         conversation_bytes = 0
-        if settings.has_prompt_cache:
+        if settings.has_prompt_cache and not self._layout.pooling:
             conversation_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
         split_layers, sums = range(assignment.first_layer, assignment.first_expert_layer), self._expert_sums
         plan = OffloadPlan(

@@ -9,16 +9,16 @@ from functools import cached_property
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import InfeasibleError
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, Header
+from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, Header, is_causal
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.models.gguf_mlx import converted_card, list_requantized_types, unsupported_feature
 from exo_cli.engine.core.placement.adapter import validate_adapter
 from exo_cli.engine.core.placement.command_line import format_model_argument, format_place_command
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.engines import install_hint, runs_on
-from exo_cli.engine.core.placement.model_kind import check_capabilities
+from exo_cli.engine.core.placement.model_kind import EXAMPLE_MODELS, check_capabilities
 from exo_cli.engine.core.placement_options import EngineOptions
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
@@ -137,12 +137,17 @@ def _unsupported(reason: str, *hints: str) -> InfeasibleError:
 def _size_model(state: State, model: ModelFormat, engine: str) -> ModelCard:
     """Return the card of a model as an engine will hold it. Raises InfeasibleError if the engine cannot run it."""
     card = model.card
+    if engine.startswith("mlx") and card.source == "gguf" and not card.supports("completion"):
+        hint = format_place_command(PlaceInstance(model_card=card, engine="llamacpp"))
+        raise _unsupported(f"{card.model_id} is a GGUF embedding or reranking model, which needs llama.cpp", hint)
     if engine == "mlx":
         _check_mlx_support(state, model)
     if engine == "llamacpp" and card.source != "gguf":
         reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
         raise _unsupported(reason, f"{format_place_command(PlaceInstance(model_card=card))} --engine mlx")
-    if engine == "llamacpp" and not model.is_draft_head:
+    if engine == "llamacpp" and card.supports("rerank"):
+        _check_needs_no_token_types(model)
+    if engine == "llamacpp" and card.supports("completion") and not model.is_draft_head:
         _check_is_causal(model)
     return model.size_for(engine)
 
@@ -164,8 +169,16 @@ def _check_mlx_support(state: State, model: ModelFormat) -> None:
 
 def _check_is_causal(model: ModelFormat) -> None:
     card = model.card
-    if model.headers and model.headers[0].metadata.get(f"{card.family}.attention.causal") is False:
+    if model.headers and not is_causal(model.headers[0]):
         raise _unsupported(f"{card.model_id} is not a causal language model (architecture {card.family!a})")
+
+
+def _check_needs_no_token_types(model: ModelFormat) -> None:
+    """Refuse a BERT cross-encoder, which tells the query from the document by token types. llama.cpp sets none."""
+    metadata = model.headers[0].metadata if model.headers else {}
+    if metadata.get("tokenizer.ggml.model") == "bert" and metadata.get("tokenizer.ggml.token_type_count", 1) != 1:
+        reason = f"llama.cpp would give wrong scores with {model.card.model_id}, because it ignores BERT's token types"
+        raise _unsupported(reason, Hint(f"exo place {EXAMPLE_MODELS['rerank']}", "safetensors rerankers run on MLX"))
 
 
 def _resolve_draft(state: State, command: PlaceInstance, model: ModelFormat | None) -> PlaceInstance:

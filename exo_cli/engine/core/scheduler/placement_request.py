@@ -122,7 +122,8 @@ def list_variants(state: State, request: PlacementRequest) -> list[Variant]:
 def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
     requested = request.command.engine
     for model in request.formats:
-        if requested in {AUTO, "mlx"} and (dedicated := dedicated_engine(model.card)):
+        dedicated = dedicated_engine(model.card)
+        if dedicated and (requested == AUTO or (requested == "mlx" and model.card.source != "gguf")):
             yield dedicated, model
         else:
             yield from ((engine, model) for engine in model.engines if requested in {AUTO, engine})

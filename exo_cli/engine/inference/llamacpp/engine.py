@@ -19,7 +19,6 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams
 from exo_cli.engine.inference import (
     Cancelled,
-    Engine,
     EngineConfig,
     EngineError,
     EngineOutput,
@@ -34,7 +33,7 @@ from exo_cli.engine.inference.llamacpp.prefill_gate import PrefillGate
 from exo_cli.engine.inference.llamacpp.program import ProgramBackend
 from exo_cli.engine.inference.llamacpp.request import PENALTIES, Request, StepwiseCompletion
 from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_rank, describe_transfer
-from exo_cli.engine.inference.llamacpp.rpc.engine import RpcServerEngine, open_network
+from exo_cli.engine.inference.llamacpp.rpc.engine import open_network
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import Tunnel, open_tunnel
 from exo_cli.engine.inference.llamacpp.settings import default_plan, limit_spinning, plan_settings
 from exo_cli.engine.inference.llamacpp.tokenizer import ServerTokenizer
@@ -50,11 +49,6 @@ from exo_cli.engine.system.resources import memory_bytes
 _READ_BYTES = 16 << 20
 _POLL_SECONDS_RANGE = (0.01, 0.08)
 """Minimum and maximum poll interval, which bounds admission latency. Backing off leaves the CPU to long steps."""
-
-
-def create_engine(setting: EngineConfig, argument: str) -> Engine:
-    """Return the engine for a shard's rank."""
-    return RpcServerEngine(setting) if setting.shard.rank else LlamaCppEngine(setting, argument)
 
 
 class LlamaCppEngine:

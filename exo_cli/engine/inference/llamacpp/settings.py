@@ -7,7 +7,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.devices import OffloadPlan
 from exo_cli.engine.core.instance import Instance, Shard
-from exo_cli.engine.core.models.layout import DraftHead
+from exo_cli.engine.core.models.layout import DraftHead, Pooling
 from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count_draft_tokens, find_draft_head
 from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS
@@ -32,6 +32,7 @@ class ServerSettings:
         gpu_layers: The layer count of each device, in layer order. None lets llama.cpp spread all over all devices.
         maps_file: Whether the weights are memory-mapped rather than read.
         speculates: Whether prompt lookup is on, along with any draft model or head.
+        pooling: Set for an embedding or reranking model.
         rpc_endpoints: The RPC servers of the other ranks, as `host:port`.
         remote_layers: The layer count of each of their devices. These layers follow those of `gpu_layers`.
     """
@@ -49,6 +50,7 @@ class ServerSettings:
     rpc_endpoints: tuple[str, ...] = ()
     remote_layers: tuple[int, ...] = ()
     draft_head: DraftHead | None = None
+    pooling: Pooling | None = None
 
     @property
     def file_names(self) -> str:
@@ -88,9 +90,10 @@ class ServerSettings:
         """The prompt tokens per step, for which streams wait.
 
         One device runs the same batches either way, and the server does not wait for it between them. Several overlap
-        the batches of a step. llama.cpp aborts if it must split a bidirectional image.
+        the batches of a step. llama.cpp aborts if it must split a bidirectional image or input.
         """
-        if (self.gpu_layers is not None and len(self.gpu_layers) < 2) or self.projector_path or self.remote_layers:
+        is_one_device = self.gpu_layers is not None and len(self.gpu_layers) < 2
+        if is_one_device or self.projector_path or self.remote_layers or self.pooling:
             return self.plan.batch_tokens
         return max(self.plan.batch_tokens, _GPU_LOGICAL_BATCH_TOKENS)
 
@@ -176,6 +179,7 @@ def plan_settings(
         rpc_endpoints=tuple(rpc_endpoints),
         remote_layers=remote_layers,
         draft_head=find_draft_head(instance.model_card, instance.draft),
+        pooling=layout.pooling if (layout := instance.model_card.gguf_layout) else None,
     )
 
 
@@ -216,6 +220,7 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--ctx-checkpoints": plan.n_checkpoints,
         "--override-tensor": settings.tensor_override,
         "--mmproj": settings.projector_path,
+        "--pooling": settings.pooling,
         # Only a warning tells that the server has turned speculation off.
         "--log-verbosity": _LOG_LEVEL_WARNING if settings.speculates else LOG_LEVEL_ERROR,
         "--log-colors": "off",
@@ -228,6 +233,8 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
     switches = ["--kv-unified", "--special", "--no-jinja", "--no-warmup", "--no-webui", "--no-slots", "--offline"]
     if not settings.maps_file:
         switches += ["--load-mode", "none"] if "--load-mode" in options else ["--no-mmap"]
+    if settings.pooling:
+        switches.append("--embeddings")
     if plan.mapped_bytes:
         switches.append("--no-repack")
     if settings.projector_path and settings.gpu_layers == {}:

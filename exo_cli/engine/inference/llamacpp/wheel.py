@@ -88,6 +88,9 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
         params.mmproj.path, params.mmproj_use_gpu = str(settings.projector_path), settings.gpu_layers != {}
         if settings.first_device:
             params.mmproj_device = settings.first_device
+    if settings.pooling:
+        params.embedding = True
+        params.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{settings.pooling.upper()}")
     if settings.gpu_layers is not None:
         _select_devices(params, settings.gpu_layers)
     if settings.speculates:

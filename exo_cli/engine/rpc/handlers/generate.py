@@ -433,7 +433,8 @@ async def _result_or_raise(
     if frame.reason in {"stop", "length"}:
         return {"item": item}
     details = dict(item)
-    if instance.engine == "mlx-embedding" and frame.code in {"context_overflow", "bad_request"}:
+    is_pooled = instance.model_card.supports("embedding") or instance.model_card.supports("rerank")
+    if is_pooled and frame.code in {"context_overflow", "bad_request"}:
         raise UsageError(frame.error or frame.reason, "exo embed --help", code=frame.code, details=details)
     if frame.code == "context_overflow":
         advice = await plan_in_thread(node, _overflow_hint, instance)

@@ -121,7 +121,7 @@ def write_hybrid_model(path, *, parts=("model", "mtp"), hidden=64, context=512):
         "ssm.conv_kernel": 4, "ssm.inner_size": _HEAD_DIM, "ssm.state_size": _HEAD_DIM, "ssm.group_count": 1,
         "ssm.time_step_rank": 1, "context_length": context,
     }  # fmt: skip
-    return _write_ascii_file(path, "qwen35", hidden, keys, shapes, extra if "model" in parts else {})
+    return _write_file(path, "qwen35", hidden, keys, shapes, extra if "model" in parts else {})
 
 
 def write_draft_head(path, kind, *, hidden=64, target_layers=(0, 1, 1)):
@@ -137,7 +137,7 @@ def write_draft_head(path, kind, *, hidden=64, target_layers=(0, 1, 1)):
         shapes["enc.output_norm"] = (hidden,)
         keys["block_size"] = 8
     shapes |= {f"blk.0.{name}": shape for name, shape in layer.items()}
-    return _write_ascii_file(path, kind, hidden, keys, shapes, {})
+    return _write_file(path, kind, hidden, keys, shapes, {})
 
 
 def _mlp_shapes(hidden):
@@ -148,10 +148,10 @@ def _attention_shapes(hidden, n_inputs):
     return dict.fromkeys(("attn_q", "attn_k", "attn_v"), (hidden, n_inputs)) | {"attn_output": (hidden, hidden)}
 
 
-def _write_ascii_file(path, architecture, hidden, keys, shapes, extra_tensors):
-    """The output head is so sharp that drafts pass llama.cpp's confidence threshold."""
+def _write_file(path, architecture, hidden, keys, shapes, extra_tensors, extra_metadata=None):
     tensors = _random_tensors({f"{name}.weight": shape for name, shape in shapes.items()}) | extra_tensors
-    tensors["output_norm.weight"] *= 16
+    if architecture in {"qwen35", "eagle3", "dflash"}:  # Drafts must pass llama.cpp's confidence threshold.
+        tensors["output_norm.weight"] *= 16
     if "output.weight" in tensors:
         tensors["output.weight"][128:] = 0
     keys = keys | {
@@ -159,5 +159,35 @@ def _write_ascii_file(path, architecture, hidden, keys, shapes, extra_tensors):
         "attention.head_count_kv": hidden // _HEAD_DIM, "attention.key_length": _HEAD_DIM,
         "attention.value_length": _HEAD_DIM, "attention.layer_norm_rms_epsilon": 1e-5,
     }  # fmt: skip
-    metadata = {f"{architecture}.{key}": value for key, value in keys.items()} | _TOKENIZER
+    metadata = {f"{architecture}.{key}": value for key, value in keys.items()} | _TOKENIZER | (extra_metadata or {})
     return write_gguf(path, architecture, metadata | {"tokenizer.ggml.mask_token_id": len(VOCAB) - 2}, tensors)
+
+
+def write_pooled_model(path, kind, *, hidden=64, context=128, vocab_size=len(VOCAB), metadata=None):
+    """Write a one-layer `bert` or `qwen3` embedding model, or with the suffix `-reranker` a reranker."""
+    architecture, _, is_reranker = kind.partition("-")
+    layer = _attention_shapes(hidden, hidden) | _mlp_shapes(hidden)
+    shapes = {"token_embd": (vocab_size, hidden)}
+    keys = {"block_count": 1, "context_length": context}
+    tokens = [*VOCAB, *(f"<{index}>" for index in range(len(VOCAB), vocab_size))]
+    extra = {"tokenizer.ggml.tokens": tokens, "tokenizer.ggml.add_eos_token": True}
+    extra["tokenizer.ggml.token_type"] = _TOKENIZER["tokenizer.ggml.token_type"] + [1] * (vocab_size - len(VOCAB))
+    if architecture == "bert":
+        del layer["ffn_gate"]
+        layer |= {"attn_output_norm": (hidden,), "layer_output_norm": (hidden,)}
+        shapes |= {"position_embd": (context, hidden), "token_embd_norm": (hidden,)}
+        shapes |= {"cls": (hidden, hidden), "cls.output": (1, hidden)} if is_reranker else {}
+        keys |= {"attention.causal": False, "attention.layer_norm_epsilon": 1e-5}
+        keys["pooling_type"] = None if is_reranker else 1
+        extra["tokenizer.ggml.token_type_count"] = 1
+    else:
+        layer |= {"attn_norm": (hidden,), "ffn_norm": (hidden,), "attn_q_norm": (64,), "attn_k_norm": (64,)}
+        shapes |= {"output_norm": (hidden,)} | ({"cls.output": (2, hidden)} if is_reranker else {})
+        keys["pooling_type"] = 4 if is_reranker else 3
+        if is_reranker:
+            keys["classifier.output_labels"] = ["yes", "no"]
+            extra["tokenizer.chat_template.rerank"] = "Query: {query}\nDocument: {document}<|end|>"
+    shapes |= {f"blk.0.{name}": shape for name, shape in layer.items()}
+    norms = [name for name in shapes if name.endswith("_norm") and architecture == "bert"]
+    biases = {f"{name}.bias": np.zeros(hidden, np.float32) for name in norms}
+    return _write_file(path, architecture, hidden, keys, shapes, biases, extra | (metadata or {}))

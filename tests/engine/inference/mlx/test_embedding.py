@@ -9,9 +9,10 @@ import pytest
 from exo_cli.engine.core.lib.vectors import decode_vector
 from exo_cli.engine.core.tasks import EmbeddingParams, TokenInput
 from exo_cli.engine.inference import EngineError, GenerationResult
+from exo_cli.engine.inference.embedding.inputs import TokenizedInput
+from exo_cli.engine.inference.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
 from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
-from exo_cli.engine.inference.mlx.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
-from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer, TokenizedInput
+from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
 from exo_cli.engine.store.inventory import card_from_path
@@ -57,7 +58,7 @@ def test_unusable_module_fails_the_load(kind, path, message, tmp_path):
 
 def test_prompts_and_length_limit():
     def encode(text, **options):
-        return InputTokenizer(DATA / "bert", 8).encode(EmbeddingParams(inputs=(text,), **options))[0]
+        return InputTokenizer(DATA / "bert", 8, 1 << 20).encode(EmbeddingParams(inputs=(text,), **options))[0]
 
     assert encode("cc", prompt_name="query", truncate=False).token_ids == [0, 4, 12, 5, 12, 6, 6, 2]
     assert len(encode("a" * 10**6, query="b" * 10**6).token_ids) == 8
@@ -70,7 +71,7 @@ def test_prompts_and_length_limit():
 def test_token_ids_are_the_models_only_between_its_special_tokens(tmp_path):
     def encode(folder, token_ids, text=None, error=None, **options):
         params = EmbeddingParams(inputs=(TokenInput(token_ids=token_ids, text=text, decode_error=error),), **options)
-        [item] = InputTokenizer(folder, 8).encode(params)
+        [item] = InputTokenizer(folder, 8, 1 << 20).encode(params)
         return item.token_ids, item.is_truncated, item.is_decoded
 
     bert = DATA / "bert"

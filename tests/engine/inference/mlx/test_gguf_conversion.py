@@ -347,9 +347,9 @@ def test_missing_metadata_is_optional_or_rejected_before_placement(tmp_path, key
 
 
 @pytest.mark.parametrize("engine", ["auto", "mlx", "llamacpp"])
-def test_embedding_models_are_rejected_before_placement(tmp_path, engine):
-    metadata = {key.replace("llama.", "bert."): value for key, value in METADATA.items()}
-    file = write_llama_gguf(tmp_path, metadata=metadata | {"bert.attention.causal": False}, architecture="bert")
+def test_diffusion_language_models_are_rejected_before_placement(tmp_path, engine):
+    metadata = {key.replace("llama.", "llada."): value for key, value in METADATA.items()}
+    file = write_llama_gguf(tmp_path, metadata=metadata | {"llada.attention.causal": False}, architecture="llada")
     with pytest.raises(InfeasibleError, match="not a causal language model"):
         resolve(file, engine)
 

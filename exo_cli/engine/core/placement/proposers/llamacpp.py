@@ -35,6 +35,8 @@ class LlamaCppProposer:
         problem = self._problem
         if n_nodes > 1 and (problem.strategy != "pipeline" or problem.command.transport in {"tcp", "rdma"}):
             return "the llamacpp engine splits a model only as an encrypted pipeline"
+        if n_nodes > 1 and not self._card.supports("completion"):
+            return "the llamacpp engine cannot split an embedding or reranking model"
         if n_nodes > 1 and find_draft_head(self._card, problem.command.draft):
             return "the llamacpp engine cannot split a model that drafts with a head"
         if n_nodes > _MAX_NODES:

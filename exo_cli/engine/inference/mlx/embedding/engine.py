@@ -20,12 +20,12 @@ from exo_cli.engine.inference import (
     LoadResult,
     OperationCancelledError,
     Progress,
-    check_tokens,
 )
+from exo_cli.engine.inference.embedding.inputs import check_request
+from exo_cli.engine.inference.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.cpu import ops
 from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
-from exo_cli.engine.inference.mlx.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
 from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer
 from exo_cli.engine.inference.mlx.loading import loader
 from exo_cli.engine.inference.mlx.mode_checks import check_device
@@ -39,7 +39,7 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _MAX_MMAP_THRESHOLD_BYTES = -1, -3, 32 << 
 class EmbeddingEngine:
     """Implements `Engine` for `EmbeddingParams`."""
 
-    max_concurrent_requests = 32
+    max_concurrent_requests = EmbeddingScheduler.MAX_REQUESTS
     cache_bytes = 0
     _tokenizer: InputTokenizer
     _model: EmbeddingModel
@@ -61,7 +61,7 @@ class EmbeddingEngine:
         _configure_allocator()
         if not device.on_gpu():
             ops.install_cpu_ops()
-        self._tokenizer = InputTokenizer(model_path, self._config.instance.context_tokens)
+        self._tokenizer = InputTokenizer(model_path, self._config.instance.context_tokens, self._card.vocab_size)
         self._model = EmbeddingModel(model_path, is_reranker=self._card.supports("rerank"))
         network = self._model.network
         if not device.on_gpu():
@@ -90,12 +90,8 @@ class EmbeddingEngine:
         self._scheduler = EmbeddingScheduler(self._model.forward, batch_tokens, normalize=self._model.normalize)
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        if not isinstance(params, EmbeddingParams) or not self._card.supports(params.capability):
-            raise EngineError(f"{self._card.model_id} does not support {params.capability} requests", "unsupported")
-        if (params.dimensions or 0) > self._dimensions:
-            raise EngineError(f"dimensions: the model has {self._dimensions}, got {params.dimensions}", "bad_request")
+        params = check_request(params, self._card, self._dimensions)
         inputs = self._tokenizer.encode(params)
-        check_tokens("input", (max(item.token_ids) for item in inputs), self._card.vocab_size)
         self._scheduler.add_request(task_id, EmbeddingRequest(inputs, cancelled, params.dimensions))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:

@@ -14,8 +14,8 @@ import numpy as np
 
 from exo_cli.engine.core.models.capabilities import EMBEDDING_MODELS, EMBEDDING_MODULES, ENCODER_MODULES, MODULES_FILE
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.embedding.scheduler import Array
-from exo_cli.engine.inference.mlx.embedding.tokenizer import TokenizedInput
+from exo_cli.engine.inference.embedding.inputs import TokenizedInput
+from exo_cli.engine.inference.embedding.scheduler import Array
 from exo_cli.engine.inference.mlx.loading.loader import quantize_modules
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.inference.model_files import load_model_config, load_model_json

@@ -10,7 +10,7 @@ import numpy as np
 
 from exo_cli.engine.core.chunks import Embeddings, Usage
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, TextDelta
-from exo_cli.engine.inference.mlx.embedding.tokenizer import TokenizedInput
+from exo_cli.engine.inference.embedding.inputs import TokenizedInput
 
 Array = np.ndarray[Any, Any]
 _MAX_PADDING_FRACTION = 1 / 16
@@ -38,6 +38,8 @@ class EmbeddingScheduler:
     Steps alternate between the oldest request and the smallest, so a query neither waits for a bulk job nor starves it.
     Inputs of similar length from any request fill the batch.
     """
+
+    MAX_REQUESTS = 32
 
     def __init__(
         self, forward: Callable[[Sequence[TokenizedInput]], Array], batch_tokens: int, *, normalize: bool

@@ -1,0 +1,1 @@
+"""What the engines share for embedding and reranking requests."""

@@ -1,0 +1,128 @@
+"""Turn a request's texts and token IDs into model inputs, whichever tokenizer the engine has."""
+
+from abc import ABC, abstractmethod
+from typing import NamedTuple
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.tasks import EmbeddingParams, GenerationParams, TokenInput
+from exo_cli.engine.inference import EngineError, check_tokens
+
+_MAX_CHARACTERS_PER_TOKEN = 64
+"""Text is cut to this many characters per context token first, which bounds the tokenizer's time and memory."""
+
+
+class TokenizedInput(NamedTuple):
+    """One model input. `type_ids` tell a query from its document.
+
+    An engine that tokenizes a pair only when it runs it keeps the `query` and `document`. Its IDs give only the length.
+    """
+
+    token_ids: list[int]
+    type_ids: list[int]
+    is_truncated: bool = False
+    is_decoded: bool = False
+    query: str | None = None
+    document: str = ""
+
+
+def check_request(params: GenerationParams, card: ModelCard, dimensions: int) -> EmbeddingParams:
+    """Return the params if a model with vectors of `dimensions` can serve them. Raises EngineError otherwise."""
+    if not isinstance(params, EmbeddingParams) or not card.supports(params.capability):
+        raise EngineError(f"{card.model_id} does not support {params.capability} requests", "unsupported")
+    if (params.dimensions or 0) > dimensions:
+        raise EngineError(f"dimensions: the model has {dimensions}, got {params.dimensions}", "bad_request")
+    return params
+
+
+class InputEncoder(ABC):
+    """Applies a model's prompt and length limit. Its tokenizer puts `first_ids` and `last_ids` around every text."""
+
+    def __init__(self, max_tokens: int, vocab_size: int, first_ids: list[int], last_ids: list[int]) -> None:
+        self._max_tokens, self._vocab_size = max_tokens, vocab_size
+        self._first_ids, self._last_ids = first_ids, last_ids
+        self._prompts: dict[str, str] = {}
+        self._default_prompt_name: str | None = None
+
+    def encode(self, params: EmbeddingParams) -> list[TokenizedInput]:
+        """Tokenize a request. Raises EngineError for an unknown prompt, or a long input that may not be truncated."""
+        prompt = self._get_prompt(params.prompt_name or self._default_prompt_name)
+        query, is_query_cut = (None, False) if params.query is None else self._prepare_query(prompt + params.query)
+        inputs = list[TokenizedInput]()
+        for item in params.inputs:
+            if isinstance(item, TokenInput) and self._has_own_ids(item):
+                inputs.append(self._accept_ids(list(item.token_ids), params))
+                continue
+            original = item if isinstance(item, str) else item.text or ""
+            text, is_cut = self._prepare(prompt + original if query is None else original)
+            encoded = self._encode_text(text) if query is None else self._encode_pair(query, text)
+            is_truncated = is_cut or is_query_cut or encoded.is_truncated
+            if is_truncated and not params.truncate:
+                message = f"input {original[:40]!r}... exceeds the context length of {self._max_tokens} tokens"
+                raise EngineError(message, "context_overflow")
+            if not encoded.token_ids:
+                raise EngineError(f"the input {original[:40]!r} has no tokens", "bad_request")
+            inputs.append(encoded._replace(is_truncated=is_truncated, is_decoded=isinstance(item, TokenInput)))
+        check_tokens("input", (max(item.token_ids) for item in inputs), self._vocab_size)
+        return inputs
+
+    @abstractmethod
+    def _encode_text(self, text: str) -> TokenizedInput:
+        """Tokenize a text with its special tokens, truncated to the context."""
+
+    @abstractmethod
+    def _encode_pair(self, query: str, document: str) -> TokenizedInput:
+        """Tokenize a pair for reranking, truncated to the context."""
+
+    @abstractmethod
+    def _retokenize(self, ids: list[int]) -> list[int]:
+        """Decode tokens and tokenize their text again."""
+
+    def _check_room(self, n_text_tokens: int) -> None:
+        if n_text_tokens < 2:  # A query and a document need one each.
+            raise EngineError(f"a context of {self._max_tokens} tokens leaves no room for text", "bad_model")
+
+    def _has_own_ids(self, item: TokenInput) -> bool:
+        """Whether token IDs are the model's and not OpenAI's. Raises EngineError if that is unclear."""
+        ids, first, last = list(item.token_ids), self._first_ids, self._last_ids
+        if first or last:
+            is_own = ids[: len(first)] == first and ids[len(ids) - len(last) :] == last
+            reason = f"the model's (which start with {first} and end with {last})"
+        else:
+            head = ids[: self._max_tokens]
+            is_own = self._retokenize(head) == head
+            reason = "the model's"
+        hint = "send text (in LangChain: check_embedding_ctx_length=False)"
+        if item.decode_error and not (is_own and (first or last)):
+            message = f"the token IDs may be from OpenAI's cl100k_base, but {item.decode_error}"
+            raise EngineError(f"input: {message}; {hint}", "bad_request")
+        if not is_own and item.text is None:
+            message = f"the token IDs are not {reason}, and could not be decoded with OpenAI's cl100k_base"
+            raise EngineError(f"input: {message}; {hint}", "bad_request")
+        if is_own and item.text is not None and not (first or last):
+            raise EngineError(f"input: the token IDs may be the model's or OpenAI's; {hint}", "bad_request")
+        return is_own
+
+    def _accept_ids(self, ids: list[int], params: EmbeddingParams) -> TokenizedInput:
+        """Use the model's own tokens as they are, without a prompt. Truncation keeps the final special tokens."""
+        if params.query is not None or params.prompt_name is not None:
+            raise EngineError("the model's own token IDs cannot be combined with a query or prompt", "bad_request")
+        if is_truncated := len(ids) > self._max_tokens:
+            if not params.truncate:
+                message = f"an input of {len(ids)} tokens exceeds the context length of {self._max_tokens} tokens"
+                raise EngineError(message, "context_overflow")
+            ids = ids[: self._max_tokens - len(self._last_ids)] + self._last_ids
+        return TokenizedInput(ids, [0] * len(ids), is_truncated)
+
+    def _get_prompt(self, name: str | None) -> str:
+        if name is not None and name not in self._prompts:
+            available = ", ".join(self._prompts) or "none"
+            raise EngineError(f"the model has no prompt named {name!a} (available: {available})", "bad_request")
+        return self._prompts[name] if name else ""
+
+    def _prepare(self, text: str) -> tuple[str, bool]:
+        """Return the text to tokenize and whether it was cut."""
+        head = text[: self._max_tokens * _MAX_CHARACTERS_PER_TOKEN]
+        return head, len(head) < len(text)
+
+    def _prepare_query(self, query: str) -> tuple[str, bool]:
+        return self._prepare(query)

@@ -1,0 +1,17 @@
+"""Choose the llama.cpp engine for a shard."""
+
+from exo_cli.engine.inference import Engine, EngineConfig
+from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
+from exo_cli.engine.inference.llamacpp.rpc.engine import RpcServerEngine
+
+
+def create_engine(setting: EngineConfig, argument: str) -> Engine:
+    """Return the engine for a shard's rank and its kind of model."""
+    if setting.shard.rank:
+        return RpcServerEngine(setting)
+    if setting.instance.model_card.supports("completion"):
+        return LlamaCppEngine(setting, argument)
+    # It loads numpy, for which a text model has no memory reserved.
+    from exo_cli.engine.inference.llamacpp.embedding import LlamaCppEmbeddingEngine
+
+    return LlamaCppEmbeddingEngine(setting, argument)
