@@ -5,12 +5,16 @@ from os.path import commonprefix
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.chat_template import ChatTemplate
 
 _SYSTEM, _QUESTION = ChatMessage(role="system", content="exo0marker"), ChatMessage(role="user", content="exo1marker")
 
 
-def find_default_system_prompt(params: ChatParams, render: Callable[[ChatParams], str]) -> str:
+def find_default_system_prompt(template: ChatTemplate, params: ChatParams, render: Callable[[ChatParams], str]) -> str:
     """Return the text that a system message would replace. It can depend on the date and the request's options."""
+    if params.think and _ignores_switch_with_tools(template, params):
+        # Told to reason beside tools, which it was not trained for, Granite 3.3 invents their results.
+        params = params.model_copy(update={"think": False})
 
     def render_head(*messages: ChatMessage) -> str:
         return render(params.model_copy(update={"messages": messages, "tools": ()})).partition(_QUESTION.content)[0]
@@ -26,3 +30,11 @@ def find_default_system_prompt(params: ChatParams, render: Callable[[ChatParams]
     suffix = commonprefix((text[::-1], after[::-1]))[::-1]  # noqa: RUF071  # text, not paths
     text = text.removesuffix(suffix).strip()
     return text if " " in text else ""  # A single word is what remains of a marker.
+
+
+def _ignores_switch_with_tools(template: ChatTemplate, params: ChatParams) -> bool:
+    try:
+        on, off = (template.render([_QUESTION], params.listed_tools, think) for think in (True, False))
+    except EngineError:
+        return False
+    return on == off

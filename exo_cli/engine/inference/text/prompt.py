@@ -108,7 +108,7 @@ def _render(formats: ModelFormats, params: ChatParams, *, prefill: bool = False)
     template_params = inline_tools(
         params,
         partial(detect_tool_format, formats.template),
-        partial(find_default_system_prompt, params, partial(_render, formats)),
+        partial(find_default_system_prompt, formats.template, params, partial(_render, formats)),
     )
     return formats.template.render(
         template_params.messages,

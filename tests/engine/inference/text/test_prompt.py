@@ -225,6 +225,7 @@ def test_wrapper_is_not_content_if_the_template_uses_it(load, source, think, tex
         (make_source(), "u", {}, "does not reason"),
         (SWITCHED_SOURCE, "su", {}, "when there is a system message"),
         (make_default_source("Use <think></think>."), "su", {}, "when there is a system message"),
+        (SWITCHED_SOURCE.replace("if thinking", "if thinking and not tools"), "u", {"tools": (TOOL,)}, "when tools"),
         (SWITCHED_SOURCE, "u", {"json_schema": "{}"}, "JSON schema"),
         (SWITCHED_SOURCE, "u", {"tools": (TOOL,), "tool_choice": "required"}, "forced tool call"),
         (SWITCHED_SOURCE, "ua", {}, "continues an assistant message"),
