@@ -446,6 +446,7 @@ def format_dry_run(item: rpc.Instance, revision: object) -> str:
     if item.get("tokens_per_second"):
         strategy = f" ({format_cell(item.get('strategy'))})" if len(item.get("nodes") or ()) > 1 else ""
         summary += f", about {item['tokens_per_second']:g} tokens/s{strategy}"
+        summary += " by estimate" if item.get("speed_source") == "estimated" else ""
     if item.get("links"):
         summary += f", over {_format_links(item)}"
     return f"{summary}; {status} (revision {revision})"
