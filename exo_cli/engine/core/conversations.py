@@ -1,6 +1,7 @@
 """Recognize a conversation from digests of its messages, even after the client has changed some. No text is kept."""
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
+from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import NamedTuple
@@ -130,19 +131,19 @@ class _Match(NamedTuple):
 
     Attributes:
         n_common: How many messages both start with.
-        n_recurring: How many of the earlier request's other messages, and its reply, come somewhere after those.
+        recurring_chars: The size of the earlier request's other messages, and its reply, that come after those.
         first_new_index: Where the messages begin that were added since, including that reply.
     """
 
     n_common: int
-    n_recurring: int
+    recurring_chars: int
     has_same_tools: bool
     first_new_index: int
     is_branch: bool
 
     @property
     def rank(self) -> tuple[int, int, bool]:
-        return self.n_common, self.n_recurring, self.has_same_tools
+        return self.n_common, self.recurring_chars, self.has_same_tools
 
 
 class ConversationHistory:
@@ -159,11 +160,13 @@ class ConversationHistory:
     def _find_previous(self, conversation: Conversation, destination: Destination) -> PreviousTurn | None:
         if not conversation.replies:
             return None
-        positions = {digest: index for index, digest in (*enumerate(conversation.messages), *conversation.replies)}
+        digests, reply_indexes = set(conversation.messages), {digest: index for index, digest in conversation.replies}
         candidates = [
             (match, turn)
             for turn in reversed(self._turns.values())  # The most recent one wins a tie.
-            if turn.destination.model_id == destination.model_id and (match := _match(turn, conversation, positions))
+            if turn.destination.model_id == destination.model_id
+            and _has_overlap(turn, digests, reply_indexes)
+            and (match := _match(turn, conversation, reply_indexes))
         ]
         if not candidates:
             return None
@@ -199,28 +202,46 @@ class ConversationHistory:
             self._turns.popitem(last=False)
 
 
-def _match(turn: _FinishedTurn, conversation: Conversation, positions: dict[bytes | None, int]) -> _Match | None:
+def _has_overlap(turn: _FinishedTurn, digests: set[bytes], reply_indexes: dict[bytes | None, int]) -> bool:
+    """Quickly rule out the requests that share at most a system prompt."""
+    earlier = turn.conversation
+    return turn.reply in reply_indexes or not digests.isdisjoint(earlier.messages[earlier.n_system :])
+
+
+def _match(turn: _FinishedTurn, conversation: Conversation, reply_indexes: dict[bytes | None, int]) -> _Match | None:
     """Compare a request with an earlier one, or return None if they belong to different conversations.
 
-    `positions` has the last index of each message and reply in the request. After a message that differs, the same
-    conversation repeats most of what followed. A branch does not, but shares more than the system prompt.
+    After a message that differs, the same conversation repeats most of what followed. A branch does not, but shares
+    more than the system prompt.
     """
     earlier, n_common = turn.conversation.messages, 0
     for old, new in zip(earlier, conversation.messages, strict=False):
         if old != new:
             break
         n_common += 1
-    later = [positions[digest] for digest in earlier[n_common:] if positions.get(digest, -1) >= n_common]
-    reply_index = positions.get(turn.reply, -1) if turn.reply else -1
-    n_recurring = len(later) + (reply_index >= n_common)
+    reply_index = reply_indexes.get(turn.reply, -1) if turn.reply else -1
+    recurring = _find_recurring(earlier[n_common:], conversation.messages, n_common)
+    first_new_index = max(n_common, reply_index, max(recurring, default=-1) + 1)
+    if reply_index >= n_common:
+        recurring.add(reply_index)
     # After an answer was generated again, the user may well repeat the same questions, which are half of the messages.
     is_new_answer = any(index == n_common for index, _ in conversation.replies)
-    is_branch = n_common < len(earlier) and 2 * n_recurring < len(earlier) - n_common + is_new_answer
+    is_branch = n_common < len(earlier) and 2 * len(recurring) < len(earlier) - n_common + is_new_answer
     if is_branch and n_common <= conversation.n_system:
         return None
     has_same_tools = turn.conversation.tools == conversation.tools
-    first_new_index = max(n_common, reply_index, max(later, default=-1) + 1)
-    return _Match(n_common, n_recurring, has_same_tools, first_new_index, is_branch)
+    recurring_chars = sum(conversation.sizes[index] for index in recurring)
+    return _Match(n_common, recurring_chars, has_same_tools, first_new_index, is_branch)
+
+
+def _find_recurring(earlier: Sequence[bytes], messages: Sequence[bytes], start: int) -> set[int]:
+    """Return the indexes, from `start` on, of the `messages` that repeat one of `earlier`, each at most once."""
+    unmatched, indexes = Counter(earlier), set[int]()
+    for index in range(start, len(messages)):
+        if unmatched.get(messages[index]):
+            unmatched[messages[index]] -= 1
+            indexes.add(index)
+    return indexes
 
 
 def _find_client_change(old: Conversation, new: Conversation, *, is_edited: bool) -> ClientChange | None:

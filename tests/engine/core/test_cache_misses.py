@@ -100,6 +100,16 @@ def test_same_script_under_two_system_prompts_is_no_miss(cluster):
             assert cluster.miss is None
 
 
+def test_stock_phrases_do_not_make_another_conversation_the_previous_one(cluster):
+    phrase, reply = ChatMessage(role="user", content="Go on."), ChatMessage(role="assistant", content="OK")
+    _, *chat = cluster.follow(cluster.follow([say("system")], reply=reply), reply=reply)
+    other = cluster.follow([say("system")], reply=reply)
+    for _ in range(3):
+        other = cluster.send([*other, phrase], reply=reply, tools=[{"name": "a"}])
+    cluster.send([say("system"), *chat, phrase])
+    assert (cluster.cause, cluster.miss.message) == ("message_changed", 1)
+
+
 def test_another_model_is_no_miss(cluster, chat):
     cluster.follow(chat, "other")
     assert cluster.miss is None
