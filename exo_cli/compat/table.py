@@ -59,6 +59,7 @@ MOVED_MODULES = {
     "exo_cli.engine.core.scheduler.migration": "exo_cli.engine.core.scheduler.request_migration",
     "exo_cli.engine.core.shards": "exo_cli.engine.core.instance",
     "exo_cli.engine.inference.capabilities": "exo_cli.engine.inference.backend_probe",
+    f"{_MLX}.disk_cache.files": "exo_cli.engine.inference.cache_files",
     f"{_MLX}.vision.decoding": "exo_cli.engine.inference.image_decoding",
     "exo_cli.engine.inference.text.checkpoint": "exo_cli.engine.inference.text.partial_response",
     "exo_cli.engine.options": "exo_cli.engine.system.node_options",

@@ -21,10 +21,10 @@ import numpy as np
 
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
-from exo_cli.engine.inference.mlx.caches.prefix_cache import MIN_PREFIX_TOKENS
 from exo_cli.engine.inference.mlx.disk_cache.coordinator import DiskCoordinator
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
+from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.tiny_models import LAYERS
 from tests.engine.runner.child_harness import make_instance

@@ -1,20 +1,21 @@
 """Predict where later prompts will diverge from this one, by rendering continuations with the chat template."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import takewhile
 from os.path import commonprefix
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.text.prompt import prepare_prompt
-from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
+from exo_cli.engine.inference.text.prompt import ModelFormats, prepare_prompt
 
 _USER, _ASSISTANT = ChatMessage(role="user", content="\u2063"), ChatMessage(role="assistant", content="\u2063")
 """Real messages do not start with this invisible character."""
 
 
-def find_turn_boundaries(params: ChatParams, tokenizer: ModelTokenizer, n_tokens: int) -> list[int]:
+def find_turn_boundaries(
+    params: ChatParams, formats: ModelFormats, encode: Callable[[str], Sequence[int]], n_tokens: int
+) -> list[int]:
     """Return up to three ascending positions in a prompt of `n_tokens`, each leaving at least one token after it.
 
     They are the end of the system prompt and tools, the end of the part that survives another user turn (templates
@@ -23,13 +24,13 @@ def find_turn_boundaries(params: ChatParams, tokenizer: ModelTokenizer, n_tokens
     if params.raw:
         return [n_tokens - 1]
     # The token before a boundary may merge with different text after it.
-    positions = {n_tokens - len(tokenizer.encode(tail)) - 1 for tail in _diverging_tails(params, tokenizer)}
+    positions = {n_tokens - len(encode(tail)) - 1 for tail in _diverging_tails(params, formats)}
     return sorted(positions)
 
 
-def _diverging_tails(params: ChatParams, tokenizer: ModelTokenizer) -> Iterator[str]:
+def _diverging_tails(params: ChatParams, formats: ModelFormats) -> Iterator[str]:
     def render(*messages: ChatMessage) -> str:
-        return str(prepare_prompt("", params.model_copy(update={"messages": messages}), tokenizer)[0].content)
+        return str(prepare_prompt("", params.model_copy(update={"messages": messages}), formats)[0].content)
 
     text = render(*params.messages)
     system = takewhile(lambda message: message.role in ("system", "developer"), params.messages)

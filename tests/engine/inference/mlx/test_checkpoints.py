@@ -9,14 +9,14 @@ import pytest
 from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.fallbacks import list_fallbacks
 from exo_cli.engine.inference.mlx.caches import rank_cache
-from exo_cli.engine.inference.mlx.caches.prefix_cache import common_prefix_length
 from exo_cli.engine.inference.mlx.caches.quantized_cache import quantize_kv_cache
-from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
 from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler, SchedulerConfig
 from exo_cli.engine.inference.mlx.loading.loader import open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
+from exo_cli.engine.inference.prefixes import common_prefix_length
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.rank_groups import RunnerGroup

@@ -12,9 +12,9 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
+from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.mlx.disk_cache import coordinator, keys
 from exo_cli.engine.inference.mlx.disk_cache.codec import decode_tree, encode_tree, to_device
-from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
 from exo_cli.engine.inference.mlx.loading.shard_loader import ShardLoader
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import LimitCache, Memory, Step

@@ -12,12 +12,12 @@ from mlx.utils import tree_flatten
 from exo_cli.engine.core.models.weight_files import FileSelection, layers_by_file
 from exo_cli.engine.core.placement.draft import MTP_FAMILIES, MTP_LAYER_FAMILIES
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.caches.prefix_cache import common_prefix_length
 from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory, to_float32
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, Stage
 from exo_cli.engine.inference.mlx.spec_decode.mtp import MtpDrafter, open_mtp_head
 from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
+from exo_cli.engine.inference.prefixes import common_prefix_length
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.mlx.test_checkpoint import write_one_file_per_layer

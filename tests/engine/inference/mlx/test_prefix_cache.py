@@ -2,7 +2,8 @@
 
 import pytest
 
-from exo_cli.engine.inference.mlx.caches.prefix_cache import PrefixEntry, PrefixIndex, Trim
+from exo_cli.engine.inference.mlx.caches.prefix_cache import PrefixIndex, Trim
+from exo_cli.engine.inference.prefixes import PrefixEntry
 from tests.engine.inference.mlx.test_checkpoints import Server, chat, write_model
 from tests.support.tiers import sample
 

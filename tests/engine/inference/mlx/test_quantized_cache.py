@@ -4,12 +4,12 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
+from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore
 from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray, quantize
 from exo_cli.engine.inference.mlx.caches.quantized_attention import quantized_attention
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache, quantize_kv_cache
 from exo_cli.engine.inference.mlx.disk_cache.codec import encode_tree
-from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
 from exo_cli.engine.inference.mlx.disk_cache.keys import PrefixKeys, fingerprint_model, identify_legacy_files
 from exo_cli.engine.inference.mlx.disk_cache.layers import load_layers, save_layers
 from exo_cli.engine.inference.mlx.disk_cache.legacy import read_legacy_prefixes

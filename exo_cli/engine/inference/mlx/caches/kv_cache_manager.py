@@ -6,17 +6,11 @@ from weakref import WeakKeyDictionary
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHECKPOINTS, CacheBudget
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
-from exo_cli.engine.inference.mlx.caches.prefix_cache import (
-    MIN_PREFIX_TOKENS,
-    Checkpoints,
-    PrefixEntry,
-    PrefixIndex,
-    Trim,
-    common_prefix_length,
-)
+from exo_cli.engine.inference.mlx.caches.prefix_cache import PrefixIndex, Trim
 from exo_cli.engine.inference.mlx.disk_cache.coordinator import DiskCoordinator
 from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
+from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, Checkpoints, PrefixEntry, common_prefix_length
 
 _MAX_PREFIXES = 512
 """Lookups scan all entries, and Metal limits the number of buffers."""

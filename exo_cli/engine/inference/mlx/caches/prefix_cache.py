@@ -5,47 +5,14 @@ as checkpoints. A sequence can then be rewound to a checkpoint without holding i
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import NamedTuple
 
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS
+from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, SUPERSEDED_FRACTION, PrefixEntry, common_prefix_length
 
-MIN_PREFIX_TOKENS = 8
-"""Shorter prefixes are faster to recompute than to copy."""
 _TRIM_DIVISOR = 8
-_SUPERSEDED_FRACTION = 0.75
-"""An entry is evicted first, and whole, once a request has copied this much of it."""
-MAX_GENERATION_SUFFIX_TOKENS = 16
-"""How much of a prompt's end a chat template may render differently in the next turn."""
-
-Checkpoints = dict[int, int]
-"""Checkpoint IDs by position. Sequences with a common prefix share the checkpoints within it."""
-
-
-@dataclass(frozen=True, slots=True)
-class PrefixEntry:
-    """A cached sequence. The first `prompt_length` tokens were a prompt, and the rest its response."""
-
-    tokens: list[int]
-    is_trimmable: bool
-    checkpoints: Checkpoints
-    prompt_length: int
-    is_demoted: bool = False
-
-    def usable_length(self, limit: int) -> int:
-        """Return the longest prefix, up to `limit`, to which the cache can be rewound."""
-        if self.is_trimmable or limit == len(self.tokens):
-            return limit
-        return max((position for position in self.checkpoints if position <= limit), default=0)
-
-    def supersedes(self, old: "PrefixEntry") -> bool:
-        """Whether this continues `old`, perhaps with its response rendered differently, or answers it again."""
-        length = common_prefix_length(self.tokens, old.tokens)
-        needed = max(old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS, _SUPERSEDED_FRACTION * len(old.tokens))
-        return (
-            (self.is_trimmable or bool(self.checkpoints)) and length >= needed and len(self.tokens) >= len(old.tokens)
-        )
 
 
 class Trim(NamedTuple):
@@ -91,7 +58,7 @@ class PrefixIndex:
 
     def record_copy(self, cache_id: int, length: int) -> None:
         """Make an entry the next to be evicted if a request has copied most of it."""
-        if length >= _SUPERSEDED_FRACTION * len(self.entries[cache_id].tokens):
+        if length >= SUPERSEDED_FRACTION * len(self.entries[cache_id].tokens):
             self.entries = {cache_id: replace(self.entries.pop(cache_id), is_demoted=True), **self.entries}
 
     def shrink(self) -> Trim:
@@ -116,16 +83,3 @@ class PrefixIndex:
             released = [saved for position, saved in checkpoints.items() if position > trim.length]
             references.subtract(released)
             yield [trim, *(Trim(saved) for saved in released if not references[saved])]
-
-
-def common_prefix_length(left: Sequence[int], right: Sequence[int]) -> int:
-    """Return the number of leading tokens that two sequences share."""
-    low, high = 0, min(len(left), len(right))
-    # Comparing slices is far quicker than a loop over tokens.
-    while low < high:
-        middle = (low + high + 1) // 2
-        if left[low:middle] == right[low:middle]:
-            low = middle
-        else:
-            high = middle - 1
-    return low

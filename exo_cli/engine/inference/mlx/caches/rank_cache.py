@@ -24,7 +24,7 @@ from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache
 from exo_cli.engine.inference.mlx.disk_cache.layers import Layers, find_files, load_layers, save_layers
 
 if TYPE_CHECKING:
-    from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
+    from exo_cli.engine.inference.cache_files import CacheFiles
 
 RankMethod = Literal[
     "trim", "set_eviction_plan", "count_evictions", "follow_eviction_plan", "save", "find", "load", "holds"

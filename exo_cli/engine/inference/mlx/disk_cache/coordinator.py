@@ -1,8 +1,8 @@
 """Rank 0's side of the disk tier: when all ranks save, and which prefix all of them can restore."""
 
-from exo_cli.engine.inference.mlx.caches.prefix_cache import MIN_PREFIX_TOKENS
 from exo_cli.engine.inference.mlx.disk_cache.keys import BLOCK_TOKENS, PrefixKeys, key_positions
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
+from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS
 
 _STATE_INTERVAL_TOKENS = 4096
 """How much of an interrupted prefill a model with sliding windows or recurrent states may lose."""

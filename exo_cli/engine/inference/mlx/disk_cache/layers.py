@@ -15,11 +15,11 @@ import mlx.core as mx
 import numpy as np
 from mlx.utils import tree_map
 
+from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.mlx.caches.kv_cache import cache_state, compact_checkpoint, keeps_all_positions
 from exo_cli.engine.inference.mlx.caches.quantization import requantize
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache
 from exo_cli.engine.inference.mlx.disk_cache.codec import HostArray, decode_tree, encode_tree, to_device
-from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
 from exo_cli.engine.inference.mlx.disk_cache.keys import is_block, key_positions
 
 Layers = Mapping[int, Any]

@@ -201,7 +201,7 @@ class Scheduler:
             params, tokenizer = images.params, images.tokenizer
         request = Request(task_id, params, cancelled, tokenizer, self._config.context_tokens, images)
         if self._uses_checkpoints and not params.count_only:
-            boundaries = find_turn_boundaries(params, tokenizer, len(request.prompt))
+            boundaries = find_turn_boundaries(params, tokenizer, tokenizer.encode, len(request.prompt))
             self._cache_manager.checkpoint_positions[request] = boundaries
         (self._count_queue if params.count_only and not request.scorer else self._prefill_queue).append(request)
 

@@ -19,11 +19,11 @@ from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS, Cache
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progress
+from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx.caches.quantized_cache import quantize_kv_cache
-from exo_cli.engine.inference.mlx.disk_cache.files import CacheFiles
 from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_conversion, identify_files
 from exo_cli.engine.inference.mlx.disk_cache.legacy import FAST_KERNELS_MODE, read_legacy_prefixes
 from exo_cli.engine.inference.mlx.generation.scheduler import (

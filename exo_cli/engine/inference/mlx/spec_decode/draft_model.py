@@ -9,9 +9,9 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.placement.runtime_memory import RuntimeMemory
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, cache_state, select_checkpointed, trim_cache
-from exo_cli.engine.inference.mlx.caches.prefix_cache import MAX_GENERATION_SUFFIX_TOKENS, common_prefix_length
 from exo_cli.engine.inference.mlx.caches.snapshots import restore_snapshot
 from exo_cli.engine.inference.mlx.model_runner import ModelAdapter, release_prefill_buffers
+from exo_cli.engine.inference.prefixes import MAX_GENERATION_SUFFIX_TOKENS, common_prefix_length
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
 _CHUNK_TOKENS = 256

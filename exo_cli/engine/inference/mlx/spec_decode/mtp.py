@@ -14,12 +14,12 @@ import mlx.core as mx
 from exo_cli.engine.core.placement.draft import MTP_CONTEXT_TOKENS, MTP_LAYER_FAMILIES
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.caches.prefix_cache import common_prefix_length
 from exo_cli.engine.inference.mlx.loading.loader import ModelDirectory
 from exo_cli.engine.inference.mlx.spec_decode.hidden_states import HiddenStateLog
 from exo_cli.engine.inference.mlx_lm_fixes.experts import use_mlx_lm_experts
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
+from exo_cli.engine.inference.prefixes import common_prefix_length
 
 _INITIAL_TOKEN_COST = 0.15
 

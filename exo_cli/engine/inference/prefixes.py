@@ -1,0 +1,52 @@
+"""A cached token sequence, and how much of it a later prompt can reuse on either engine."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+MIN_PREFIX_TOKENS = 8
+"""Shorter prefixes are faster to recompute than to copy."""
+SUPERSEDED_FRACTION = 0.75
+"""An entry is evicted first, and whole, once a request has copied this much of it."""
+MAX_GENERATION_SUFFIX_TOKENS = 16
+"""How much of a prompt's end a chat template may render differently in the next turn."""
+
+Checkpoints = dict[int, int]
+"""Checkpoint IDs by position. Sequences with a common prefix share the checkpoints within it."""
+
+
+@dataclass(frozen=True, slots=True)
+class PrefixEntry:
+    """A cached sequence. The first `prompt_length` tokens were a prompt, and the rest its response."""
+
+    tokens: list[int]
+    is_trimmable: bool
+    checkpoints: Checkpoints
+    prompt_length: int
+    is_demoted: bool = False
+
+    def usable_length(self, limit: int) -> int:
+        """Return the longest prefix, up to `limit`, to which the cache can be rewound."""
+        if self.is_trimmable or limit == len(self.tokens):
+            return limit
+        return max((position for position in self.checkpoints if position <= limit), default=0)
+
+    def supersedes(self, old: "PrefixEntry") -> bool:
+        """Whether this continues `old`, perhaps with its response rendered differently, or answers it again."""
+        length = common_prefix_length(self.tokens, old.tokens)
+        needed = max(old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS, SUPERSEDED_FRACTION * len(old.tokens))
+        return (
+            (self.is_trimmable or bool(self.checkpoints)) and length >= needed and len(self.tokens) >= len(old.tokens)
+        )
+
+
+def common_prefix_length(left: Sequence[int], right: Sequence[int]) -> int:
+    """Return the number of leading tokens that two sequences share."""
+    low, high = 0, min(len(left), len(right))
+    # Comparing slices is far quicker than a loop over tokens.
+    while low < high:
+        middle = (low + high + 1) // 2
+        if left[low:middle] == right[low:middle]:
+            low = middle
+        else:
+            high = middle - 1
+    return low
