@@ -78,7 +78,7 @@ class OffloadPlan(FrozenModel):
         cache_tokens: The size of the KV cache that all slots share: one context or two.
         n_slots: The most requests that run at once. Sliding-window and recurrent layers keep a state for each.
         batch_tokens: The prefill batch size, which determines the compute buffers.
-        prompt_cache_bytes: The RAM for the caches of idle conversations. Zero disables that.
+        prompt_cache_bytes: The RAM that is reserved for the caches of idle conversations, which may borrow more.
         n_checkpoints: How many copies of its sliding-window and recurrent state each slot keeps in RAM.
         cpu_expert_layers: The layers on a GPU whose experts are in RAM instead.
         mapped_bytes: The experts for which no RAM is reserved. They are paged in from the file.

@@ -89,6 +89,16 @@ class CacheFiles:
         self._jobs.put(set_times)
         return times
 
+    def delete(self, names: Sequence[str]) -> None:
+        """Delete files, after the writes that are queued."""
+
+        def unlink() -> None:
+            for name in names:
+                with suppress(OSError):
+                    (self._directory / name).unlink()
+
+        self._jobs.put(unlink)
+
     def flush(self, timeout_seconds: float) -> None:
         """Wait for the queued files to be written."""
         with self._progress:

@@ -171,10 +171,10 @@ class ActionExecutor:
                 self._forward_task(action)
 
     def limit_caches(self) -> None:
-        """Tell each loaded MLX runner when the spare memory for its prefix cache has changed."""
+        """Tell each loaded chat runner when the spare memory for its prefix cache has changed."""
         for process in self._processes.values():
             instance = process.local.instance
-            if process.memory is None or engine_name(instance.engine) != "mlx":
+            if process.memory is None or engine_name(instance.engine) not in ("mlx", "llamacpp"):
                 continue
             if not self._state().nodes.keys() >= {*instance.node_ids}:
                 continue  # An absent rank would seem to have no memory, and a pause must not evict prefixes.

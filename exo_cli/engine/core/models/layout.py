@@ -198,6 +198,11 @@ class GgufLayout(FrozenModel):
         return any(spec.kv_size or spec.state_size for spec in self.specs)
 
     @property
+    def is_trimmable(self) -> bool:
+        """Whether a cache can be cut to any prefix, which sliding windows and recurrent states cannot."""
+        return not any(spec.window or spec.state_size for spec in self.specs)
+
+    @property
     def has_experts(self) -> bool:
         return any(spec.expert_bytes for spec in self.specs)
 

@@ -38,8 +38,7 @@ EXPERT_BATCH_TOKENS = (2048, 1024)
 """The batches to try if experts stay in RAM beside a card. Prefill copies them to the card once per batch."""
 MAX_SLOTS = 8
 _N_CHECKPOINTS = 3
-"""llama.cpp takes one just before the end of a prompt and one a batch earlier. With only the first, any earlier change
-prefills the whole conversation again."""
+"""Per slot. With a prompt cache, the server keeps one, and the room of the others goes to the engine's saved states."""
 
 
 class MachineBudget(NamedTuple):
@@ -100,7 +99,7 @@ SETTINGS = (
     Settings(1, 1, has_prompt_cache=False),
     Settings(1, 1, has_prompt_cache=False, n_checkpoints=1),
 )
-"""From the most useful to the smallest. Each request reserves its longest length, so concurrency needs two contexts."""
+"""From the most useful to the smallest. One request may fill a context, so concurrency needs two."""
 _CONCURRENCY_RAM_FRACTION = 0.75
 """Concurrency is not worth the last of the RAM, which other models and programs need too."""
 

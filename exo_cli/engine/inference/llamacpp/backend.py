@@ -8,7 +8,8 @@ from typing import Any
 
 from exo_cli.engine.inference import Cancelled, EngineError
 from exo_cli.engine.inference.llamacpp.client import ServerClient
-from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, defuse_text
+from exo_cli.engine.inference.llamacpp.guidance import Vocabulary
+from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, defuse_text, format_marker
 from exo_cli.engine.inference.llamacpp.server_log import report_load_fallbacks
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
@@ -23,20 +24,32 @@ Payload = dict[str, Any]
 
 A `grammar` is in llguidance's Lark syntax. If the prompt ends with the start of its text, that is `grammar_prefix`.
 """
-CompletionHandler = Callable[[Payload, ChunkCallback], object]
+PENALTIES = ("presence_penalty", "frequency_penalty")
+"""A payload has both of these keys or neither."""
+_MIN_STEP_TOKENS, _MAX_STEP_TOKENS, _STEPS_PER_CONTEXT = 64, 2048, 8
 _MAX_COUNTED_IMAGES = 4096
+_IMAGE_TOKEN = -1
 _NO_CHAT_PARSER = json.dumps({"parsers": [{"type": "epsilon"}], "rules": {}, "root": 0})
 """Some builds parse all output so far as a chat message after each token, and fail on invalid UTF-8."""
 
 
 class Backend(ABC):
-    """A llama.cpp server for one model. After `start`, any thread may call its methods."""
+    """A llama.cpp server for one model. After `start`, any thread may call its methods.
+
+    Attributes:
+        enforces_grammars: Whether the server has llguidance.
+        has_slot_files: Whether its slot files hold all of a state. If not, it keeps its own prompt cache.
+    """
+
+    enforces_grammars = False
+    has_slot_files = True
 
     def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata) -> None:
         self.settings, self.metadata = settings, metadata
-        self._folder = SocketFolder()
-        self.client = ServerClient(self._folder.socket_path)
-        self._image_tokens: dict[bytes, int] = {}
+        self.folder = SocketFolder()
+        self.client = ServerClient(self.folder.socket_path)
+        self.vocabulary = Vocabulary(self.client, metadata)
+        self._image_tokens: dict[int, int] = {}
 
     @property
     def pid(self) -> int | None:
@@ -50,34 +63,38 @@ class Backend(ABC):
     def _report_fallbacks(self, load_log: Sequence[str]) -> None:
         report_load_fallbacks(load_log, expects_gpu=self.settings.gpu_layers != {}, speculates=self.settings.speculates)
 
-    def complete(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        """Stream a completion, up to the context length. Most builds would let one request fill the whole cache."""
-        context_tokens, max_tokens = self.settings.context_tokens, payload["n_predict"]
-        is_short = 0 <= max_tokens <= context_tokens - max_prompt_tokens(payload["prompt"])
-        if not is_short or payload.get("images"):
-            if (room := context_tokens - (n_tokens := self.count_tokens(payload))) <= 0:
-                on_chunk({"error": {"type": "exceed_context_size_error", "n_prompt_tokens": n_tokens}})
-                return
-            payload = payload | {"n_predict": room if max_tokens < 0 else min(room, max_tokens)}
-        (self._stream_constrained if "grammar" in payload else self._stream)(payload, on_chunk)
-
     def explain(self, error: ConnectionError) -> EngineError:
         """Return the error to report for a broken connection."""
         return EngineError(f"llama.cpp: {error}")
 
     def close(self) -> None:
         """Stop the server and delete its socket. Idempotent."""
-        self._folder.close()
+        self.folder.close()
 
-    def count_tokens(self, payload: Payload) -> int:
-        """Return the length of a payload's prompt. Raises EngineError if it has an image that llama.cpp rejects."""
+    def tokenize(self, payload: Payload, *, add_special_tokens: bool = True) -> list[int]:
+        """Return a payload's prompt as tokens. An image has negative ones, of which the first identifies it.
+
+        Raises:
+            EngineError: llama.cpp rejects an image.
+        """
         if not (images := payload.get("images")):
-            return len(self.client.tokenize(payload["prompt"], add_special_tokens=True))
-        pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
-        n_text_tokens = len(self.client.tokenize(pieces[::2], add_special_tokens=True))
-        return n_text_tokens + sum(self._count_image_tokens(images[int(index)]) for index in pieces[1::2])
+            return self.client.tokenize(payload["prompt"], add_special_tokens=add_special_tokens)
+        first, *pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
+        tokens = self.client.tokenize(first, add_special_tokens=add_special_tokens)
+        for index, text in zip(pieces[::2], pieces[1::2], strict=True):
+            image = images[int(index)]
+            tokens += [_identify_image(image), *[_IMAGE_TOKEN] * (self._count_image_tokens(image) - 1)]
+            tokens += self.client.tokenize(text)
+        return tokens
 
-    def _stream(self, payload: Payload, on_chunk: ChunkCallback) -> None:
+    def spell_prompt(self, payload: Payload, tokens: Sequence[int]) -> list[int | str]:
+        """Return the prompt for some of a payload's tokens, with a marker for each image."""
+        markers = {
+            _identify_image(image): format_marker(index) for index, image in enumerate(payload.get("images", ()))
+        }
+        return [markers.get(token, token) for token in tokens if token != _IMAGE_TOKEN]
+
+    def stream(self, payload: Payload, on_chunk: ChunkCallback) -> None:
         """Use the native route, which always reports token IDs, and accepts them in a prompt for a vision model."""
 
         def on_event(event: dict[str, Any]) -> bool:
@@ -88,11 +105,7 @@ class Backend(ABC):
 
         self.client.stream("/completion", self._to_request(payload), on_event)
 
-    @abstractmethod
-    def _stream_constrained(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        """Stream a completion that has a grammar."""
-
-    def _sample_token(self, payload: Payload) -> Chunk:
+    def sample_token(self, payload: Payload) -> Chunk:
         """Return one token without streaming, which would withhold part of a character."""
         fields = ["tokens", "completion_probabilities"]
         options = {"n_predict": 1, "stream": False, "return_tokens": True, "response_fields": fields}
@@ -122,7 +135,7 @@ class Backend(ABC):
 
     def _count_image_tokens(self, image: str) -> int:
         """The tokenizer takes no images, but the server rejects an oversized prompt with its exact length."""
-        key = hashlib.sha256(image.encode()).digest()
+        key = _identify_image(image)
         if (count := self._image_tokens.get(key)) is not None:
             return count
         n_padding = int(self.client.call("/props")["default_generation_settings"]["n_ctx"])
@@ -138,6 +151,10 @@ class Backend(ABC):
         return count
 
 
+def _identify_image(image: str) -> int:
+    return _IMAGE_TOKEN - 1 - int.from_bytes(hashlib.sha256(image.encode()).digest()[:7])
+
+
 def _to_chunk(event: Mapping[str, Any]) -> Chunk:
     if "prompt_progress" in event:
         return event
@@ -148,6 +165,11 @@ def _to_chunk(event: Mapping[str, Any]) -> Chunk:
         "timings": {**event.get("timings", {}), "predicted_n": event["tokens_predicted"]},
         "tokens": event["tokens"],
     }
+
+
+def count_step_tokens(context_tokens: int) -> int:
+    """Return how much output is reserved at a time. It ignores the load, so that a seed always gives the same text."""
+    return max(_MIN_STEP_TOKENS, min(_MAX_STEP_TOKENS, context_tokens // _STEPS_PER_CONTEXT))
 
 
 def derive_seed(seed: int, step: int) -> int:

@@ -1,7 +1,7 @@
 """Run a GGUF model on a llama.cpp server: a `llama-server` program, or the xllamacpp wheel. `rpc` splits one.
 
-The server does the batching. One thread per request queues its output, and `step` drains the queue. Admission reserves
-KV cache for each request's maximum length, so that no request fails because of another.
+The server does the batching. One thread per request queues its output, and `step` drains the queue. A request reserves
+KV cache before it fills it, so that none fails because of another. README.md describes the prefix cache.
 """
 
 import os
@@ -9,11 +9,13 @@ import queue
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
+from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement.gguf_memory import count_cache_bytes, count_weight_bytes
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams
@@ -28,14 +30,17 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     Progress,
 )
-from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk, CompletionHandler
-from exo_cli.engine.inference.llamacpp.prefill_gate import PrefillGate
+from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk
+from exo_cli.engine.inference.llamacpp.cache_setup import create_slot_pool
+from exo_cli.engine.inference.llamacpp.completion import Completion
+from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
 from exo_cli.engine.inference.llamacpp.program import ProgramBackend
-from exo_cli.engine.inference.llamacpp.request import PENALTIES, Request, StepwiseCompletion
+from exo_cli.engine.inference.llamacpp.request import Request
 from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_rank, describe_transfer
 from exo_cli.engine.inference.llamacpp.rpc.engine import open_network
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import Tunnel, open_tunnel
 from exo_cli.engine.inference.llamacpp.settings import default_plan, limit_spinning, plan_settings
+from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
 from exo_cli.engine.inference.llamacpp.tokenizer import ServerTokenizer
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata, has_same_vocabulary
 from exo_cli.engine.inference.llamacpp.wheel import WheelBackend
@@ -64,6 +69,7 @@ class LlamaCppEngine:
         self._context_tokens = setting.instance.context_tokens
         self._plan = setting.shard.offload or default_plan(setting.instance, setting.shard, has_gpu=False)
         self._backend: Backend | None = None
+        self._slots: SlotPool | None = None
         self._loss: GroupLostError | None = None
         self._tunnels: dict[int, Tunnel] = {}
         self._split_resources = ExitStack()
@@ -74,16 +80,16 @@ class LlamaCppEngine:
 
     @property
     def max_concurrent_requests(self) -> int:
-        """The number of running requests, plus one if the KV cache has room for another full context."""
+        """The number of running requests, plus one if the KV cache has room to spare."""
         reserved_tokens, count = sum(request.reserved_tokens for request in self._running.values()), len(self._running)
-        has_room = reserved_tokens + self._context_tokens <= self._plan.cache_tokens
-        return count + (count < self._plan.n_slots and has_room)
+        return count + (count < self._plan.n_slots and reserved_tokens < self._plan.cache_tokens)
 
     @property
     def cache_bytes(self) -> int:
-        """Size of the preallocated KV cache."""
-        if self._backend is None:
-            return 0
+        """Size of the preallocated KV cache and the saved states."""
+        return 0 if self._slots is None else self._count_kv_bytes() + self._slots.saved_bytes
+
+    def _count_kv_bytes(self) -> int:
         instance, plan = self._config.instance, self._plan
         if instance.model_card.gguf_layout is not None:
             return count_cache_bytes(instance, self._config.shard, plan)
@@ -99,6 +105,11 @@ class LlamaCppEngine:
     @property
     def awaits_ring(self) -> bool:
         return bool(self._tunnels)
+
+    def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
+        """Set the RAM that saved states may borrow. Rank 0 holds them all."""
+        if self._slots is not None:
+            self._slots.set_spare_bytes(spare_bytes[0])
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Open a tunnel to each other rank. The last comes first, since it listens only while all are connecting."""
@@ -116,7 +127,10 @@ class LlamaCppEngine:
         except UsageError as error:
             raise EngineError(str(error), "no_backend") from error
         config, shard, draft_path = self._config, self._config.shard, self._config.resources.draft_path
-        parts, metadata = list(read_gguf_headers(model_path)), TokenizerMetadata(model_path)
+        headers, metadata = read_gguf_headers(model_path), TokenizerMetadata(model_path)
+        parts, card = list(headers), config.instance.model_card
+        if card.gguf_layout is None:
+            card = with_gguf_layout(card, list(headers.values()))
         if draft_path is not None:
             if not has_same_vocabulary(model_path, draft_path):
                 raise EngineError(
@@ -164,6 +178,7 @@ class LlamaCppEngine:
 
         try:
             self._backend.start(poll)
+            self._slots = create_slot_pool(self._backend, config, card, parts)
         except BaseException as error:
             with closing(self):
                 if isinstance(error, EngineError):
@@ -209,7 +224,7 @@ class LlamaCppEngine:
             raise EngineError(
                 f"the llamacpp engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
             )
-        if (backend := self._backend) is None:
+        if (backend := self._backend) is None or (slots := self._slots) is None:
             raise EngineError("no model is loaded", "not_ready")
         # llama.cpp reports no logprobs for verified tokens, and has no switch per request.
         if backend.settings.speculates and params.top_logprobs is not None:
@@ -229,10 +244,10 @@ class LlamaCppEngine:
             task_id, params, cancelled, self._context_tokens, backend.metadata, has_projector=has_projector
         )
         self._running[task_id], self._poll_seconds = request, _POLL_SECONDS_RANGE[0]
-        gated = self._prefill_gate.open_request(
-            params.client_id, backend.complete, cancelled, backend.settings.logical_batch_tokens
-        )
-        threading.Thread(target=self._run_request, args=(backend, task_id, request, gated), daemon=True).start()
+        prefill = Prefill(params.client_id, backend.settings.logical_batch_tokens, cancelled, not params.benchmark)
+        threading.Thread(
+            target=self._run_request, args=(backend, slots, task_id, request, prefill), daemon=True
+        ).start()
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Drain the output queue, waiting briefly if it is empty."""
@@ -261,14 +276,40 @@ class LlamaCppEngine:
         raise EngineError("rank 0 follows no other rank", "wrong_rank")
 
     def close(self) -> None:
+        if (slots := self._slots) is not None:
+            self._slots = None
+            slots.close()
         if (backend := self._backend) is not None:
             self._backend = None
             backend.close()
         self._split_resources.close()
 
-    def _run_request(
-        self, backend: Backend, task_id: str, request: Request, gated: AbstractContextManager[CompletionHandler]
-    ) -> None:
+    def _run_request(self, backend: Backend, slots: SlotPool, task_id: str, request: Request, prefill: Prefill) -> None:
+        queue_seconds = 0.0
+        try:
+            try:
+                if request.counts_only:
+                    request.count_prompt(backend)
+                for replayed in request.replay():
+                    self._outputs.put((task_id, replayed))
+                if not request.is_finished:
+                    with closing(SlotLease(slots, request.create_claim(backend), prefill.cancelled)) as lease:
+                        self._generate(backend, task_id, request, lease, prefill)
+                    queue_seconds = lease.queue_seconds
+            except ConnectionError as error:
+                raise backend.explain(error) from error
+            finally:
+                self._prefill_gate.leave(prefill)
+            for output in request.finish():
+                if isinstance(output, GenerationResult):
+                    self._outputs.put((task_id, replace(output, queue_seconds=queue_seconds)))
+                else:
+                    self._outputs.put((task_id, output))
+        except Exception as error:
+            self._outputs.put((task_id, error))
+
+    def _generate(self, backend: Backend, task_id: str, request: Request, lease: SlotLease, prefill: Prefill) -> None:
+        """Run a completion for each constraint that the response passes through."""
 
         def on_chunk(chunk: Chunk) -> bool:
             try:
@@ -278,35 +319,15 @@ class LlamaCppEngine:
                 request.failure = error
             return request.is_finished or request.must_resume
 
-        def complete(handler: CompletionHandler) -> None:
+        while True:
             payload = request.build_payload()
-            if PENALTIES[0] in payload:
-                completion = StepwiseCompletion(handler, payload, on_chunk, self._context_tokens)
-                completion.run(request.segment)
-                return
             try:
-                handler(payload, on_chunk)
+                Completion(backend, lease, self._prefill_gate, prefill, payload, on_chunk).run(request.resumed_output)
             except (EngineError, ImportError):
                 if not request.drop_constraint():
                     raise
-
-        try:
-            try:
-                if request.counts_only:
-                    request.count_prompt(backend.count_tokens)
-                for replayed in request.replay():
-                    self._outputs.put((task_id, replayed))
-                with gated as handler:
-                    if not request.is_finished:
-                        complete(handler)
-                    while request.must_resume:
-                        complete(handler)
-            except ConnectionError as error:
-                raise backend.explain(error) from error
-            for output in request.finish():
-                self._outputs.put((task_id, output))
-        except Exception as error:
-            self._outputs.put((task_id, error))
+            if not request.must_resume:
+                return
 
 
 def _prefetch_weights(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:

@@ -19,6 +19,11 @@ _MIN_SIDE, _MAX_ASPECT_RATIO = 16, 64
 """Some builds abort on an image that is one pixel thin, before or after they scale it."""
 
 
+def format_marker(index: int) -> str:
+    """Return the text that stands for a request's image."""
+    return f"{_PREFIX}{index}x"
+
+
 def extract_images(params: ChatParams, *, has_projector: bool) -> tuple[ChatParams, list[str]]:
     """Return the request with markers in place of its images, and those as upright PNG files in base64.
 
@@ -38,7 +43,7 @@ def extract_images(params: ChatParams, *, has_projector: bool) -> tuple[ChatPara
             if not image.optional:
                 raise
             return describe_omission(str(error)) if error.code == "bad_request" else describe_omission()
-        return f"{_PREFIX}{len(images) - 1}x"
+        return format_marker(len(images) - 1)
 
     return (replace_images(params, add) if params.images else params), images
 

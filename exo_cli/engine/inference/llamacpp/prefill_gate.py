@@ -7,34 +7,29 @@ setting against that. A cancelled request leaves its KV cache behind, though, so
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 
 from exo_cli.engine.core.fair_share import DECODE_SECONDS_PER_PREFILL_SECOND, ClientId
 from exo_cli.engine.inference import Cancelled
-from exo_cli.engine.inference.llamacpp.backend import Chunk, ChunkCallback, CompletionHandler, Payload
 
 _MIN_SLICE_SECONDS, _MIN_SLICE_BATCHES = 0.5, 2
 _CANCEL_BATCHES = 2
 """The server notices a cancellation at its next progress report, when it has begun yet another batch."""
-_MIN_SIMILARITY = 0.1
-"""The server returns a prompt to its slot only if that holds more than this part of it (`--slot-prompt-similarity`)."""
 _MAX_WAIT_SLICES = 2
 """How long a paused prefill gives way to other prompts, which may never run out."""
 _POLL_SECONDS = 0.01
 
 
 @dataclass(eq=False, slots=True)
-class _Prefill:
+class Prefill:
     """A request's progress. Its slice is the `n_batches` since `slice_start` in which other clients had work."""
 
     client: ClientId
     batch_tokens: int
-    is_done: bool = False
+    cancelled: Cancelled
     may_pause: bool = True
-    cached_tokens: int | None = None
+    is_done: bool = False
     processed_tokens: int = 0
     slice_start: float | None = None
     n_batches: int = 0
@@ -51,58 +46,24 @@ class PrefillGate:
     ) -> None:
         self._clock, self._sleep = clock, sleep
         self._lock = threading.Lock()
-        self._open: set[_Prefill] = set()
-        self._paused: list[_Prefill] = []
+        self._open: set[Prefill] = set()
+        self._paused: list[Prefill] = []
         self._decode_until = self._prompts_until = -math.inf
         self._wait_seconds = 0.0
 
-    @contextmanager
-    def open_request(
-        self, client: ClientId, complete: CompletionHandler, cancelled: Cancelled, batch_tokens: int
-    ) -> Iterator[CompletionHandler]:
-        """Yield a replacement for `complete`, to be used for all completions of one request."""
-        prefill = _Prefill(client, batch_tokens)
+    def enter(self, prefill: Prefill) -> None:
+        """Count a request as having work, until it leaves. Idempotent."""
         with self._lock:
             self._open.add(prefill)
-        try:
-            yield partial(self._complete, prefill, complete, cancelled)
-        finally:
-            with self._lock:
-                self._open.remove(prefill)
 
-    def _complete(
-        self,
-        prefill: _Prefill,
-        complete: CompletionHandler,
-        cancelled: Cancelled,
-        payload: Payload,
-        on_chunk: ChunkCallback,
-    ) -> None:
-        prefill.may_pause &= payload.get("cache_prompt", True)
-        is_pausing = False
+    def leave(self, prefill: Prefill) -> None:
+        with self._lock:
+            self._open.discard(prefill)
 
-        def forward(chunk: Chunk) -> bool:
-            nonlocal is_pausing
-            prefill.is_done |= bool(chunk.get("choices"))
-            if prefill.is_done or (progress := chunk.get("prompt_progress")) is None:
-                return on_chunk(chunk)
-            if prefill.cached_tokens is None:  # What earlier slices computed is no cache hit.
-                prefill.cached_tokens = int(progress["cache"])
-            if on_chunk({**chunk, "prompt_progress": {**progress, "cache": prefill.cached_tokens}}):
-                return True
-            is_pausing = self._record_progress(prefill, int(progress["processed"]), int(progress["total"]))
-            return is_pausing
-
-        complete(payload, forward)
-        while is_pausing:
-            is_pausing = False
-            self._pause(prefill, cancelled)
-            if cancelled() and on_chunk({}):
-                return
-            complete(payload, forward)
-
-    def _record_progress(self, prefill: _Prefill, processed: int, total: int) -> bool:
+    def record_progress(self, prefill: Prefill, processed: int, total: int) -> bool:
         """Return whether the prefill should pause."""
+        if prefill.is_done:
+            return False
         # If the server lost a paused prompt's cache, another pause might repeat that forever.
         prefill.may_pause &= processed >= prefill.processed_tokens
         prefill.processed_tokens, now = processed, self._clock()
@@ -114,10 +75,10 @@ class PrefillGate:
         prefill.n_batches += 1
         prefill.batch_seconds = (now - prefill.slice_start) / prefill.n_batches
         is_due = prefill.n_batches >= _MIN_SLICE_BATCHES and now - prefill.slice_start >= _MIN_SLICE_SECONDS
-        is_midway = _MIN_SIMILARITY * total < processed < total - (_CANCEL_BATCHES + 1) * prefill.batch_tokens
+        is_midway = processed < total - (_CANCEL_BATCHES + 1) * prefill.batch_tokens
         return prefill.may_pause and is_due and is_midway
 
-    def _pause(self, prefill: _Prefill, cancelled: Cancelled) -> None:
+    def pause(self, prefill: Prefill) -> None:
         """Block until it is this prefill's turn again. The server is still running its last batch."""
         slice_seconds = (prefill.n_batches + _CANCEL_BATCHES) * prefill.batch_seconds
         prefill.slice_start = None
@@ -129,14 +90,14 @@ class PrefillGate:
             self._prompts_until = slice_end + self._wait_seconds
         while True:
             with self._lock:
-                if cancelled() or self._may_resume(prefill):
+                if prefill.cancelled() or self._may_resume(prefill):
                     self._paused.remove(prefill)
                     self._decode_until = min(self._decode_until, self._clock())
                     self._prompts_until = self._clock() + self._wait_seconds
                     return
             self._sleep(_POLL_SECONDS)
 
-    def _may_resume(self, prefill: _Prefill) -> bool:
+    def _may_resume(self, prefill: Prefill) -> bool:
         others, now = self._list_others(prefill), self._clock()
         if not others:
             return True
@@ -145,5 +106,5 @@ class PrefillGate:
         is_waiting = (has_streams and now < self._decode_until) or (has_prompts and now < self._prompts_until)
         return prefill is self._paused[0] and not is_waiting
 
-    def _list_others(self, prefill: _Prefill) -> list[_Prefill]:
+    def _list_others(self, prefill: Prefill) -> list[Prefill]:
         return [other for other in self._open if other.client != prefill.client]

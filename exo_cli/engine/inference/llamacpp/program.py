@@ -9,11 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError
-from exo_cli.engine.inference.llamacpp.backend import Backend, ChunkCallback, Payload
-from exo_cli.engine.inference.llamacpp.guidance import GuidedCompletion, Vocabulary
+from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment, describe_exit_code
 from exo_cli.engine.inference.llamacpp.server_log import load_error
-from exo_cli.engine.inference.llamacpp.settings import ServerSettings, server_arguments
+from exo_cli.engine.inference.llamacpp.settings import ServerSettings, has_slot_files, server_arguments
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.system.llama_server import VERSION_MARKERS
 from exo_cli.engine.system.private_network import SharedNetwork
@@ -40,7 +39,6 @@ class ProgramBackend(Backend):
         super().__init__(settings, metadata)
         self._program, self._on_exit, self._network = program, on_exit, network or SharedNetwork()
         self._process: ServerProcess | None = None
-        self._vocabulary = Vocabulary(self.client, metadata)
 
     @property
     def pid(self) -> int | None:
@@ -50,19 +48,17 @@ class ProgramBackend(Backend):
         environment = self._build_environment()
         help_text = self._read_help(environment)
         options = frozenset(re.findall(r"--[a-z][a-z0-9-]*", help_text))
-        arguments = server_arguments(self.settings, options)
+        self.has_slot_files = has_slot_files(self.settings, options)
+        arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]
         _check_options(self._program, arguments, options)
         if (draft_type := self.settings.draft_type) and draft_type not in help_text:
             raise _draft_error(self._program, draft_type)
-        argv = self._network.wrap_command([str(self._program), "--host", str(self._folder.socket_path), *arguments])
-        self._process = process = ServerProcess("llama-server", argv, environment, self._folder.process_group)
+        argv = self._network.wrap_command([str(self._program), "--host", str(self.folder.socket_path), *arguments])
+        self._process = process = ServerProcess("llama-server", argv, environment, self.folder.process_group)
         if not process.wait_until(self._is_healthy, cancelled):
             raise load_error(self.settings.file_names, list(process.log), process.describe_exit())
         self._report_fallbacks(list(process.log))
         process.supervise(self._on_exit)
-
-    def _stream_constrained(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        GuidedCompletion(self._stream, self._sample_token, self._vocabulary, payload, on_chunk).run()
 
     def explain(self, error: ConnectionError) -> EngineError:
         process = self._process
@@ -79,7 +75,7 @@ class ProgramBackend(Backend):
             environment["MTMD_BACKEND_DEVICE"] = self.settings.first_device
         config_home = Path(environment.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))  # noqa: PTH111
         if os.path.exists(config_home / "llama.cpp" / "config.ini"):  # noqa: PTH110  # Path raises without permission.
-            environment["XDG_CONFIG_HOME"] = str(self._folder.path)
+            environment["XDG_CONFIG_HOME"] = str(self.folder.path)
         return environment
 
     def _read_help(self, environment: Mapping[str, str]) -> str:
@@ -91,7 +87,7 @@ class ProgramBackend(Backend):
                 text=True,
                 errors="replace",
                 env=environment,
-                process_group=self._folder.process_group,
+                process_group=self.folder.process_group,
                 timeout=_HELP_TIMEOUT_SECONDS,
                 check=False,
             )

@@ -5,8 +5,8 @@ to the reported usage, which excludes the EOS token.
 """
 
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from exo_cli.engine.core.chunks import (
@@ -30,16 +30,17 @@ from exo_cli.engine.inference import (
     check_tokens,
 )
 from exo_cli.engine.inference.llamacpp.backend import (
+    PENALTIES,
+    Backend,
     Chunk,
-    ChunkCallback,
-    CompletionHandler,
     Payload,
     as_single_prompt,
-    derive_seed,
+    count_step_tokens,
     max_prompt_tokens,
     parse_token_id,
 )
 from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, ZERO_WIDTH_SPACE, extract_images
+from exo_cli.engine.inference.llamacpp.slot_table import SlotClaim
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.inference.text.control_tokens import BREAK
@@ -56,86 +57,14 @@ from exo_cli.engine.inference.text.structured_output import (
     to_llamacpp_grammar,
 )
 from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools
-
-PENALTIES = ("presence_penalty", "frequency_penalty")
-"""A payload with these keys (always both or neither) must run through `StepwiseCompletion`."""
-
-
-class StepwiseCompletion:
-    """Requests a completion one token at a time and presents it as a single stream.
-
-    Presence and frequency penalties must count only the output, but llama.cpp also counts the prompt. Each step
-    therefore sends them as logit biases. Steps reuse the KV cache and cost a few percent more. The server withholds
-    incomplete characters, so a multi-token character is requested in one step.
-    """
-
-    def __init__(
-        self, complete: CompletionHandler, request: Mapping[str, Any], on_chunk: ChunkCallback, context_tokens: int
-    ) -> None:
-        self._complete, self._request, self._on_chunk = complete, request, on_chunk
-        self._context_tokens, self._max_tokens = context_tokens, int(request["n_predict"])
-        self._token_counts = Counter[int]()
-        self._output: list[int | str] = []
-        self._num_generated = self._num_generated_before_step = 0
-        self._has_output = self._is_finished = False
-
-    def run(self, generated: Sequence[GeneratedToken] = ()) -> None:
-        """Request steps until the completion finishes, continuing after any tokens already `generated`."""
-        for token in generated:
-            self._record_token(token)
-        tokens = 1
-        while not self._is_finished:
-            self._num_generated_before_step = self._num_generated
-            # _forward_chunk resets this if only the step's own token limit was reached.
-            self._is_finished = True
-            self._complete(self._build_step_payload(tokens), self._forward_chunk)
-            tokens = tokens + 1 if self._num_generated == self._num_generated_before_step else 1
-
-    def _build_step_payload(self, tokens: int) -> dict[str, Any]:
-        """Build the payload for the next `tokens` tokens, with the penalties as logit biases."""
-        presence, frequency = (self._request[name] for name in PENALTIES)
-        biases = dict(self._request["logit_bias"])
-        for token, count in self._token_counts.items():
-            biases[token] = biases.get(token, 0.0) - presence - frequency * count
-        return {
-            **{name: value for name, value in self._request.items() if name not in PENALTIES},
-            "prompt": as_single_prompt([*self._request["prompt"], *self._output]),
-            "logit_bias": list(biases.items()),
-            "n_predict": tokens,
-            "seed": derive_seed(self._request["seed"], self._num_generated),
-        }
-
-    def _forward_chunk(self, chunk: Chunk) -> bool:
-        """Pass a step's chunk to the callback with cumulative token counts. Return True to stop."""
-        if (progress := chunk.get("prompt_progress")) is not None:
-            if self._has_output:
-                return False
-            remaining = self._context_tokens - int(progress["total"]) + self._num_generated
-            self._max_tokens = remaining if self._max_tokens < 0 else min(remaining, self._max_tokens)
-        elif chunk.get("choices"):
-            [choice], self._has_output = chunk["choices"], True
-            num_generated = self._num_generated_before_step + int(chunk["timings"]["predicted_n"])
-            if choice["finish_reason"] == "length" and num_generated < self._max_tokens:
-                self._is_finished = False
-                return False
-            if choice["finish_reason"] is None:
-                n_tokens = num_generated - self._num_generated
-                self._record_token(GeneratedToken(parse_token_id(chunk), None, choice["text"], n_tokens))
-            chunk = {**chunk, "timings": {"predicted_n": num_generated}}
-        return self._on_chunk(chunk)
-
-    def _record_token(self, token: GeneratedToken) -> None:
-        self._token_counts[token.token_id] += 1
-        self._output.append(token.token_id if token.n_tokens == 1 else token.text)
-        self._num_generated += token.n_tokens
-
+from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 
 _RANDOM_SEED_SENTINEL = 2**32 - 1
 """llama.cpp treats this value as a request for a random seed."""
 
 
 class Request:
-    """A generation request. `reserved_tokens` is the most KV cache it can use.
+    """A generation request.
 
     The server takes one grammar per completion. When the constraint changes, the completion is stopped and another one
     resumes from the KV cache. `segment` holds the tokens since that change. The steps of a tool call are only checked
@@ -165,6 +94,7 @@ class Request:
         self._seed = resolve_seed(params)
         _validate_params(params, tokenizer_metadata.vocab_size)
         params, self._images = extract_images(params, has_projector=has_projector)
+        self._rendered_params, self._metadata = params, tokenizer_metadata
         prompt, self._parser = prepare_prompt(task_id, params, tokenizer_metadata)
         if not prompt.content:
             raise EngineError("the prompt is empty", "bad_request")
@@ -199,7 +129,13 @@ class Request:
         self._finish_reason: FinishReason | None = None
         self.failure: Exception | None = None
         # Upper bound until the server reports a count.
-        self._reserve_tokens(context_tokens if self._images else max_prompt_tokens(self._prompt))
+        self._prompt_tokens = context_tokens if self._images else max_prompt_tokens(self._prompt)
+
+    @property
+    def reserved_tokens(self) -> int:
+        """About how much KV cache it holds or waits for. The output is reserved a step at a time."""
+        n_output = self._usage.tokens + count_step_tokens(self._context_tokens)
+        return min(self._context_tokens, self._prompt_tokens + min(n_output, self._sampling.max_tokens or n_output))
 
     @property
     def is_finished(self) -> bool:
@@ -274,14 +210,35 @@ class Request:
     def _to_prompt_parts(self, token: GeneratedToken) -> Sequence[int | str]:
         return [token.token_id] if token.n_tokens == 1 else self._spell_continuation(token.text)
 
-    def count_prompt(self, count_tokens: Callable[[Payload], int]) -> None:
+    @property
+    def resumed_output(self) -> Sequence[GeneratedToken]:
+        """The tokens that the last payload's prompt leaves out, because its penalties must count them."""
+        return self.segment.copy() if self._constraint is None and _has_occurrence_penalty(self._sampling) else ()
+
+    def count_prompt(self, backend: Backend) -> None:
         """Finish the request with only its prompt's length."""
-        self._usage = Usage(prompt_tokens=count_tokens({"prompt": self._prompt, "images": self._images}))
+        self._usage = Usage(prompt_tokens=len(backend.tokenize({"prompt": self._prompt, "images": self._images})))
         self._finish_reason = "stop"
 
     @convert_panics()
+    def create_claim(self, backend: Backend) -> SlotClaim:
+        """Describe the prompt for the slot table."""
+
+        def encode(text: str) -> list[int]:
+            parts = self._metadata.split_prompt(text.replace(BREAK, ZERO_WIDTH_SPACE) if self._images else text)
+            return backend.tokenize({"prompt": parts, "images": self._images}, add_special_tokens=False)
+
+        params, tokens = self._rendered_params, backend.tokenize({"prompt": self._prompt, "images": self._images})
+        self._prompt_tokens = len(tokens)
+        boundaries = find_turn_boundaries(params, self._metadata, encode, len(tokens))
+        starts_turn = not params.raw and params.messages[-1].role == "user"
+        if params.raw and (earlier := len(tokens) - backend.settings.plan.batch_tokens) > 0:
+            boundaries.insert(0, earlier)  # Without messages, an edit is likeliest near the end.
+        return SlotClaim(tokens, self.reserved_tokens, boundaries, starts_turn, uses_cache=not params.benchmark)
+
+    @convert_panics()
     def build_payload(self) -> Payload:
-        """Build the next completion request for the server or `StepwiseCompletion`.
+        """Build the payload of the next `Completion`.
 
         Raises:
             EngineError: The schema is invalid. The server would silently ignore it.
@@ -317,7 +274,7 @@ class Request:
             payload["grammar"] = to_llamacpp_grammar(self._constraint, self._special_token_ids)
             if isinstance(self._constraint, Step):
                 payload["grammar_prefix"] = self._parser.step_text
-        elif is_stepwise:
+        if _has_occurrence_penalty(sampling):
             payload |= {name: getattr(sampling, name) for name in PENALTIES}
         return payload
 
@@ -441,12 +398,8 @@ class Request:
             self._finish_reason = "length"
 
     def _record_prompt_usage(self, prompt_tokens: int, cached_tokens: int) -> None:
-        self._reserve_tokens(prompt_tokens)
+        self._prompt_tokens = prompt_tokens
         self._usage = Usage(prompt_tokens=prompt_tokens, cached_tokens=cached_tokens)
-
-    def _reserve_tokens(self, prompt_tokens: int) -> None:
-        limit = self._sampling.max_tokens
-        self.reserved_tokens = min(self._context_tokens, prompt_tokens + (limit or self._context_tokens))
 
     def _convert_error(self, error: Chunk) -> EngineError:
         if error.get("type") == "exceed_context_size_error":
@@ -488,10 +441,6 @@ def _validate_params(params: ChatParams, vocab_size: int) -> None:
     if params.prompt_logprobs is not None:
         reason = "the llamacpp engine cannot report prompt logprobs, because llama.cpp's server does not compute them"
         raise EngineError(f"{reason}: place the model with --engine mlx", "unsupported")
-    if params.json_schema is not None and _has_occurrence_penalty(params.sampling):
-        # Penalties need stepwise requests, and a grammar cannot resume mid-output.
-        reason = "the llamacpp engine cannot combine presence or frequency penalties with a JSON schema"
-        raise EngineError(f"{reason}: remove one, or place the model with --engine mlx", "unsupported")
 
 
 def _parse_logprobs(choice: Chunk, top: int | None) -> tuple[SampledTokenLogprob, ...]:

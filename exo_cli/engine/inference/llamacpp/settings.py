@@ -20,6 +20,8 @@ ALL_LAYERS = 99_999
 _GPU_LOGICAL_BATCH_TOKENS = 2048
 _CHECKPOINTS, _MIN_CHECKPOINTS_CONTEXT_TOKENS = 3, 16384
 """Without a plan: checkpoints of sliding-window and recurrent layers per slot, and the context that can hold them."""
+_FULL_SLOT_FILES_OPTION = "--moe-cache-mib"
+"""No option announces complete slot files. The builds that are known to have them also have this one."""
 _CACHE_TYPES = {None: "f16", 8: "q8_0", 4: "q4_0"}
 
 
@@ -35,6 +37,7 @@ class ServerSettings:
         pooling: Set for an embedding or reranking model.
         rpc_endpoints: The RPC servers of the other ranks, as `host:port`.
         remote_layers: The layer count of each of their devices. These layers follow those of `gpu_layers`.
+        has_checkpoints: Whether the model is known to have sliding windows or recurrent states.
     """
 
     model_path: Path
@@ -51,6 +54,7 @@ class ServerSettings:
     remote_layers: tuple[int, ...] = ()
     draft_head: DraftHead | None = None
     pooling: Pooling | None = None
+    has_checkpoints: bool = False
 
     @property
     def file_names(self) -> str:
@@ -98,8 +102,11 @@ class ServerSettings:
         return max(self.plan.batch_tokens, _GPU_LOGICAL_BATCH_TOKENS)
 
     @property
-    def prompt_cache_mib(self) -> int:
-        return -(-self.plan.prompt_cache_bytes >> 20)
+    def n_server_checkpoints(self) -> int:
+        """With room for saved states, the server needs only the checkpoint that takes back a rejected token."""
+        if self.has_checkpoints and self.plan.prompt_cache_bytes:
+            return min(1, self.plan.n_checkpoints)
+        return self.plan.n_checkpoints
 
     @property
     def tensor_override(self) -> str | None:
@@ -158,7 +165,7 @@ def plan_settings(
         EngineError: A reserved device has no name in llama.cpp.
     """
     plan = shard.offload or default_plan(instance, shard, has_gpu=has_gpu)
-    gpu_layers = _count_gpu_layers(shard)
+    gpu_layers, layout = _count_gpu_layers(shard), instance.model_card.gguf_layout
     remote_layers = tuple(count for other in instance.shards[1:] for _, count in list_served_devices(other))
     uses_all_devices = shard.offload is None and has_gpu
     is_all_on_gpu = uses_all_devices or (sum(gpu_layers.values()) > shard.n_layers and not plan.cpu_expert_layers)
@@ -179,7 +186,8 @@ def plan_settings(
         rpc_endpoints=tuple(rpc_endpoints),
         remote_layers=remote_layers,
         draft_head=find_draft_head(instance.model_card, instance.draft),
-        pooling=layout.pooling if (layout := instance.model_card.gguf_layout) else None,
+        pooling=layout.pooling if layout else None,
+        has_checkpoints=layout is not None and not layout.is_trimmable,
     )
 
 
@@ -199,9 +207,14 @@ def list_served_devices(shard: Shard) -> list[tuple[str, int]]:
     return [*([("CPU", n_cpu_layers)] if n_cpu_layers else []), *gpu_layers.items()]
 
 
+def has_slot_files(settings: ServerSettings, options: Collection[str]) -> bool:
+    """Whether a build can save all of a slot. Older ones refuse with a projector, and omit a draft model's cache."""
+    return _FULL_SLOT_FILES_OPTION in options or (settings.projector_path is None and settings.draft_type is None)
+
+
 def server_arguments(settings: ServerSettings, options: Collection[str] = ()) -> list[str]:
     """Return the arguments of `llama-server`, except its address. `options` are the flags in the build's help."""
-    plan = settings.plan
+    plan, keeps_own_cache = settings.plan, not has_slot_files(settings, options)
     values: dict[str, object] = {
         "--model": settings.model_path,
         "--rpc": ",".join(settings.rpc_endpoints) or None,  # It must precede the options that name devices.
@@ -216,8 +229,8 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--ubatch-size": plan.batch_tokens,
         "--cache-type-k": settings.cache_type,
         "--cache-type-v": settings.cache_type,
-        "--cache-ram": settings.prompt_cache_mib,
-        "--ctx-checkpoints": plan.n_checkpoints,
+        "--cache-ram": -(-plan.prompt_cache_bytes >> 20) if keeps_own_cache else 0,
+        "--ctx-checkpoints": plan.n_checkpoints if keeps_own_cache else settings.n_server_checkpoints,
         "--override-tensor": settings.tensor_override,
         "--mmproj": settings.projector_path,
         "--pooling": settings.pooling,

@@ -1,4 +1,4 @@
-"""A private folder for a server's Unix socket, and a process group, that both end with this process."""
+"""A private folder for a server's Unix socket and slot files, and a process group, that both end with this process."""
 
 import os
 import secrets
@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-_REAPER_SCRIPT = 'trap "" HUP INT TERM; read -r _; rm -rf -- "$1" || rm -rf -- "$1"; kill -s KILL 0'
+_REAPER_SCRIPT = 'trap "" HUP INT TERM; read -r _; rm -rf -- "$@" || rm -rf -- "$@"; kill -s KILL 0'
 """The second attempt removes a socket that was bound during the first."""
 
 
@@ -21,8 +21,9 @@ class SocketFolder:
         # A socket's path must be short, so ignore TMPDIR. Its suffix tells llama.cpp that it is one.
         self.path = Path(f"/tmp/exo-llama-{secrets.token_hex(8)}")  # mkdir fails if it exists
         self.socket_path = self.path / "s.sock"
+        self.shared_memory_path = Path("/dev/shm") / f"exo-llama-{secrets.token_hex(8)}"  # A slot file in transit.
         self._reaper = subprocess.Popen(
-            ["/bin/sh", "-c", _REAPER_SCRIPT, "exo-reaper", self.path],
+            ["/bin/sh", "-c", _REAPER_SCRIPT, "exo-reaper", self.shared_memory_path, self.path],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,

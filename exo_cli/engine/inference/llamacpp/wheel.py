@@ -11,11 +11,9 @@ from typing import TYPE_CHECKING
 from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count_draft_tokens
 from exo_cli.engine.inference import Cancelled, EngineError
 from exo_cli.engine.inference.llamacpp import settings as constants
-from exo_cli.engine.inference.llamacpp.backend import Backend, ChunkCallback, Payload
-from exo_cli.engine.inference.llamacpp.guidance import GuidedCompletion, Vocabulary
+from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.server_log import load_error
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings
-from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.llamacpp.wheel_devices import list_wheel_devices
 from exo_cli.engine.system.installation import install_command
 
@@ -28,11 +26,8 @@ _LOG_DELAY_SECONDS, _TEE_EXIT_SECONDS = 0.2, 2.0
 class WheelBackend(Backend):
     """Only starts the server. Its socket serves more than the bindings do, and this build has llguidance."""
 
+    enforces_grammars = True
     _server: "xllamacpp.Server | None" = None
-
-    def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata) -> None:
-        super().__init__(settings, metadata)
-        self._vocabulary = Vocabulary(self.client, metadata)
 
     def start(self, cancelled: Cancelled) -> None:
         try:
@@ -40,8 +35,9 @@ class WheelBackend(Backend):
         except ImportError as error:
             raise EngineError(f"llama.cpp is missing ({error}): {install_command('llamacpp')}", "no_backend") from error
         params = build_params(self.settings)
-        params.hostnames = [str(self._folder.socket_path)]
-        log = self._folder.path / "load.log"
+        params.hostnames = [str(self.folder.socket_path)]
+        params.slot_save_path = f"{self.folder.path}/"
+        log = self.folder.path / "load.log"
         try:
             with _copy_stderr(log):
                 self._server = xllamacpp.Server(params)
@@ -49,12 +45,6 @@ class WheelBackend(Backend):
             lines = log.read_text(errors="replace").splitlines()
             raise load_error(self.settings.file_names, lines, str(error)) from error
         self._report_fallbacks(log.read_text(errors="replace").splitlines())
-
-    def _stream_constrained(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        if "grammar_prefix" in payload:  # The server cannot start a grammar midway.
-            GuidedCompletion(self._stream, self._sample_token, self._vocabulary, payload, on_chunk).run()
-        else:
-            self._stream(payload, on_chunk)
 
     def close(self) -> None:
         self._server = None
@@ -73,7 +63,7 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
     params.n_batch, params.n_ubatch = settings.logical_batch_tokens, plan.batch_tokens
     params.cache_type_k = params.cache_type_v = getattr(xllamacpp.ggml_type, f"GGML_TYPE_{settings.cache_type.upper()}")
     params.flash_attn_type = xllamacpp.llama_flash_attn_type.LLAMA_FLASH_ATTN_TYPE_ENABLED
-    params.cache_ram_mib, params.n_ctx_checkpoints = settings.prompt_cache_mib, plan.n_checkpoints
+    params.cache_ram_mib, params.n_ctx_checkpoints = 0, settings.n_server_checkpoints
     params.fit_params, params.warmup, params.ui, params.endpoint_slots = False, False, False, False
     params.verbosity, params.n_threads_http = constants.LOG_LEVEL_ERROR, plan.n_slots + 1
     params.special, params.chat_template, params.use_jinja = True, "chatml", False

@@ -503,7 +503,7 @@ def check_schema_limits(schema: str) -> None:
 
 def to_llamacpp_grammar(constraint: Constraint, special_token_ids: Mapping[str, int]) -> str:
     """Validate a constraint and convert it for llama.cpp, which bundles a different llguidance version."""
-    if isinstance(constraint, Step):  # `GuidedCompletion` enforces it with our own llguidance.
+    if isinstance(constraint, Step):  # The engine's `Guide` enforces it with our own llguidance.
         return _to_lark(constraint, special_token_ids, _COMPILE_OPTIONS)
     choice = constraint if isinstance(constraint, Choice) else Choice(schema=constraint)
     if choice.schema is not None and sum_array_bounds(_load_schema(choice.schema)) > MAX_LLAMACPP_ARRAY_ITEMS:

@@ -122,8 +122,11 @@ def _explain_unsaved_prefixes(state: State, instance: Instance) -> str | None:
     others = [facts.name for facts in hosts if not facts.saves_prefixes]
     if len(others) == len(hosts) or "completion" not in instance_capabilities(state, instance):
         return None
-    if instance.engine != "mlx":
-        return "--save-prefixes needs the mlx engine"
+    if instance.engine == "llamacpp":  # Rank 0 saves the layers of all ranks.
+        leader = state.nodes.get(instance.node_ids[0])
+        others = [leader.facts.name] if leader and not leader.facts.saves_prefixes else []
+    elif instance.engine != "mlx":
+        return "--save-prefixes needs the mlx or llamacpp engine"
     return f"--save-prefixes is not set on {', '.join(others)}" if others else None
 
 

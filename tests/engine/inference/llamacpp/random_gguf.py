@@ -191,3 +191,60 @@ def write_pooled_model(path, kind, *, hidden=64, context=128, vocab_size=len(VOC
     norms = [name for name in shapes if name.endswith("_norm") and architecture == "bert"]
     biases = {f"{name}.bias": np.zeros(hidden, np.float32) for name in norms}
     return _write_file(path, architecture, hidden, keys, shapes, biases, extra | (metadata or {}))
+
+
+def _shape_recurrent_layer(index):
+    """Return a layer of Qwen3.5, which alternates here between a gated delta network and attention."""
+    shapes = {"attn_norm": (64,), "post_attention_norm": (64,)} | dict.fromkeys(_MLP, (64, 64))
+    if index % 2:
+        shapes |= _ATTENTION | {"attn_q": (128, 64)}
+        return {f"{name}.weight": shape for name, shape in shapes.items()}
+    shapes |= {"attn_qkv": (192, 64), "attn_gate": (64, 64), "ssm_out": (64, 64), "ssm_conv1d": (192, 4)}
+    shapes |= {"ssm_alpha": (2, 64), "ssm_beta": (2, 64), "ssm_norm": (32,)}
+    return {f"{name}.weight": shape for name, shape in shapes.items()} | {"ssm_a": (2,), "ssm_dt.bias": (2,)}
+
+
+def _shape_sliding_layer(_index):
+    norms = dict.fromkeys(("attn_norm", "post_attention_norm", "ffn_norm", "post_ffw_norm"), (64,))
+    return {f"{name}.weight": shape for name, shape in (norms | _ATTENTION | dict.fromkeys(_MLP, (64, 64))).items()}
+
+
+def _shape_full_layer(_index):
+    norms = dict.fromkeys(("attn_norm", "ffn_norm"), (64,))
+    return {f"{name}.weight": shape for name, shape in (norms | _ATTENTION | dict.fromkeys(_MLP, (64, 64))).items()}
+
+
+_MLP = ("ffn_gate", "ffn_up", "ffn_down")
+_ATTENTION = dict.fromkeys(("attn_q", "attn_k", "attn_v", "attn_output"), (64, 64))
+_ATTENTION |= dict.fromkeys(("attn_q_norm", "attn_k_norm"), (64,))
+_RECURRENT_KEYS = {
+    "full_attention_interval": 2, "rope.dimension_count": 16, "rope.dimension_sections": [3, 3, 2, 0],
+    "ssm.conv_kernel": 4, "ssm.inner_size": 64, "ssm.state_size": 32, "ssm.group_count": 2, "ssm.time_step_rank": 2,
+}  # fmt: skip
+CACHE_KINDS = {
+    "full": ("qwen3", 1, _shape_full_layer, {}),
+    "recurrent": ("qwen35", 2, _shape_recurrent_layer, _RECURRENT_KEYS),
+    "sliding": ("gemma3", 6, _shape_sliding_layer, {"attention.sliding_window": 64}),
+}
+"""An architecture for each kind of cache, with its layer count, layer shapes and settings."""
+
+
+def write_cache_model(path, kind, *, context, tokenizer):
+    """Write a model of one of `CACHE_KINDS`. `tokenizer` replaces metadata of the byte tokenizer."""
+    architecture, n_layers, shape_layer, keys = CACHE_KINDS[kind]
+    tokenizer = _TOKENIZER | tokenizer
+    shapes = dict.fromkeys(("token_embd.weight", "output.weight"), (len(tokenizer["tokenizer.ggml.tokens"]), 64))
+    shapes["output_norm.weight"] = (64,)
+    shapes |= {f"blk.{index}.{key}": shape for index in range(n_layers) for key, shape in shape_layer(index).items()}
+    tensors = _random_tensors(shapes)
+    tensors["token_embd.weight"] *= 8
+    for name in tensors:
+        if name.endswith("ssm_a"):  # A slow decay makes the state depend on the whole conversation.
+            tensors[name] *= -0.001
+    keys = keys | {
+        "block_count": n_layers, "context_length": context, "embedding_length": 64, "feed_forward_length": 64,
+        "attention.head_count": 1, "attention.head_count_kv": 1, "attention.key_length": 64,
+        "attention.value_length": 64, "attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e6,
+    }  # fmt: skip
+    metadata = {f"{architecture}.{key}": value for key, value in keys.items()}
+    return write_gguf(path, architecture, metadata | tokenizer, tensors)

@@ -20,7 +20,7 @@ from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.images import InputImage
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
-from exo_cli.engine.runner.protocol import Assign, Generate, Load, Memory, Step, Stop, Warmup
+from exo_cli.engine.runner.protocol import Assign, Done, Generate, Load, Memory, Step, Stop, Warmup
 from tests.e2e.cluster import filter_alive, filter_by_argument, wait_until
 from tests.engine.inference.llamacpp.random_gguf import IMAGE_TOKENS, write_model, write_projector
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_lavapipe_env, require_llama_server_env
@@ -332,3 +332,31 @@ def test_program_enforces_a_schema_without_llguidance(runners, sampling):
     options["sampling"]["max_tokens"] = 4
     done, text, _ = generate(runners("llama-server"), **options)
     assert (done.reason, done.usage.tokens, text) == ("length", 4, '{"')
+
+
+@both_backends
+def test_penalties_apply_beside_a_schema(runners, backend):
+    schema = json.dumps({"type": "string", "pattern": "^[cdef]{4}$"})
+    options = {"json_schema": schema, "logit_bias": ((ord("c"), 30),)}
+    assert generate(runners(backend), sampling={"max_tokens": 20}, **options)[1] == '"cccc"'
+    options["json_schema"] = json.dumps({"type": "string", "pattern": "^[cdef]{40}$"})
+    done, text, _ = generate(runners(backend), sampling={"max_tokens": 60, "frequency_penalty": 2}, **options)
+    assert (done.reason, len(json.loads(text))) == ("stop", 40)
+    assert 10 < text.count("c") < 30
+
+
+@both_backends
+def test_responses_that_outgrow_the_cache_take_turns(backend, tmp_path):
+    """All four start at once, although the cache holds only two of them to their end."""
+    plan = OffloadPlan(cache_tokens=2 * CONTEXT, n_slots=4, batch_tokens=64, prompt_cache_bytes=1 << 20)
+    with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+        start(runner, write_model(tmp_path / "m.gguf"), plan=plan)
+        for name in "wxyz":
+            messages, bias = (ChatMessage(role="user", content=name),), ((ord(name), 100),)
+            params = ChatParams(messages=messages, logit_bias=bias, sampling=Sampling(max_tokens=32000))
+            runner.send(Generate(task_id=name, params=params))
+        runner.until(lambda report: isinstance(report, Done))
+        assert all(map(runner.generated_text, "wxyz"))
+        for name in "wxyz":
+            done = runner.wait_for_done(name)
+            assert (done.reason, runner.generated_text(name)) == ("length", name * (CONTEXT - done.usage.prompt_tokens))

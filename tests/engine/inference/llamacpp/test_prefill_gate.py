@@ -2,17 +2,19 @@
 
 from contextlib import ExitStack
 
-from exo_cli.engine.inference.llamacpp.prefill_gate import PrefillGate
+from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
+from tests.engine.inference.llamacpp.fake_server import FakeBackend, make_choice
 
 A, B = ("a", "1"), ("b", "1")
 BATCH_TOKENS, PROMPT_TOKENS = 100, 5000
-TOKEN = {"choices": [{"text": "x"}]}
+END = make_choice("", 1, reason="stop")
 
 
-class FakeServer:
+class FakeServer(FakeBackend):
     """Prefills a batch per second. As llama.cpp does, it runs two more after it is told to stop."""
 
     def __init__(self, *, keeps_cache=True):
+        super().__init__(2 * PROMPT_TOKENS)
         self.now, self.busy_until, self.cache, self.keeps_cache = 0.0, 0.0, 0, keeps_cache
         self.n_requests, self.chunks, self.is_cancelled, self.on_sleep = 0, [], False, lambda: None
         self.gate = PrefillGate(lambda: self.now, self.sleep)
@@ -21,7 +23,7 @@ class FakeServer:
         self.now += 0.25
         self.on_sleep()
 
-    def complete(self, _payload, on_chunk):
+    def stream(self, _payload, on_chunk):
         self.n_requests, self.now = self.n_requests + 1, max(self.now, self.busy_until)
         cached = self.cache = self.cache if self.keeps_cache else 0
         while self.cache < PROMPT_TOKENS:
@@ -29,18 +31,17 @@ class FakeServer:
                 self.cache, self.now, self.busy_until = self.cache + 2 * BATCH_TOKENS, self.now + 1, self.now + 2
                 return
             self.cache, self.now = self.cache + BATCH_TOKENS, self.now + 1
-        on_chunk(TOKEN)
+        on_chunk(END)
 
     def open_other(self, stack, client, *, is_stream):
-        gated = self.gate.open_request(client, lambda _, on_chunk: on_chunk(TOKEN), lambda: False, BATCH_TOKENS)
-        complete = stack.enter_context(gated)
-        if is_stream:
-            complete({}, lambda _: False)
+        self.gate.enter(other := Prefill(client, BATCH_TOKENS, lambda: False, is_done=is_stream))
+        stack.callback(self.gate.leave, other)
 
-    def prefill(self, **payload):
+    def prefill(self, *, may_pause=True):
         """Return the share of the time in which the server prefilled."""
-        with self.gate.open_request(A, self.complete, lambda: self.is_cancelled, BATCH_TOKENS) as complete:
-            complete(payload, lambda chunk: self.chunks.append(chunk) or self.is_cancelled)
+        prefill = Prefill(A, BATCH_TOKENS, lambda: self.is_cancelled, may_pause)
+        payload = {"prompt": [1] * PROMPT_TOKENS, "n_predict": 1, "seed": 0}
+        self.complete(payload, lambda chunk: self.chunks.append(chunk) or self.is_cancelled, prefill)
         return PROMPT_TOKENS / BATCH_TOKENS / self.now
 
 
@@ -49,12 +50,12 @@ def test_another_clients_stream_gets_a_third_of_the_time():
     with ExitStack() as stack:
         server.open_other(stack, B, is_stream=True)
         assert 0.65 < server.prefill() < 0.72
-    assert {chunk["prompt_progress"]["cache"] for chunk in server.chunks[:-1]} == {0}
-    assert server.chunks[-1] == TOKEN
+    assert {chunk["prompt_progress"]["cache"] for chunk in server.chunks[:-1] if chunk} == {0}
+    assert "choices" in server.chunks[-1]
 
 
 def test_lone_client_and_uncached_prompt_never_pause():
-    for client, payload in ((A, {}), (B, {"cache_prompt": False})):
+    for client, payload in ((A, {}), (B, {"may_pause": False})):
         server = FakeServer()
         with ExitStack() as stack:
             server.open_other(stack, client, is_stream=True)
@@ -81,7 +82,7 @@ def test_prefill_that_lost_its_cache_does_not_pause_again():
     with ExitStack() as stack:
         server.open_other(stack, B, is_stream=True)
         server.prefill()
-    assert (server.n_requests, server.chunks[-1]) == (2, TOKEN)
+    assert (server.n_requests, "choices" in server.chunks[-1]) == (2, True)
 
 
 def test_paused_request_can_be_cancelled():

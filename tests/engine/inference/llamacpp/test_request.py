@@ -10,7 +10,7 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
-from exo_cli.engine.inference.llamacpp.request import Request, StepwiseCompletion
+from exo_cli.engine.inference.llamacpp.request import Request
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from tests.engine.core.test_gguf import ARRAY, STRING, UINT32, make_gguf, make_metadata, pack_string_array
 from tests.engine.inference.tiny_models import TOOL_RESPONSE_TOKENS, write_gguf_model
@@ -259,27 +259,21 @@ def test_truncated_gguf_error_names_file(tmp_path):
         assert raised.value.code == "bad_model"
 
 
-def test_admission_never_overcommits_kv_cache(make_request):
-    """The KV cache fits two full contexts, or many requests with a small `max_tokens`."""
-    instance = make_instance("llamacpp", context=CONTEXT)
+def test_a_large_token_limit_costs_no_seat(tokenizer_metadata):
+    """The KV cache fits two full contexts, but a request reserves its output a step at a time."""
+    instance = make_instance("llamacpp", context=4096)
     engine = LlamaCppEngine(EngineConfig(instance, instance.shards[0], 1, "auto", Path()), "")
 
-    def admit(name, **sampling):
-        engine._running[name] = request = make_request(sampling=sampling)
-        request.process_chunk(make_progress_chunk(9))
+    def count_seats(prompt_tokens):
+        engine._running.clear()
+        while engine.max_concurrent_requests > len(engine._running):
+            params = ChatParams(messages=HELLO, sampling=Sampling(max_tokens=32000))
+            request = Request("t-1", params, lambda: False, 4096, tokenizer_metadata)
+            request.process_chunk(make_progress_chunk(prompt_tokens))
+            engine._running[f"{len(engine._running)}"] = request
+        return len(engine._running)
 
-    for count in range(2):
-        assert engine.max_concurrent_requests == count + 1
-        admit(f"{count}")
-    assert engine.max_concurrent_requests == 2, "both requests may fill their context"
-    engine._running.clear()
-    for count in range(MAX_SLOTS):
-        assert engine.max_concurrent_requests == count + 1
-        admit(f"{count}", max_tokens=3)
-    assert engine.max_concurrent_requests == MAX_SLOTS
-    engine._running.clear()
-    admit("unlimited")
-    assert engine.max_concurrent_requests == 2, "a request without a limit leaves room for any other"
+    assert (count_seats(9), count_seats(4000)) == (MAX_SLOTS, 2)
 
 
 def test_tokens_are_reserved_before_server_tokenizes_prompt(make_request):
@@ -287,69 +281,6 @@ def test_tokens_are_reserved_before_server_tokenizes_prompt(make_request):
     request = make_request(sampling={"max_tokens": 3})
     prompt = "".join(part for part in request.build_payload()["prompt"] if isinstance(part, str))
     assert len(prompt) + 3 <= request.reserved_tokens < CONTEXT
-    assert make_request().reserved_tokens == CONTEXT, "a request without max_tokens reserves the full context"
-
-
-def test_presence_penalty_with_json_schema_is_rejected(make_request):
-    with pytest.raises(EngineError, match="--engine mlx") as raised:
-        make_request(json_schema="{}", sampling={"presence_penalty": 1})
-    assert raised.value.code == "unsupported"
-
-
-class FakeServer:
-    """A server that generates fixed text, one token per byte, and emits no chunk for a partial character."""
-
-    def __init__(self, text):
-        self.text, self.payloads = text.encode(), []
-
-    def __call__(self, payload, on_chunk):
-        self.payloads.append(payload)
-        offset = sum(1 if isinstance(part, int) else len(part.encode()) for part in payload["prompt"][1:])
-        tokens = self.text[offset : offset + payload["n_predict"]]
-        if on_chunk(make_progress_chunk(5 + offset)):
-            return
-        for count in range(1, len(tokens) + 1):
-            decoded = (self.text[offset : offset + count] + b"|").decode("utf-8", "replace")[:-1]
-            if "\N{REPLACEMENT CHARACTER}" not in decoded and on_chunk(
-                make_text_chunk(decoded[-1], count) | {"tokens": [tokens[count - 1]]}
-            ):
-                return
-        is_truncated = len(tokens) == payload["n_predict"]
-        on_chunk(make_final_chunk("length", len(tokens)) if is_truncated else make_final_chunk("stop", len(tokens) + 1))
-
-
-def run_stepwise(text, max_tokens=-1, should_continue=lambda chunk: True, **request):
-    """Run a stepwise completion and return its payloads, deltas and finish reason."""
-    server, chunks = FakeServer(text), []
-    payload = {"prompt": ["hello"], "logit_bias": ((97, 1.0),), "seed": 1, "n_predict": max_tokens}
-    payload |= {"presence_penalty": 0.5, "frequency_penalty": 0.25, **request}
-
-    def on_chunk(chunk):
-        chunks.append(chunk)
-        return not should_continue(chunk)
-
-    StepwiseCompletion(server, payload, on_chunk, CONTEXT).run()
-    deltas = [(chunk["choices"][0]["text"], chunk["timings"]["predicted_n"]) for chunk in chunks if "timings" in chunk]
-    return server.payloads, deltas, chunks[-1]["choices"][0]["finish_reason"]
-
-
-def test_stepwise_completion_streams_single_response_with_penalties():
-    payloads, deltas, reason = run_stepwise("aba\u00e9!")
-    assert (deltas, reason) == ([("a", 1), ("b", 2), ("a", 3), ("\u00e9", 5), ("!", 6), ("", 7)], "stop")
-    assert payloads[0]["logit_bias"] == [(97, 1.0)]
-    assert dict(payloads[3]["logit_bias"]) == {97: 1 - 0.5 - 2 * 0.25, 98: -0.75}
-    assert payloads[5]["prompt"] == ["hello", 97, 98, 97, "\u00e9"]
-    assert len({payload["seed"] for payload in payloads}) == 6, "retrying a partial character must reuse the seed"
-
-
-def test_stepwise_completion_stops_at_limits_and_on_cancel():
-    assert run_stepwise("abcdef", 3)[1:] == ([("a", 1), ("b", 2), ("c", 3), ("", 3)], "length")
-    assert run_stepwise("ab\u00e9", 3)[1:] == ([("a", 1), ("b", 2), ("", 3)], "length")
-    assert len(run_stepwise("x" * 2 * CONTEXT)[1]) == CONTEXT - 5 + 1
-    assert run_stepwise("abcdef", should_continue=lambda chunk: chunk["choices"][0]["text"] != "b")[1] == [
-        ("a", 1),
-        ("b", 2),
-    ]
 
 
 def test_checkpoint_of_multi_token_characters_stays_one_prompt(make_request):

@@ -141,7 +141,14 @@ async def test_planning_does_not_block_the_event_loop(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize(
     ("saving", "engine", "reason"),
-    [("", "mlx", ""), ("ab", "mlx", ""), ("a", "mlx", "is not set on b"), ("ab", "llamacpp", "needs the mlx engine")],
+    [
+        ("", "mlx", ""),
+        ("ab", "mlx", ""),
+        ("a", "mlx", "is not set on b"),
+        ("a", "llamacpp", ""),
+        ("b", "llamacpp", "is not set on a"),
+        ("ab", "scripted", "needs the mlx or llamacpp engine"),
+    ],
 )
 def test_placement_says_why_prefixes_are_not_saved(saving, engine, reason):
     instance = make_instance("i", "ab", engine=engine)

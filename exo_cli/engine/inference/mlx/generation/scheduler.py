@@ -80,7 +80,8 @@ def select_prefill_batch(
     """Select either one partly prefilled request or a batch of new requests that fit in memory.
 
     Clients take turns, and so do the requests of each. A new request waits if another request will finish computing
-    their shared prefix sooner than it could, or if a client with fewer running requests is waiting for memory.
+    their shared prefix sooner than it could in every other turn, or if a client with fewer running requests is
+    waiting for memory.
     """
     prefilling = [other for other in prefill_queue if other.cache_id]
     running = [*prefilling, *decoding]
@@ -92,7 +93,7 @@ def select_prefill_batch(
         if request.cache_id:
             return [request]
         if n_running[request.client_id] > max_running or any(
-            len(other.tokens) - other.num_computed_tokens <= cache_manager.count_reusable_tokens(request, other)
+            len(other.tokens) - other.num_computed_tokens <= 2 * cache_manager.count_reusable_tokens(request, other)
             for other in prefilling
         ):
             continue

@@ -1,0 +1,53 @@
+"""Size a loaded server's prefix cache, and open its tiers."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.fallbacks import FallbackKind
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.placement.gguf_memory import GgufMemory
+from exo_cli.engine.inference import EngineConfig
+from exo_cli.engine.inference.cache_files import CacheFiles
+from exo_cli.engine.inference.fallbacks import log_note, report_fallback
+from exo_cli.engine.inference.llamacpp.backend import Backend
+from exo_cli.engine.inference.llamacpp.disk_states import DiskStates, fingerprint_server
+from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
+from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotTable
+from exo_cli.engine.inference.llamacpp.slots import SlotPool
+
+_COPY_SPEEDUP, _SPLIT_COPY_SPEEDUP = 256, 32
+"""In a split, most of a state crosses the network."""
+_TOKEN_BYTES, _HEADER_BYTES = 32, 4096
+"""What a slot file holds besides keys, values and states."""
+
+
+def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, files: Sequence[Path]) -> SlotPool:
+    """Return the pool of a server that has loaded `files`. The card needs a GGUF layout."""
+    settings, plan = backend.settings, backend.settings.plan
+    memory = GgufMemory(card, plan.cache_tokens, plan.n_slots, plan.batch_tokens, config.instance.kv_bits)
+
+    def count_bytes(n_tokens: int) -> int:
+        """Recent builds add a slot's checkpoints to its file."""
+        checkpoints_bytes = settings.n_server_checkpoints * memory.checkpoint_bytes(n_tokens)
+        return _HEADER_BYTES + _TOKEN_BYTES * n_tokens + memory.sequence_bytes(n_tokens) + checkpoints_bytes
+
+    is_trimmable = memory.layout.is_trimmable
+    copy_speedup = _SPLIT_COPY_SPEEDUP if settings.remote_layers else _COPY_SPEEDUP
+    shape = CacheShape(plan.n_slots, plan.cache_tokens, is_trimmable, count_bytes, copy_speedup)
+    if not backend.has_slot_files:
+        cause = "this llama-server cannot save a slot beside an image projector or a draft model"
+        log_note("llama.cpp manages the prefix cache by itself", cause)
+        if config.prefixes_folder is not None:
+            report_fallback(FallbackKind.SAVED_PREFIXES, cause, Hint.advice("update llama.cpp"))
+        return SlotPool(SlotTable(shape, 0), None)
+    disk = None
+    if config.prefixes_folder is not None:
+        mode = [backend.client.call("/props").get("build_info"), settings.cache_type]
+        directory = config.prefixes_folder / fingerprint_server(files, mode)
+        disk = DiskStates(CacheFiles(directory, config.prefixes_bytes), is_trimmable=is_trimmable)
+    # The plan also reserves RAM for checkpoints that the server has been told not to keep.
+    n_checkpoints = plan.n_slots * (plan.n_checkpoints - settings.n_server_checkpoints)
+    limit_bytes = plan.prompt_cache_bytes + n_checkpoints * memory.checkpoint_bytes(settings.context_tokens)
+    slot_files = SlotFiles(backend.client, backend.folder, is_trimmable=is_trimmable)
+    return SlotPool(SlotTable(shape, limit_bytes, has_disk=disk is not None), slot_files, disk)

@@ -1,0 +1,240 @@
+"""Present the requests that make up one completion as a single stream.
+
+The server cannot change a request while it runs, but a request that ends or is cancelled leaves its KV cache in its
+slot. So one loop sends the prompt and the output so far again whenever:
+
+- the prefill reaches a position at which the slot is saved, or pauses for another client;
+- the output has used the KV cache that was reserved for it;
+- a token changes the presence and frequency penalties, which llama.cpp would also apply to the prompt's tokens;
+- a token breaks a grammar that the server does not enforce.
+"""
+
+import codecs
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from exo_cli.engine.core.chunks import GeneratedToken
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.llamacpp.backend import (
+    PENALTIES,
+    Backend,
+    Chunk,
+    ChunkCallback,
+    Payload,
+    count_step_tokens,
+    derive_seed,
+    parse_token_id,
+)
+from exo_cli.engine.inference.llamacpp.guidance import Guide
+from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
+from exo_cli.engine.inference.llamacpp.slots import SlotLease
+
+_DRAFT_COUNTS = ("draft_n", "draft_n_accepted")
+
+
+class Completion:
+    """Runs one payload. The callback gets cumulative token counts, and progress only before the first output."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        lease: SlotLease,
+        gate: PrefillGate,
+        prefill: Prefill,
+        payload: Payload,
+        on_chunk: ChunkCallback,
+    ) -> None:
+        """Raises EngineError if the payload's grammar or one of its images is rejected."""
+        self._backend, self._lease, self._on_chunk = backend, lease, on_chunk
+        self._gate, self._prefill = gate, prefill
+        self._payload = {name: value for name, value in payload.items() if name not in PENALTIES}
+        self._penalties = [payload[name] for name in PENALTIES if name in payload]
+        self._guide: Guide | None = None
+        # The server cannot start a grammar midway.
+        if "grammar" in payload and (self._penalties or "grammar_prefix" in payload or not backend.enforces_grammars):
+            self._guide = Guide(
+                backend.vocabulary, self._payload.pop("grammar"), self._payload.pop("grammar_prefix", "")
+            )
+        self._tokens = backend.tokenize(payload)
+        self._prompt_length = len(self._tokens)
+        self._room = backend.settings.context_tokens - self._prompt_length
+        self._max_tokens = self._room if payload["n_predict"] < 0 else min(self._room, payload["n_predict"])
+        self._token_counts = Counter[int]()
+        self._draft_counts, self._stream_draft_counts = Counter[str](), Counter[str]()
+        self._n_tokens = self._n_requests = self._n_retries = 0
+        self._n_tokens_before_stream = self._n_requested = self._sent_length = 0
+        self._has_output = self._is_finished = self._must_pause = self._must_resample = False
+
+    def run(self, generated: Sequence[GeneratedToken] = ()) -> None:
+        """Send requests until the completion ends, continuing after any tokens already `generated`."""
+        if self._room <= 0:
+            self._on_chunk({"error": {"type": "exceed_context_size_error", "n_prompt_tokens": self._prompt_length}})
+            return
+        for token in generated:
+            self._record_text(token.token_id, token.text, token.n_tokens)
+        while not self._is_finished:
+            if self._must_pause:
+                self._must_pause = False
+                self._gate.pause(self._prefill)
+                self._is_finished = self._on_chunk({})
+            elif self._n_tokens >= self._max_tokens:
+                self._finish("length", self._n_tokens)
+            elif self._must_resample:
+                self._resample_character()
+            elif self._reserve():
+                self._stream()
+
+    def _reserve(self) -> bool:
+        """Set the next request's token limit, and wait until the KV cache has room for it. False means cancelled."""
+        context_tokens, remaining = self._backend.settings.context_tokens, self._max_tokens - self._n_tokens
+        step_tokens = remaining if "grammar" in self._payload else count_step_tokens(context_tokens)
+        # The server withholds an incomplete character, so a request that got no further must ask for more.
+        self._n_requested = min(remaining, (1 if self._penalties else step_tokens) * (1 + self._n_retries))
+        n_reserved = max(self._n_requested, min(remaining, step_tokens - self._n_tokens % step_tokens))
+        if not self._lease.reserve(self._tokens, min(context_tokens, len(self._tokens) + n_reserved)):
+            self._is_finished = True
+            self._on_chunk({})
+        return not self._is_finished
+
+    def _stream(self) -> None:
+        """Prefill up to the next stop, or else generate."""
+        self._gate.enter(self._prefill)
+        if (stop := self._lease.find_stop()) is not None:
+            self._sent_length = stop
+            prompt = self._backend.spell_prompt(self._payload, self._tokens[:stop])
+            request = {"prompt": prompt, "n_predict": 1, "temperature": 0, "stream": True, "return_progress": True}
+            images = {"images": self._payload.get("images")}
+            self._backend.stream(request | images | self._lease.request_fields, self._forward_progress)
+            if not self._is_finished and not self._must_pause:
+                self._lease.reach_stop(stop)
+            return
+        self._n_tokens_before_stream = self._n_tokens
+        self._backend.stream(self._build_request(), self._forward_chunk)
+        self._draft_counts += self._stream_draft_counts
+        self._stream_draft_counts.clear()
+        if not self._must_pause:
+            self._n_requests += 1
+
+    def _build_request(self) -> Payload:
+        request = self._payload | self._lease.request_fields | {"n_predict": self._n_requested}
+        request["prompt"], self._sent_length = self._tokens.copy(), len(self._tokens)
+        if self._payload.get("images"):
+            request["prompt"] = [*self._payload["prompt"], *self._tokens[self._prompt_length :]]
+        if self._penalties:
+            presence, frequency = self._penalties
+            biases = dict(self._payload["logit_bias"])
+            for token, count in self._token_counts.items():
+                biases[token] = biases.get(token, 0.0) - presence - frequency * count
+            request["logit_bias"] = list(biases.items())
+        if self._penalties and self._guide is None:  # A response that migrates continues with the same seeds.
+            request["seed"] = derive_seed(request["seed"], self._n_tokens)
+        elif self._n_requests:
+            request["seed"] = derive_seed(request["seed"], self._n_requests)
+        if self._n_requests:
+            request["cache_prompt"] = True
+        return request
+
+    def _forward_progress(self, chunk: Chunk) -> bool:
+        """Pass on an error, or the progress through the whole prompt. Return True to stop the stream."""
+        if "error" in chunk:
+            self._on_chunk(chunk)
+            self._is_finished = True
+        elif (progress := chunk.get("prompt_progress")) is not None:
+            processed = int(progress["processed"])
+            self._lease.record_progress(int(progress["cache"]), processed)
+            total = int(progress["total"]) + len(self._tokens) - self._sent_length
+            report = {"total": total - self._n_tokens, "cache": self._lease.cached_tokens, "processed": processed}
+            self._is_finished = self._on_chunk({} if self._has_output else {"prompt_progress": report})
+            self._must_pause = self._gate.record_progress(self._prefill, processed, self._sent_length)
+        return self._is_finished or self._must_pause
+
+    def _forward_chunk(self, chunk: Chunk) -> bool:
+        """Pass on a valid chunk. Return True to stop the stream."""
+        if "error" in chunk or "prompt_progress" in chunk:
+            return self._forward_progress(chunk)
+        self._has_output = self._prefill.is_done = True
+        self._lease.claim.sent_tokens = self._sent_length
+        [choice], timings = chunk["choices"], chunk["timings"]
+        self._stream_draft_counts = Counter({name: timings.get(name, 0) for name in _DRAFT_COUNTS})
+        n_tokens = self._n_tokens_before_stream + timings["predicted_n"] - self._n_tokens
+        if choice["finish_reason"] is not None:
+            self._end_stream(choice["finish_reason"], n_tokens)
+            return True
+        token, text = parse_token_id(chunk), choice["text"]
+        # The server reports only the last token of a character that has several. With speculation, some builds count
+        # all accepted tokens at the first.
+        if n_tokens <= 1 or text.isascii() or self._backend.client.token_bytes([token]) == [text.encode()]:
+            n_tokens = 1
+        if self._guide is not None and not self._guide.accept(token, text, n_tokens):
+            self._must_resample = True
+            if self._guide.ends_at(token):
+                self._finish("stop", self._n_tokens + 1)
+            return True
+        self._record_text(token, text, n_tokens)
+        self._emit(text, token, (choice.get("logprobs") or {}).get("content", ()))
+        return self._is_finished
+
+    def _end_stream(self, reason: str, n_withheld: int) -> None:
+        """Handle the end of a request, whose last `n_withheld` tokens came without text."""
+        n_tokens = self._n_tokens + n_withheld
+        is_step_end = reason == "length" and n_tokens - self._n_tokens_before_stream >= self._n_requested
+        if self._guide is not None and n_withheld:  # That is part of a character, or another EOS token.
+            self._must_resample = True
+        elif is_step_end and n_tokens < self._max_tokens:
+            self._n_retries = self._n_retries + 1 if self._n_tokens == self._n_tokens_before_stream else 0
+        elif self._guide is not None and reason != "length":
+            raise EngineError("cannot enforce the JSON schema: the model ended its response early")
+        else:
+            self._is_finished = True
+            self._send({"finish_reason": reason}, n_tokens)
+
+    def _resample_character(self) -> None:
+        """Sample allowed tokens until they end in a whole character, which a stream must start from."""
+        guide, decoder, text = self._guide, codecs.getincrementaldecoder("utf-8")("replace"), ""
+        assert guide is not None, "only a grammar rejects tokens"
+        self._must_resample = False
+        while self._n_tokens < self._max_tokens and self._reserve():
+            request = self._build_request()
+            response = self._backend.sample_token(request | {"logit_bias": guide.mask_biases(request)})
+            self._n_requests += 1
+            if "error" in response:
+                self._forward_progress(response)
+                return
+            self._lease.claim.sent_tokens = self._sent_length
+            if not guide.accept(token := response["tokens"][0], "", 1):
+                if not guide.is_accepting:
+                    raise EngineError("cannot enforce the JSON schema: the model can produce no allowed token")
+                self._finish("stop", self._n_tokens + 1)
+                return
+            self._record_text(token, "", 1)
+            text += decoder.decode(self._backend.vocabulary.pieces[token])
+            if not decoder.getstate()[0]:
+                entries = response.get("completion_probabilities", ())
+                self._emit(text, token, [entry | {"bytes": list(text.encode())} for entry in entries])
+                return
+
+    def _record_text(self, token: int, text: str, n_tokens: int) -> None:
+        """Append to the output the `n_tokens` that spell `text` and end in `token`."""
+        if n_tokens == 1:
+            self._tokens.append(token)
+        else:
+            self._tokens += self._backend.client.tokenize(self._backend.metadata.spell_continuation(text))
+        self._token_counts[token] += 1
+        self._n_tokens += n_tokens
+
+    def _emit(self, text: str, token: int, logprobs: Sequence[Mapping[str, Any]]) -> None:
+        self._is_finished = self._send({"text": text, "logprobs": {"content": logprobs}}, self._n_tokens, token)
+        if not self._is_finished and self._guide is not None and self._guide.is_finished:
+            self._finish("stop", self._n_tokens + 1)
+
+    def _finish(self, reason: str, n_tokens: int) -> None:
+        """End the stream. An empty chunk stands in for EOS, so that a final special token is not taken for that."""
+        self._is_finished = True
+        if reason == "length" or not self._send({}, self._n_tokens):
+            self._send({"finish_reason": reason}, n_tokens)
+
+    def _send(self, choice: Mapping[str, object], n_tokens: int, token: int = -1) -> bool:
+        counts = {name: self._draft_counts[name] + self._stream_draft_counts[name] for name in _DRAFT_COUNTS}
+        choices = [{"text": "", "finish_reason": None, **choice}]
+        return self._on_chunk({"choices": choices, "timings": {"predicted_n": n_tokens, **counts}, "tokens": [token]})

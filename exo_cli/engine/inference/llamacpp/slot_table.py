@@ -1,0 +1,317 @@
+"""Decide which slot and which saved state serve a request, and what must give way. Nothing here does I/O.
+
+A slot holds one sequence in the server's KV cache, and a saved state is a copy of a slot. Full attention can continue
+from any prefix of either. Sliding windows and recurrent states can continue only from the end, so prefill stops to
+save a copy wherever a later prompt is likely to diverge.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, SUPERSEDED_FRACTION, PrefixEntry, common_prefix_length
+
+_MIN_STOP_TOKENS, _MIN_TRIMMABLE_STOP_TOKENS = 16, 64
+"""The prefill that a stop must be able to save. Without a stop, full attention loses only sharing in parallel."""
+_SERVER_CHECKPOINT_TOKENS = 4
+"""The server takes a checkpoint of its own this far before the end of each prompt."""
+_BOUNDARY_TOLERANCE_TOKENS = 4
+_MAX_WAIT_RATIO = 8
+"""A request waits for another to prefill at most this many tokens for each that it can then reuse."""
+_MAX_STATES = 256
+"""Lookups scan all states."""
+
+
+@dataclass(eq=False, slots=True)
+class SavedState:
+    """A copy of a slot. An anchor is where other conversations or edits branch off, so no later state replaces it."""
+
+    entry: PrefixEntry
+    data: bytes | memoryview = field(repr=False)
+    is_anchor: bool = False
+    is_demoted: bool = False
+
+
+@dataclass(eq=False, slots=True)
+class SlotClaim:
+    """A request's need for a slot.
+
+    Attributes:
+        tokens: The prompt. Once the request runs, all that it has put in its slot.
+        reserved_tokens: The KV cache that it may fill.
+        boundaries: The prompt's turn boundaries, in ascending order.
+        starts_turn: Whether the prompt ends with a user's message.
+        uses_cache: False for a benchmark, which neither reuses nor leaves a prefix.
+        stops: The positions at which its prefill has yet to stop, and for each whether it is an anchor.
+        awaited: The stops at which other requests wait for a copy.
+        position: How far it has prefilled.
+        inherited_tokens: The length of the sequence in its slot, until the server trims that.
+        sent_tokens: The length of the last prompt that the server has finished.
+    """
+
+    tokens: list[int]
+    reserved_tokens: int
+    boundaries: Sequence[int] = ()
+    starts_turn: bool = False
+    uses_cache: bool = True
+    stops: dict[int, bool] = field(default_factory=dict)
+    awaited: set[int] = field(default_factory=set)
+    position: int = 0
+    inherited_tokens: int = 0
+    sent_tokens: int = 0
+
+
+class Assignment(NamedTuple):
+    """The steps before a request may use `slot`, in order. It should then reuse `cached_tokens`."""
+
+    slot: int
+    save: dict[int, PrefixEntry]
+    erase: list[int]
+    restore: SavedState | None
+    cached_tokens: int
+
+
+class CacheShape(NamedTuple):
+    """A server's cache.
+
+    Attributes:
+        count_bytes: Estimates the size of a saved state from its length.
+        copy_speedup: About how many tokens are saved or restored in the time that one is prefilled.
+    """
+
+    n_slots: int
+    cache_tokens: int
+    is_trimmable: bool
+    count_bytes: Callable[[int], int]
+    copy_speedup: int
+
+
+class SlotTable:
+    """The running claims and idle sequences by slot, and the saved states in eviction order."""
+
+    def __init__(self, shape: CacheShape, limit_bytes: int, *, has_disk: bool = False) -> None:
+        """`limit_bytes` applies to the saved states. With `has_disk`, one that exceeds it is still worth saving."""
+        self.shape, self.limit_bytes, self._has_disk = shape, limit_bytes, has_disk
+        self._min_stop_tokens = _MIN_TRIMMABLE_STOP_TOKENS if shape.is_trimmable else _MIN_STOP_TOKENS
+        self.running: dict[int, SlotClaim] = {}
+        self.idle: dict[int, PrefixEntry] = {}
+        self.saved: list[SavedState] = []
+
+    @property
+    def saved_bytes(self) -> int:
+        return sum(len(state.data) for state in self.saved)
+
+    @property
+    def free_tokens(self) -> int:
+        """The KV cache that no running request may fill. Idle sequences give way."""
+        held = sum(max(claim.reserved_tokens, claim.inherited_tokens) for claim in self.running.values())
+        return self.shape.cache_tokens - held
+
+    def has_room(self, claim: SlotClaim) -> bool:
+        return len(self.running) < self.shape.n_slots and claim.reserved_tokens <= self.free_tokens
+
+    def count_reusable(self, claim: SlotClaim) -> int:
+        """Return the longest prefix of a prompt that an idle slot or a saved state can serve."""
+        entries = (*self.idle.values(), *(state.entry for state in self.saved))
+        return max((match_prompt(entry, claim.tokens) for entry in entries), default=0)
+
+    def follow(self, claim: SlotClaim) -> bool:
+        """Return whether a request should wait for a prefix that another is prefilling, and have that one save it."""
+        if not claim.uses_cache or not any(leader.stops for leader in self.running.values()):
+            return False
+        reusable = self.count_reusable(claim)
+        for leader in self.running.values():
+            if not leader.stops:
+                continue
+            shared = min(common_prefix_length(leader.tokens, claim.tokens), len(claim.tokens) - 1)
+            # The server is already on its way to the first stop.
+            stop = min(leader.stops)
+            if stop < shared:
+                stop = next((each for each in leader.stops if 0 <= shared - each < self._min_stop_tokens), shared)
+            elif stop > shared and not self.shape.is_trimmable:
+                continue
+            gain = min(stop, shared) - reusable
+            is_worthwhile = gain >= self._min_stop_tokens and stop - leader.position <= _MAX_WAIT_RATIO * gain
+            if is_worthwhile and stop < len(leader.tokens) and self._fits(stop):
+                leader.stops.setdefault(stop, True)
+                leader.awaited.add(stop)
+                return True
+        return False
+
+    def assign(self, claim: SlotClaim) -> Assignment:
+        """Give a slot to a claim for which there is room. The caller passes what it then saves to `add`."""
+        slot, source, cached_tokens = self._choose_source(claim)
+        branch = self._find_branch(claim)
+        save = dict[int, PrefixEntry]()
+        if (previous := self.idle.pop(slot, None)) is not None:
+            claim.inherited_tokens = len(previous.tokens)
+            if not _continues(claim.tokens, previous) and self._is_worth_saving(previous):
+                save[slot] = previous
+        if source is not None:
+            claim.inherited_tokens = len(source.entry.tokens)
+        self.running[slot], claim.position = claim, cached_tokens
+        self.refresh(claim)
+        others, erase = self.clear_idle_slots(sum(self.shape.count_bytes(len(each.tokens)) for each in save.values()))
+        if claim.uses_cache:
+            claim.stops = self._plan_stops(claim, branch)
+        return Assignment(slot, others | save, erase, source, cached_tokens)
+
+    def extend(self, claim: SlotClaim, reserved_tokens: int) -> tuple[dict[int, PrefixEntry], list[int]] | None:
+        """Grow a reservation. Return the idle slots to save and to erase for it, or None if there is no room."""
+        if reserved_tokens - max(claim.reserved_tokens, claim.inherited_tokens) > self.free_tokens:
+            return None
+        claim.reserved_tokens = reserved_tokens
+        return self.clear_idle_slots()
+
+    def release(self, slot: int) -> None:
+        """Keep a finished request's sequence in its slot."""
+        claim = self.running.pop(slot)
+        tokens, checkpoints = claim.tokens[: claim.position], dict[int, int]()
+        if claim.sent_tokens:
+            # The last token may not have been decoded.
+            tokens = claim.tokens
+            checkpoints = dict.fromkeys((max(0, claim.sent_tokens - _SERVER_CHECKPOINT_TOKENS), len(tokens) - 1), 0)
+        prompt_length = min(claim.boundaries[-1], len(tokens)) if claim.boundaries else len(tokens)
+        self.idle[slot] = PrefixEntry(
+            tokens if claim.uses_cache else [], self.shape.is_trimmable, checkpoints, prompt_length
+        )
+
+    def add(self, state: SavedState) -> None:
+        """Keep a state, in place of any that it covers. Call `evict` next."""
+        self.saved = [old for old in self.saved if not _covers(state, old)]
+        self.saved.append(state)
+
+    def discard(self, state: SavedState) -> None:
+        self.saved = [other for other in self.saved if other is not state]
+
+    def evict(self, incoming_bytes: int = 0) -> None:
+        """Drop states until they fit the limit, along with one of `incoming_bytes` if that can fit at all."""
+        limit_bytes = self.limit_bytes - (incoming_bytes if incoming_bytes <= self.limit_bytes else 0)
+        self.saved = [state for state in self.saved if len(state.data) <= self.limit_bytes]
+        while self.saved_bytes > limit_bytes or len(self.saved) > _MAX_STATES:
+            del self.saved[0]
+
+    def refresh(self, claim: SlotClaim) -> None:
+        """Mark the states that a conversation still needs as used, and retire those of its earlier steps."""
+        shared = {state: common_prefix_length(state.entry.tokens, claim.tokens) for state in self.saved}
+        needed = set[SavedState]()
+        for position in (*claim.boundaries, len(claim.tokens)):
+            limit = position + _BOUNDARY_TOLERANCE_TOKENS
+            usable = {state: state.entry.usable_length(min(length, limit)) for state, length in shared.items()}
+            best = max(usable, key=lambda state: (usable[state], -len(state.data)), default=None)
+            if best is not None and usable[best] >= MIN_PREFIX_TOKENS:
+                needed.add(best)
+        passed = [
+            state
+            for state, length in shared.items()
+            if length >= state.entry.prompt_length and not state.is_anchor and state not in needed
+        ]
+        # This prompt may be a side request, after which the conversation continues from its last step.
+        retired = sorted(passed, key=lambda state: len(state.data))[-2:]
+        for state in (*retired, *needed):
+            state.is_demoted = state not in needed
+        others = [state for state in self.saved if state not in needed and state not in passed]
+        self.saved = [*retired, *others, *sorted(needed, key=lambda state: -len(state.entry.tokens))]
+
+    def _choose_source(self, claim: SlotClaim) -> tuple[int, SavedState | None, int]:
+        """Return a slot, any state to restore into it, and the tokens that the request then reuses."""
+        unused = (slot for slot in range(self.shape.n_slots) if slot not in self.running and slot not in self.idle)
+        spare_slot = next(iter((*unused, *self.idle)))
+        if not claim.uses_cache:
+            return spare_slot, None, 0
+        in_slots = {slot: match_prompt(entry, claim.tokens) for slot, entry in self.idle.items()}
+        slot = max(in_slots, key=in_slots.__getitem__, default=spare_slot)
+        cached_tokens = in_slots.get(slot, 0)
+        # Taking over a slot that cannot be saved would trade a whole conversation for a short prefix.
+        if cached_tokens < MIN_PREFIX_TOKENS or self._would_lose(slot, cached_tokens):
+            slot, cached_tokens = spare_slot, in_slots.get(spare_slot, 0)
+        states = [state for state in self.saved if len(state.entry.tokens) <= self.free_tokens]
+        index = find_best_entry([state.entry for state in states], claim.tokens, cached_tokens, self.shape.copy_speedup)
+        if index is None:
+            return slot, None, cached_tokens
+        return slot, states[index], match_prompt(states[index].entry, claim.tokens)
+
+    def _would_lose(self, slot: int, cached_tokens: int) -> bool:
+        length = len(self.idle[slot].tokens)
+        return 2 * cached_tokens < length and not self._fits(length)
+
+    def _find_branch(self, claim: SlotClaim) -> int:
+        """Return where a prompt leaves all known sequences, which finds shared text inside a message."""
+        known = [entry.tokens for entry in (*self.idle.values(), *(state.entry for state in self.saved))]
+        known += [other.tokens for other in self.running.values()]
+        return max((common_prefix_length(tokens, claim.tokens) for tokens in known), default=0)
+
+    def _plan_stops(self, claim: SlotClaim, branch: int) -> dict[int, bool]:
+        last = len(claim.tokens) - 1
+        if self.shape.is_trimmable:
+            candidates = {**dict.fromkeys(claim.boundaries[:-1][:1], True), last: False}
+        else:
+            candidates = {branch: True, **dict.fromkeys(claim.boundaries, True)}
+            candidates |= dict.fromkeys(claim.boundaries[-1:], claim.starts_turn)
+        stops, previous = dict[int, bool](), 0
+        for position, is_anchor in sorted(candidates.items()):
+            prefix = claim.tokens[: position + 1]
+            covered = max((previous, *(match_prompt(state.entry, prefix) for state in self.saved)))
+            is_far = position - covered >= max(self._min_stop_tokens, position // self.shape.copy_speedup)
+            if claim.position < position <= last and is_far and (self._has_disk or self._fits(position)):
+                stops[position], previous = is_anchor, position
+        return stops
+
+    def clear_idle_slots(
+        self, pending_bytes: int = 0, *, is_forced: bool = False
+    ) -> tuple[dict[int, PrefixEntry], list[int]]:
+        """Move idle sequences out, since they slow every step. One that would evict a state stays while it has room."""
+        save, erase = dict[int, PrefixEntry](), list[int]()
+        spare_bytes = self.limit_bytes - pending_bytes - sum(len(s.data) for s in self.saved if not s.is_demoted)
+        for slot, entry in list(self.idle.items()):
+            size_bytes = self.shape.count_bytes(len(entry.tokens))
+            is_needless = not self._adds_prefix(entry)
+            is_in_the_way = is_forced or self._count_idle_tokens() > self.free_tokens
+            if not (is_needless or is_in_the_way or size_bytes <= spare_bytes):
+                continue
+            if self._is_worth_saving(entry):
+                save[slot] = entry
+                spare_bytes -= size_bytes
+            erase.append(slot)
+            del self.idle[slot]
+        return save, erase
+
+    def _count_idle_tokens(self) -> int:
+        return sum(len(entry.tokens) for entry in self.idle.values())
+
+    def _adds_prefix(self, entry: PrefixEntry) -> bool:
+        covered = max((match_prompt(state.entry, entry.tokens) for state in self.saved), default=0)
+        return len(entry.tokens) - covered >= MIN_PREFIX_TOKENS
+
+    def _is_worth_saving(self, entry: PrefixEntry) -> bool:
+        return self._adds_prefix(entry) and (self._has_disk or self._fits(len(entry.tokens)))
+
+    def _fits(self, n_tokens: int) -> bool:
+        return self.shape.count_bytes(n_tokens) <= self.limit_bytes
+
+
+def match_prompt(entry: PrefixEntry, prompt: Sequence[int]) -> int:
+    """Return how many tokens of a prompt an entry serves. The last must run again, for its logits."""
+    return entry.usable_length(min(common_prefix_length(entry.tokens, prompt), len(prompt) - 1))
+
+
+def find_best_entry(
+    entries: Sequence[PrefixEntry], prompt: Sequence[int], cached_tokens: int, copy_speedup: int
+) -> int | None:
+    """Return the index of the entry whose restore saves the most time, if any beats `cached_tokens` at no cost."""
+    gains = [match_prompt(entry, prompt) - cached_tokens - len(entry.tokens) // copy_speedup for entry in entries]
+    return gains.index(max(gains)) if max(gains, default=0) >= MIN_PREFIX_TOKENS else None
+
+
+def _continues(prompt: Sequence[int], entry: PrefixEntry) -> bool:
+    """Whether a prompt is the next step of an entry's conversation, so that it leaves only a response behind."""
+    shared = common_prefix_length(entry.tokens, prompt)
+    return shared >= entry.prompt_length and (
+        len(prompt) > len(entry.tokens) or shared >= SUPERSEDED_FRACTION * len(entry.tokens)
+    )
+
+
+def _covers(new: SavedState, old: SavedState) -> bool:
+    if new.entry.tokens == old.entry.tokens:
+        return True
+    return new.entry.is_trimmable and not old.is_anchor and new.entry.supersedes(old.entry)

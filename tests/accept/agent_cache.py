@@ -1,0 +1,172 @@
+"""Replay real agents' requests through a node, and compare what it prefills with the least possible and with plain
+`llama-server`, which gets the same tokens. Then check that `--save-prefixes` keeps a long prefix.
+
+`make accept SUITE=agent_requests` records the requests. EXO_TEST_TEMPLATES names llama.cpp's `models/templates`
+folder. The tiny models have random weights and SmolLM2's vocabulary.
+"""
+
+import json
+import os
+import re
+import subprocess
+from contextlib import closing, contextmanager, suppress
+from itertools import zip_longest
+from pathlib import Path
+
+import pytest
+
+from exo_cli.engine.inference.llamacpp.client import ServerClient
+from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
+from tests.e2e.cluster import Home, filter_alive, wait_until
+from tests.engine.inference.llamacpp.random_gguf import write_cache_model
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_server_env
+from tests.engine.inference.smollm import gguf_file
+from tests.support.agent_traffic import MAX_PREFILL_RATIO, count_unshared_tokens, invent_text
+
+pytestmark = pytest.mark.timeout(3600)
+
+RECORDINGS = Path(__file__).parents[2] / "build" / "agent-recordings"
+TEMPLATES = {"recurrent": "Qwen3.5-4B.jinja", "sliding": "google-gemma-4-31B-it.jinja"}
+TEMPLATES_FOLDER = os.environ.get("EXO_TEST_TEMPLATES")
+CONTEXT, SMOLLM_CONTEXT = 32768, 8192
+REPLAYED_KEYS = ("messages", "tools", "think", "reasoning_effort", "template_kwargs", "json_schema")
+every_engine = pytest.mark.parametrize("engine", ["mlx", *BACKEND_ENVS])
+
+
+@pytest.fixture(scope="module", params=[*TEMPLATES, "smollm2"])
+def model(request, tmp_path_factory):
+    from gguf import GGUFReader
+
+    if request.param == "smollm2":
+        return gguf_file()
+    if not TEMPLATES_FOLDER:
+        pytest.skip("set EXO_TEST_TEMPLATES")
+    template, fields = (Path(TEMPLATES_FOLDER) / TEMPLATES[request.param]).read_text(), GGUFReader(gguf_file()).fields
+    names = ("pre", "tokens", "merges", "token_type", "bos_token_id", "eos_token_id")
+    tokenizer = {name: fields[f"tokenizer.ggml.{name}"].contents() for name in names} | {"add_bos_token": False}
+    markers = set(re.findall(r"<\|\w+\|?>|<\w+\|>|</?(?:think|tool_call)>", template)) - set(tokenizer["tokens"])
+    tokenizer["tokens"] += sorted(markers)
+    tokenizer["token_type"] += [4] * len(markers)
+    metadata = {f"tokenizer.ggml.{name}": value for name, value in tokenizer.items()}
+    path = tmp_path_factory.mktemp("model") / f"{request.param}.gguf"
+    return write_cache_model(
+        path, request.param, context=CONTEXT, tokenizer=metadata | {"tokenizer.chat_template": template}
+    )
+
+
+def read_requests():
+    """Return the requests of all agents, taking turns."""
+    if not (files := sorted(RECORDINGS.glob("*.jsonl"))):
+        pytest.skip("run make accept SUITE=agent_requests")
+    lines = filter(None, (line for turn in zip_longest(*(f.read_bytes().splitlines() for f in files)) for line in turn))
+    return [{key: value for key, value in json.loads(line).items() if key in REPLAYED_KEYS} for line in lines]
+
+
+@contextmanager
+def start_node(folder, engine, *options):
+    with closing(Home(folder / "home", folder / "scratch")) as home:
+        home.environment |= BACKEND_ENVS.get(engine, dict)()
+        home.start(*options)
+        yield home
+
+
+def place(home, engine, model):
+    """Return the ID of a ready instance."""
+    name = "mlx" if engine == "mlx" else "llamacpp"
+    context = SMOLLM_CONTEXT if model == gguf_file() else CONTEXT
+    return (
+        home.exo("place", model, "--engine", name, "--context", context, "-o", "json", seconds=600)
+        .ok()
+        .item["instance_id"]
+    )
+
+
+def chat(home, instance_id, request):
+    """Return a request's text and usage."""
+    texts = []
+    with home.client() as client:
+        events = client.stream("chat", model=instance_id, sampling={"max_tokens": 1}, **request)
+        while True:
+            try:
+                texts.append(next(events).get("text", ""))
+            except StopIteration as end:
+                return "".join(texts), end.value["item"]["usage"]
+
+
+def tokenize(home, instance_id, request):
+    text, _ = chat(home, instance_id, request | {"count_only": True, "tokenizer_query": {"form": "tokens"}})
+    return json.loads(text)["tokens"]
+
+
+def count_prefilled(home, instance_id, request):
+    _, usage = chat(home, instance_id, request)
+    return usage["prompt_tokens"] - usage.get("cached_tokens", 0)
+
+
+def count_plain_prefilled(model, prompts, results={}):  # noqa: B006  # The engines' prompts are usually the same.
+    if (key := (model, str(prompts))) in results:
+        return results[key]
+    program = require_llama_server_env()["EXO_LLAMA_SERVER"]
+    with closing(SocketFolder()) as folder:
+        argv = [program, "--model", model, "--jinja", "--host", folder.socket_path, "--threads", "1"]
+        server = subprocess.Popen(argv, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+        client = ServerClient(folder.socket_path)
+
+        def is_ready():
+            with suppress(ConnectionError):
+                return client.call("/health").get("status") == "ok"
+            return False
+
+        try:
+            wait_until(is_ready, "llama-server")
+            requests = ({"prompt": prompt, "n_predict": 1, "logit_bias": [["a", 100]]} for prompt in prompts)
+            results[key] = sum(client.call("/completion", request)["timings"]["prompt_n"] for request in requests)
+        finally:
+            server.kill()
+            server.wait()
+    return results[key]
+
+
+@every_engine
+def test_agents_prefill_only_what_no_earlier_request_shared(tmp_path, request, record_metric, model, engine):
+    with start_node(tmp_path, engine) as home:
+        instance_id = place(home, engine, model)
+        limit = SMOLLM_CONTEXT if model == gguf_file() else CONTEXT
+        pairs = [(each, tokenize(home, instance_id, each)) for each in read_requests()]
+        requests, prompts = zip(*(pair for pair in pairs if len(pair[1]) < limit - 1), strict=True)
+        prefilled = [count_prefilled(home, instance_id, each) for each in requests]
+    unshared = count_unshared_tokens(prompts)
+    print("prompt, unshared, prefilled:", *zip(map(len, prompts), unshared, prefilled, strict=True))
+    label = f"{request.node.callspec.id}, {len(prompts)} requests, {sum(unshared)} unshared tokens"
+    record_metric(label, f"{sum(prefilled) / sum(unshared):.3f}", f"<= {MAX_PREFILL_RATIO}")
+    assert sum(prefilled) <= MAX_PREFILL_RATIO * sum(unshared)
+    plain = count_plain_prefilled(model, prompts)
+    record_metric(f"{request.node.callspec.id}, plain llama-server", f"{plain / sum(unshared):.3f}")
+    assert sum(prefilled) <= plain
+
+
+@every_engine
+def test_long_prefix_survives_a_swap_and_a_kill(tmp_path, request, record_metric, model, engine):
+    if model == gguf_file():
+        pytest.skip("SmolLM2's context is too short")
+    system = {"role": "system", "content": invent_text("long", 38_000)}
+
+    def ask(home, instance_id, question):
+        _, usage = chat(home, instance_id, {"messages": [system, {"role": "user", "content": question}]})
+        assert usage["prompt_tokens"] > 20_000
+        return usage.get("cached_tokens", 0) / usage["prompt_tokens"]
+
+    with start_node(tmp_path, engine, "--save-prefixes", "2GB") as home:
+        instance_id = place(home, engine, model)
+        assert ask(home, instance_id, "First") == 0
+        home.delete(instance_id)
+        after_swap = ask(home, place(home, engine, model), "Second")
+        for process in (processes := home.kill()):
+            process.kill()
+        wait_until(lambda: not filter_alive(processes), "the runner to end")
+        home.start("--save-prefixes", "2GB")
+        after_kill = ask(home, place(home, engine, model), "Third")
+    record_metric(
+        f"{request.node.callspec.id}, after a swap and a kill", f"{after_swap:.3f}, {after_kill:.3f}", ">= 0.95"
+    )
+    assert min(after_swap, after_kill) >= 0.95

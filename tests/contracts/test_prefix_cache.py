@@ -1,0 +1,156 @@
+"""What the prefix cache of every engine must reuse, for full attention, recurrent states and sliding windows."""
+
+import json
+import signal
+
+import pytest
+
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import TokenizerQuery
+from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, Step
+from exo_cli.engine.store.inventory import read_gguf
+from tests.e2e.cluster import wait_until
+from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_cache_model
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS
+from tests.engine.runner.child_harness import RunnerProcess
+from tests.support.agent_traffic import (
+    MAX_PREFILL_RATIO,
+    TEMPLATE,
+    count_unshared_tokens,
+    invent_agent_traffic,
+    invent_conversation,
+    invent_text,
+)
+
+CONTEXT, SPARE_BYTES = 2304, 1 << 30
+IN_CI = {("mlx", "recurrent"), ("llamacpp", "full"), ("llama-server", "recurrent")}
+CASES = [
+    pytest.param(
+        (engine, kind), id=f"{engine}-{kind}", marks=pytest.mark.long if (engine, kind) in IN_CI else pytest.mark.accept
+    )
+    for engine in ("mlx", *BACKEND_ENVS)
+    for kind in CACHE_KINDS
+]
+
+
+@pytest.fixture(scope="module", params=CASES)
+def start(request, tmp_path_factory):
+    """A function that starts a runner, with spare memory and any options."""
+    (engine, kind), folder = request.param, tmp_path_factory.mktemp("cache")
+    tokenizer = {"tokenizer.chat_template": TEMPLATE, "tokenizer.ggml.add_bos_token": False}
+    model = write_cache_model(folder / "m.gguf", kind, context=CONTEXT, tokenizer=tokenizer)
+    card = read_gguf(model, "tiny")[0]
+
+    def start_runner(*options):
+        runner = RunnerProcess(*options, cache=folder / "cache", env=BACKEND_ENVS.get(engine, dict)())
+        name = "mlx" if engine == "mlx" else "llamacpp"
+        runner.make_ready(name, model=model, layers=card.n_layers, context=CONTEXT, model_card=card)
+        runner.send(LimitCache(spare_bytes=(SPARE_BYTES,)))
+        return runner
+
+    return start_runner
+
+
+@pytest.fixture(scope="module")
+def runner(start):
+    with start() as started:
+        yield started
+
+
+def run_together(runner, requests, **fields):
+    """Return each request's task ID and usage."""
+    fields = {"sampling": Sampling(temperature=0, max_tokens=3), "logit_bias": ((ord("z"), 100),)} | fields
+    task_ids = [f"t-{len(runner.reports)}-{index}" for index in range(len(requests))]
+    runner.send(
+        *(Generate(task_id=t, params=r.model_copy(update=fields)) for t, r in zip(task_ids, requests, strict=True))
+    )
+    results = [runner.wait_for_done(task_id) for task_id in task_ids]
+    assert [done.error for done in results] == [None] * len(results)
+    return [(done.task_id, done.usage) for done in results]
+
+
+def count_prefilled(runner, *requests):
+    return sum(usage.prompt_tokens - usage.cached_tokens for _, usage in run_together(runner, requests))
+
+
+def tokenize(runner, request):
+    [(task_id, _)] = run_together(runner, [request], tokenizer_query=TokenizerQuery(form="tokens"), count_only=True)
+    return json.loads(runner.generated_text(task_id))["tokens"]
+
+
+def score(runner, request, **fields):
+    """Return the logprobs of a fixed response, which depend on the whole state."""
+    [(task_id, _)] = run_together(runner, [request], top_logprobs=3, **fields)
+    parts = [part for step in runner.reports if isinstance(step, Step) for part in step.texts]
+    return [top.logprob for part in parts if part.task_id == task_id for entry in part.logprobs for top in entry.top]
+
+
+def test_agents_prefill_only_what_no_earlier_request_shared(runner):
+    groups = invent_agent_traffic()
+    prefilled = [count_prefilled(runner, *group) for group in groups]
+    unshared = count_unshared_tokens([tokenize(runner, request) for group in groups for request in group])
+    assert sum(prefilled) <= MAX_PREFILL_RATIO * sum(unshared), (prefilled, unshared)
+
+
+def test_choices_share_their_prompt(runner):
+    [request] = invent_conversation("N", invent_text("choices", 1200), (0,))
+    assert count_prefilled(runner, *[request] * 3) <= MAX_PREFILL_RATIO * len(tokenize(runner, request))
+
+
+def test_reused_state_is_the_conversations_own(runner):
+    system = invent_text("state", 200)
+    conversations = [invent_conversation(name, system, (1, 0), step_characters=80) for name in "AB"]
+    requests = [request for pair in zip(*conversations, strict=True) for request in pair]
+    warm = [score(runner, request) for request in requests]
+    cold = [score(runner, request, benchmark=True) for request in requests]
+    assert warm == [pytest.approx(each, abs=0.02) for each in cold]
+    assert cold[-1] != pytest.approx(cold[-2], abs=0.02)
+
+
+def test_idle_conversations_borrow_spare_memory_and_give_it_back(runner):
+    conversations = [invent_conversation(name, invent_text(name, 1200), (1,), step_characters=60) for name in "CDEFG"]
+    for requests in conversations:
+        count_prefilled(runner, requests[0])
+    assert max(count_prefilled(runner, requests[1]) for requests in conversations) < 150
+    borrowed = set_spare_bytes(runner, SPARE_BYTES + 1)
+    assert set_spare_bytes(runner, 0) < borrowed
+    assert count_prefilled(runner, conversations[0][1]) > 600
+    set_spare_bytes(runner, SPARE_BYTES)
+
+
+def set_spare_bytes(runner, spare_bytes):
+    """Return the size of the caches under a new limit."""
+    runner.send(LimitCache(spare_bytes=(spare_bytes,)))
+    run_together(runner, invent_conversation("H", "", (0,), step_characters=1))
+    return [report for report in runner.reports if isinstance(report, Memory)][-1].cache_bytes
+
+
+def test_saved_prefix_survives_a_kill_and_a_damaged_file_costs_only_a_prefill(start, tmp_path):
+    first, second = invent_conversation("K", invent_text("disk", 1200), (1,), step_characters=40)
+    options = "--prefixes", str(tmp_path), str(1 << 30)
+
+    def list_files():
+        return [file for file in tmp_path.glob("*/*") if not file.name.startswith(".")]
+
+    with start(*options) as runner:
+        n_tokens = count_prefilled(runner, first)
+        expected = score(runner, second)
+        wait_until(lambda: any(int(file.name.split("-")[1]) > 0.95 * n_tokens for file in list_files()), "a file")
+        wait_until(lambda: not list(tmp_path.glob("*/.*")), "the last file")
+        runner.signal(signal.SIGKILL)
+    assert {file.stat().st_mode & 0o077 for file in tmp_path.rglob("*")} == {0}
+    with start(*options) as runner:
+        assert count_prefilled(runner, first) <= 0.05 * n_tokens
+        assert score(runner, second) == pytest.approx(expected, abs=0.02)
+    for file in list_files():
+        if len(data := file.read_bytes()) > 16 * n_tokens:
+            file.write_bytes(data[:-100] + bytes(100))
+    with start(*options) as runner:
+        assert count_prefilled(runner, first) == n_tokens
+        assert score(runner, second) == pytest.approx(expected, abs=0.02)
+
+
+def test_unrelated_conversations_in_parallel_keep_their_prefixes(runner):
+    conversations = [invent_conversation(name, invent_text(name, 900), (2,), step_characters=60) for name in "IJLM"]
+    first, *steps = (count_prefilled(runner, *group) for group in zip(*conversations, strict=True))
+    assert max(steps) < first / 4

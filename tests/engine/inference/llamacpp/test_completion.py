@@ -1,0 +1,67 @@
+"""One stream out of several requests, on a fake server."""
+
+from tests.engine.inference.llamacpp.fake_server import FakeBackend, make_choice, make_progress
+
+CONTEXT, PROMPT = 200, "hello"
+PENALTIES = {"presence_penalty": 0.5, "frequency_penalty": 0.25}
+
+
+class FixedText(FakeBackend):
+    """Generates fixed text, and emits no chunk for a partial character."""
+
+    def __init__(self, text):
+        super().__init__(CONTEXT)
+        self.text, self.payloads = text.encode(), []
+
+    def stream(self, payload, on_chunk):
+        self.payloads.append(payload)
+        length = len(payload["prompt"])
+        tokens = self.text[length - len(PROMPT) :][: payload["n_predict"]]
+        if on_chunk(make_progress(length, 0, length)):
+            return
+        for count in range(1, len(tokens) + 1):
+            decoded = tokens[:count].decode("utf-8", "replace")
+            if "\N{REPLACEMENT CHARACTER}" not in decoded and on_chunk(
+                make_choice(decoded[-1], count, tokens[count - 1])
+            ):
+                return
+        is_truncated = len(tokens) == payload["n_predict"]
+        on_chunk(make_choice("", len(tokens) + (not is_truncated), reason="length" if is_truncated else "stop"))
+
+
+def run(text, max_tokens=-1, stop_at=None, **fields):
+    """Return a completion's payloads, deltas and finish reason."""
+    server, chunks = FixedText(text), []
+
+    def on_chunk(chunk):
+        chunks.extend([chunk] if "choices" in chunk else [])
+        return "choices" in chunk and chunk["choices"][0]["text"] == stop_at
+
+    server.complete(
+        {"prompt": [PROMPT], "logit_bias": ((97, 1.0),), "seed": 1, "n_predict": max_tokens, **fields}, on_chunk
+    )
+    deltas = [(chunk["choices"][0]["text"], chunk["timings"]["predicted_n"]) for chunk in chunks]
+    return server.payloads, deltas, chunks[-1]["choices"][0]["finish_reason"]
+
+
+def test_penalties_count_only_the_output():
+    payloads, deltas, reason = run("aba\u00e9!", **PENALTIES)
+    assert (deltas, reason) == ([("a", 1), ("b", 2), ("a", 3), ("\u00e9", 5), ("!", 6), ("", 7)], "stop")
+    assert payloads[0]["logit_bias"] == [(97, 1.0)]
+    assert dict(payloads[3]["logit_bias"]) == {97: 1 - 0.5 - 2 * 0.25, 98: -0.75}
+    assert bytes(payloads[5]["prompt"]).decode() == "helloaba\u00e9"
+    assert len({payload["seed"] for payload in payloads}) == 6, "retrying a partial character must reuse the seed"
+
+
+def test_steps_stop_at_limits_and_on_cancel():
+    assert run("abcdef", 3, **PENALTIES)[1:] == ([("a", 1), ("b", 2), ("c", 3), ("", 3)], "length")
+    assert run("ab\u00e9", 3, **PENALTIES)[1:] == ([("a", 1), ("b", 2), ("", 3)], "length")
+    assert len(run("x" * 2 * CONTEXT, **PENALTIES)[1]) == CONTEXT - len(PROMPT) + 1
+    assert run("abcdef", stop_at="b", **PENALTIES)[1] == [("a", 1), ("b", 2)]
+
+
+def test_long_response_continues_across_reservations_even_inside_a_character():
+    text = "x" * 63 + "\u00e9" + "y" * 80
+    payloads, deltas, reason = run(text)
+    assert ("".join(text for text, _ in deltas), deltas[-1][1], reason) == (text, len(text.encode()) + 1, "stop")
+    assert [payload["n_predict"] for payload in payloads] == [64, 64, 64]

@@ -1,0 +1,121 @@
+"""Seeded traffic through the slot pool and its table, on a fake server that knows what each state really holds."""
+
+import random
+from contextlib import closing
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from exo_cli.engine.inference.cache_files import CacheFiles
+from exo_cli.engine.inference.llamacpp import slots
+from exo_cli.engine.inference.llamacpp.disk_states import DiskStates
+from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
+from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotClaim, SlotTable
+from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
+from tests.engine.inference.llamacpp.fake_server import FakeSlots
+
+CONTEXT = 400
+
+
+@pytest.fixture(autouse=True)
+def _never_sleep(monkeypatch):
+    monkeypatch.setattr(slots, "_POLL_SECONDS", 0)
+
+
+class Harness:
+    def __init__(self, folder, *, is_trimmable, n_slots=3, limit_bytes=1 << 20, has_disk=False):
+        self.server = FakeSlots(n_slots, 2 * CONTEXT, folder, is_trimmable=is_trimmable)
+        shape = CacheShape(n_slots, 2 * CONTEXT, is_trimmable, lambda n_tokens: 4 * n_tokens + 8, 256)
+        self.table = SlotTable(shape, limit_bytes, has_disk=has_disk)
+        paths = SimpleNamespace(path=folder, shared_memory_path=folder / "absent" / "slot")
+        disk = DiskStates(CacheFiles(folder / "disk" / "m", 1 << 16), is_trimmable=is_trimmable) if has_disk else None
+        self.pool = SlotPool(self.table, SlotFiles(self.server, paths, is_trimmable=is_trimmable), disk)
+
+    def serve(self, prompt, boundaries, output=(), *, rng=None):
+        """Run a request as a `Completion` does, and yield between its steps. One that has to wait is cancelled."""
+        polls = count()
+        lease = SlotLease(self.pool, SlotClaim(prompt, 0, boundaries), lambda: next(polls) > 3)
+        with closing(lease):
+            tokens = list(prompt)
+            if not lease.reserve(tokens, len(tokens)):
+                return
+            while (stop := lease.find_stop()) is not None:
+                self._prefill(lease, tokens[:stop])
+                yield lease
+                lease.reach_stop(stop)
+            for token in output:
+                if not lease.reserve(tokens, len(tokens) + 2):
+                    return
+                # Rejecting a token rewinds the slot to its checkpoint.
+                self._prefill(lease, tokens)
+                lease.claim.sent_tokens = len(tokens)
+                if rng and rng.random() < 0.3:
+                    self.server.decode(lease.request_fields["id_slot"], 9)
+                tokens.append(token)
+                yield lease
+
+    def _prefill(self, lease, prompt):
+        slot_id = lease.request_fields["id_slot"]
+        lease.record_progress(self.server.prefill(slot_id, prompt), len(prompt))
+        assert self.server.slots[slot_id].state == prompt, "the request continues from another conversation's state"
+
+    def count_cached(self, prompt, boundaries):
+        *_, lease = self.serve(prompt, boundaries, [1])
+        return lease.cached_tokens
+
+
+def invent_request(rng, history):
+    """Continue, edit or repeat an earlier prompt, or start from one of two system prompts."""
+    start = rng.choice([[1] * 70, [2] * 90, *history[-6:]])
+    if len(start) > CONTEXT - 100 or rng.random() < 0.3:
+        start = start[: rng.randrange(1, CONTEXT - 100)]
+    prompt = start + rng.choices(range(3, 9), k=rng.choice([0, 5, 18, 80]))
+    boundaries = sorted({min(70, len(prompt) - 1), max(0, len(prompt) - 3)})
+    output = rng.choices(range(3, 9), k=rng.randrange(1, 6))
+    history += [prompt, prompt + output]
+    return prompt, boundaries, output
+
+
+@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(n, marks=pytest.mark.accept) for n in range(12, 400))])
+def test_no_request_continues_from_another_conversations_state(tmp_path, seed):
+    """Nor does the KV cache overflow, or a slot serve two requests, or the saved states exceed their limit."""
+    rng, history, running = random.Random(seed), [], []
+    limit_bytes = rng.choice([0, 2000, 1 << 20])
+    options = {"n_slots": rng.choice([1, 2, 8]), "limit_bytes": limit_bytes, "has_disk": seed % 3 == 0}
+    harness = Harness(tmp_path, is_trimmable=seed % 4 == 0, **options)
+    for _ in range(250):
+        if not running or rng.random() < 0.25:
+            running.append(harness.serve(*invent_request(rng, history), rng=rng))
+        request = rng.choice(running)
+        if next(request, None) is None or rng.random() < 0.05:
+            request.close()
+            running.remove(request)
+        if rng.random() < 0.05:
+            harness.pool.set_spare_bytes(rng.choice([0, 5000]))
+        assert harness.table.saved_bytes <= harness.table.limit_bytes
+        assert not harness.table.running.keys() & harness.table.idle.keys()
+    for request in running:
+        request.close()
+    harness.pool.close()
+    assert not harness.table.running
+
+
+@pytest.mark.parametrize("is_trimmable", [False, True])
+def test_without_ram_idle_conversations_stay_in_their_slots(tmp_path, is_trimmable):
+    harness = Harness(tmp_path, is_trimmable=is_trimmable, limit_bytes=0)
+    first, second = ([1] * 70 + [token] * 200 for token in (2, 3))
+    for prompt in (first, second):
+        harness.count_cached(prompt, [70, 269])
+    assert [harness.count_cached([*prompt, 1, 5], [70, 271]) for prompt in (first, second)] == [270, 270]
+
+
+def test_state_that_the_server_does_not_reuse_is_dropped_from_ram_and_disk(tmp_path, capsys):
+    harness = Harness(tmp_path, is_trimmable=False, n_slots=1, has_disk=True)
+    harness.count_cached([1] * 100, [99])
+    harness.count_cached([2] * 100, [99])
+    [state] = [state for state in harness.table.saved if state.entry.tokens[0] == 1]
+    state.data = b"[[],[]]"
+    assert harness.count_cached([1] * 100, [99]) == 0
+    assert state not in harness.table.saved
+    assert "a saved prefix was dropped: llama.cpp reused 0 of 99 tokens" in capsys.readouterr().err

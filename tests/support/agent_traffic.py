@@ -1,0 +1,54 @@
+"""Invented requests in the shape of a coding agent's, and the least that any cache must prefill for them."""
+
+import random
+
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference.prefixes import common_prefix_length
+
+MAX_PREFILL_RATIO = 1.05
+TEMPLATE = (
+    "{% set turn = namespace(start=0) %}"
+    "{% for m in messages %}{% if m.role == 'user' %}{% set turn.start = loop.index0 %}{% endif %}{% endfor %}"
+    "{% for m in messages %}[{{ m.role }}]"
+    "{% if m.role == 'assistant' and loop.index0 > turn.start %}({{ m.reasoning_content }}){% endif %}"
+    "{{ m.content }}<|end|>{% endfor %}{% if add_generation_prompt %}[assistant]({% endif %}"
+)
+"""Like Qwen3.5's, it drops the reasoning of earlier turns."""
+
+
+def invent_text(seed, n_characters):
+    return "".join(random.Random(seed).choices("cdefghijklmnop ", k=n_characters))
+
+
+def invent_conversation(name, system, steps_per_turn, *, step_characters=140):
+    """Return a conversation's requests. Each tool step adds reasoning, an answer and a result."""
+    messages, requests = [ChatMessage(role="system", content=system)], []
+    for turn, n_steps in enumerate(steps_per_turn):
+        messages.append(ChatMessage(role="user", content=f"{name} {invent_text(f'{name} {turn}', step_characters)}"))
+        for step in range(n_steps + 1):
+            requests.append(ChatParams(messages=tuple(messages)))
+            text = invent_text(f"{name} {turn} {step}", step_characters)
+            messages.append(ChatMessage(role="assistant", content=text[:20], reasoning=text[20:40]))
+            if step < n_steps:
+                messages.append(ChatMessage(role="tool", content=text, call_id=f"c{step}"))
+    return requests
+
+
+def invent_agent_traffic():
+    """Return groups of requests that arrive together: two sessions, their titles, and three parallel subagents."""
+    system = invent_text("agent", 600)
+    first, second = (invent_conversation(name, system, (3, 1)) for name in "XY")
+    titles = [invent_conversation(name, invent_text("title", 200), (0,))[0] for name in "TU"]
+    subagents = [invent_conversation(name, invent_text("subagent", 400), (1,)) for name in "PQR"]
+    groups = [[titles[0], first[0]], [first[1]], *map(list, zip(*subagents, strict=True)), [second[0], titles[1]]]
+    for index in range(1, len(second)):
+        groups += [[request] for request in (*first[index + 1 : index + 2], second[index])]
+    return [*groups, invent_conversation("Z", system, (0,))]
+
+
+def count_unshared_tokens(prompts):
+    """Return for each prompt the tokens after its longest common prefix with any earlier one."""
+    return [
+        len(prompt) - max((common_prefix_length(prompt, earlier) for earlier in prompts[:index]), default=0)
+        for index, prompt in enumerate(prompts)
+    ]
