@@ -129,28 +129,34 @@ class Message(RequestModel):
     def results(self) -> list[ResultBlock]:
         return [block for block in self.content if isinstance(block, ResultBlock)]
 
+    @property
+    def calls(self) -> list[CallBlock]:
+        return [block for block in self.content if isinstance(block, CallBlock)]
+
+    @property
+    def reasoning(self) -> str:
+        blocks = (block for block in self.content if isinstance(block, ThinkingBlock))
+        return "".join(block.thinking or decode_reasoning(block.signature) for block in blocks)
+
     def to_node_messages(self, fallback: Fallback, definitions: Mapping[str, str]) -> list[JsonObject]:
         """Return this message in the node's format: one message per tool result, then one for the other blocks."""
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
         results = [build_tool_result(block.tool_use_id, block.to_parts(definitions)) for block in self.results]
-        reasoning = "".join(
-            block.thinking or decode_reasoning(block.signature)
-            for block in self.content
-            if isinstance(block, ThinkingBlock)
-        )
-        calls = [
-            build_tool_call(block.id, block.name, block.input) for block in self.content if isinstance(block, CallBlock)
-        ]
+        calls = [build_tool_call(block.id, block.name, block.input) for block in self.calls]
         parts = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
         # Agents attach the files that a tool read next to its result.
         content = convert_content(parts, "placeholder" if results else fallback)
         if results and not content and not calls:
             return results
         # A user message would end the turn, after which templates drop its reasoning.
-        is_reminder = results and all(isinstance(part, str) and _REMINDER.fullmatch(part) for part in content)
+        is_reminder = results and _has_only_reminders(content)
         role = "system" if is_reminder and self.role == "user" and not calls else self.role
-        return [*results, build_message(role, content, reasoning, calls)]
+        return [*results, build_message(role, content, self.reasoning, calls)]
+
+
+def _has_only_reminders(content: Parts) -> bool:
+    return all(isinstance(part, str) and _REMINDER.fullmatch(part) for part in content)
 
 
 class Thinking(RequestModel):
@@ -216,21 +222,24 @@ class MessagesRequest(GenerationRequest):
     metadata: dict[str, JsonValue] | None = None
     service_tier: Literal["auto", "standard_only"] | str | None = None
 
-    def to_node_request(self, model: str | None) -> NodeRequest:
+    def _convert_messages(self, definitions: Mapping[str, str]) -> list[JsonObject]:
         system = _BILLING_HEADER.sub("", flatten_content(self.system or ""))
         # An explicitly empty system prompt replaces the default of the template or preset.
         messages = [build_message("system", system)] if system or self.system in ("", []) else []
         fallbacks = choose_fallbacks([message.role for message in self.messages])
-        definitions = self._define_loaded_tools()
         for message, fallback in zip(self.messages, fallbacks, strict=True):
             messages += message.to_node_messages(fallback, definitions)
+        return messages
+
+    def to_node_request(self, model: str | None) -> NodeRequest:
+        definitions = self._define_loaded_tools()
         sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
             top_k=self.top_k, max_tokens=self.max_tokens or None
         )
         output = self.output_config or OutputConfig()
         params = chat_params(
             model=model,
-            messages=messages,
+            messages=self._convert_messages(definitions),
             sampling=sampling,
             stop=normalize_stops(self.stop_sequences),
             think=None if self.thinking is None else self.thinking.type != "disabled",

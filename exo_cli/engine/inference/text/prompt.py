@@ -81,12 +81,8 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     render = partial(_render, formats)
     escaped = preserve_reasoning(formats.control_tokens.escape_request(params, is_output_marker), formats.template)
     text = render(inline_reasoning(escaped, formats.reasoning_markers, render), prefill=bool(prefill))
-    markers, prompt_end, content = formats.reasoning_markers, text[-MAX_MARKER_CHARACTERS:], prefill
-    if prefill and markers:
-        # The parser starts in the section that the prefill leaves open.
-        is_reasoning = prefill.lstrip().startswith(markers.start) and markers.end not in prefill
-        prompt_end = markers.start if is_reasoning else markers.content_start or markers.end
-        content = "" if is_reasoning else prefill.rpartition(markers.end)[2].lstrip()
+    markers = formats.reasoning_markers
+    prompt_end, content = _find_open_section(text, prefill, markers)
     request_id = params.checkpoint.request_id if params.checkpoint else task_id
     forced_start, parser = create_output_parser(
         request_id,
@@ -102,6 +98,15 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     if params.think and not params.count_only:
         parser.expect_reasoning(partial(explain_missing_reasoning, escaped, markers, render, has_prefill=bool(prefill)))
     return Prompt(text + forced_start, continues_text=bool(prefill)), parser
+
+
+def _find_open_section(text: str, prefill: str, markers: ReasoningMarkers | None) -> tuple[str, str]:
+    """Return the end of the prompt, from which the parser learns its first section, and the content so far."""
+    if not prefill or markers is None:
+        return text[-MAX_MARKER_CHARACTERS:], prefill
+    if prefill.lstrip().startswith(markers.start) and markers.end not in prefill:
+        return markers.start, ""
+    return markers.content_start or markers.end, prefill.rpartition(markers.end)[2].lstrip()
 
 
 def _render(formats: ModelFormats, params: ChatParams, *, prefill: bool = False) -> str:
