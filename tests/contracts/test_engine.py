@@ -272,6 +272,14 @@ def test_generation_stops_at_context_length(child):
 
 
 @every_real_engine
+def test_checksums_show_where_prompts_diverge(child):
+    for task_id, ending in (("a", "x" * 40), ("b", "y" * 40)):
+        child.send(Generate(task_id=task_id, params=make_chat_params("z" * 40 + ending, max_tokens=1)))
+    first, second = (child.wait_for_done(task_id).prompt_checksums for task_id in "ab")
+    assert 0 < first.measure_shared_prefix(second) < first.measure_shared_prefix(first)
+
+
+@every_real_engine
 def test_repeated_prompt_hits_prefix_cache(child):
     child.submit("a", "a long story of many words", temperature=0, max_tokens=3)
     child.wait_for_done("a")

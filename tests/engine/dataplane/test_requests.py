@@ -5,8 +5,11 @@ from contextlib import aclosing
 import pytest
 import trio
 
+from exo_cli.engine.core.cache_misses import PreviousTurn
+from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.consensus.effects import TaskCancelled
 from exo_cli.engine.core.errors import FailedError, UnavailableError
+from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.protocol.messages import Ack, AdmitTask, ErrorResponse, PollRequest, StartGeneration
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.dataplane.requests import RequestManager
@@ -200,3 +203,23 @@ async def test_admission_that_arrives_over_several_links_runs_once(rank):
     manager.streams.close("t")
     responses.append(await manager.handle_peer_request(message))
     assert (responses, inputs) == ([Ack()] * 3, ["TaskAdmitted", "TaskEnded"])
+
+
+async def test_cache_miss_of_a_forwarded_request_is_logged_and_returned():
+    inputs, state = [], make_state(instances=[make_instance()], runners={"i-0": "Ready"})
+
+    async def submit_input(item):
+        inputs.append(item)
+
+    manager, checksums = RequestManager("a", submit_input, None, lambda: state, None), checksum_prompt("x" * 3600)
+    params = ChatParams(messages=[{"role": "user", "content": "hi"}])
+    previous = PreviousTurn(task_id="t-0", prompt_tokens=900, checksums=checksums, runner_change="reloaded")
+    await manager.handle_peer_request(
+        StartGeneration(task_id="t", instance_id="i", params=params, previous_turn=previous)
+    )
+    usage = Usage(prompt_tokens=900, first_token_seconds=1, seconds=1)
+    await manager.handle_done(Done(task_id="t", reason="stop", usage=usage, prompt_checksums=checksums), 0)
+    [finish] = manager.streams.find("t").read_nowait(-1)
+    assert (finish.cache_miss.cause, finish.prompt_checksums) == ("reloaded", checksums)
+    assert inputs[-1].task.timing.cache_miss == finish.cache_miss
+    assert "checksums" not in inputs[-1].task.model_dump_json()

@@ -432,20 +432,20 @@ async def _result_or_raise(
     item = _generation_item(frame, task_id, instance)
     if frame.reason in {"stop", "length"}:
         return {"item": item}
-    details = dict(item)
+    details, message = dict(item), frame.error or frame.reason
     is_pooled = instance.model_card.supports("embedding") or instance.model_card.supports("rerank")
     if is_pooled and frame.code in {"context_overflow", "bad_request"}:
-        raise UsageError(frame.error or frame.reason, "exo embed --help", code=frame.code, details=details)
+        raise UsageError(message, "exo embed --help", code=frame.code, details=details)
     if frame.code == "context_overflow":
         advice = await plan_in_thread(node, _overflow_hint, instance)
-        raise UsageError(frame.error or frame.reason, advice, code=frame.code, details=details)
+        raise UsageError(message, advice, code=frame.code, details=details)
     if frame.code == "bad_template":
         hint = Hint("exo models search instruct", "or put a valid chat_template.jinja in the model's directory")
         raise UsageError(f"{model}: {frame.error}", hint, code=frame.code, details=details)
     if frame.code in {"busy", "bad_request"}:
         error_type: type[ExoError] = UsageError if frame.code != "busy" else UnavailableError
         help_command = "exo image --help" if instance.engine == "mlx-diffusion" else "exo chat --help"
-        raise error_type(frame.error or frame.reason, help_command, code=frame.code, details=details)
+        raise error_type(message, help_command, code=frame.code, details=details)
     # Cancellation is intentional and needs no hint.
     hints: tuple[str, ...] = () if frame.reason == "cancelled" else ("exo runners",)
     if frame.code == "unsupported":

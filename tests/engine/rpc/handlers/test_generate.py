@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from exo_cli.engine.core.cache_misses import CacheMiss
 from exo_cli.engine.core.chunks import Finish, GeneratedToken, TokenChunk
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.events import (
@@ -13,6 +14,7 @@ from exo_cli.engine.core.events import (
     PendingReason,
     RunnerStatusUpdated,
 )
+from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import RunnerReady
 from exo_cli.engine.core.scheduler.request_migration import Abort
@@ -49,8 +51,8 @@ class FakeNode:
     async def wait_changed(self, _seconds):
         apply(self.state, make_record(self._events.pop(0), self.state.index + 1))
 
-    async def admit(self, _task_id, instance_id, params, _client, migration, _load_seconds, _previous_turn):
-        self.params, self.migration = params, migration
+    async def admit(self, _task_id, instance_id, params, _client, migration, _load_seconds, previous_turn):
+        self.params, self.migration, self.previous_turn = params, migration, previous_turn
         self.admitted.append(instance_id)
 
     def abandon(self, task_id, _address):
@@ -208,3 +210,16 @@ async def test_unusable_template_fails_once_and_suggests_an_instruct_model():
     with pytest.raises(UsageError, match="tiny: no chat template") as raised:
         await GenerationHandlers(node).chat(CHAT_PARAMS, discard_event)
     assert (node.admitted, "instruct" in raised.value.hints[0]) == (["i"], True)
+
+
+async def test_follow_up_is_admitted_with_its_previous_turn_and_returns_its_miss():
+    miss = CacheMiss(cause="evicted", lost_tokens=100, previous_task_id="t")
+    finish = SUCCESS.model_copy(update={"prompt_checksums": checksum_prompt("hi"), "cache_miss": miss})
+    handlers = GenerationHandlers(node := FakeNode("Ready", streams=[[finish]] * 3))
+    await handlers.chat(CHAT_PARAMS, discard_event)
+    assert node.previous_turn is None
+    messages = [*CHAT_PARAMS["messages"], {"role": "assistant", "content": "a"}, {"role": "user", "content": "b"}]
+    await handlers.chat(CHAT_PARAMS | {"messages": messages, "count_only": True}, discard_event)
+    assert node.previous_turn is None
+    result = await handlers.chat(CHAT_PARAMS | {"messages": messages}, discard_event)
+    assert (node.previous_turn.task_id, result["item"]["cache_miss"]) == ("t", miss.model_dump())
