@@ -40,11 +40,11 @@ def test_draft_model_is_validated_reserved_and_loaded_on_a_peer(new_home, tmp_pa
 
 
 @pytest.mark.model
-def test_llamacpp_prompt_lookup(new_home, homes_root):
+def test_llamacpp_looks_up_by_default(new_home, homes_root):
     home = new_home(cache=homes_root / "cache-with-llamacpp")
     home.environment |= require_llamacpp_env()
     home.start()
-    home.exo("place", "smollm2", "--engine", "llamacpp", "--draft", "lookup", "--context", 256).ok()
+    home.exo("place", "smollm2", "--engine", "llamacpp", "--context", 256).ok()
     prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
     usage = home.exo("chat", "--temperature", 0, "--max-tokens", 40, "-o", "json", prompt).ok().item["usage"]
     assert 0 < usage["accepted_draft_tokens"] <= usage["draft_tokens"]

@@ -83,6 +83,7 @@ class OffloadPlan(FrozenModel):
         cpu_expert_layers: The layers on a GPU whose experts are in RAM instead.
         mapped_bytes: The experts for which no RAM is reserved. They are paged in from the file.
         has_gpu_head: Whether the shard's last GPU, if any, holds the output head. In a split, only rank 0 has one.
+        defaults_to_lookup: Whether prompt lookup is on without `--draft`. Absent before format 6.
     """
 
     cache_tokens: int = Field(ge=1)
@@ -93,3 +94,4 @@ class OffloadPlan(FrozenModel):
     cpu_expert_layers: tuple[int, ...] = Field(default=(), max_length=10_000)
     mapped_bytes: Bytes = 0
     has_gpu_head: bool = Field(default=True, exclude_if=bool)
+    defaults_to_lookup: bool = omitted_if_unset(False)

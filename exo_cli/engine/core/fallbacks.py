@@ -86,7 +86,7 @@ FALLBACK_TYPES: Final[Mapping[FallbackKind, FallbackType]] = {
     ),
     FallbackKind.SPECULATION: FallbackType(
         "runs without speculative decoding",
-        "--draft gives no speedup",
+        "drafts give no speedup",
         "exo runners logs {runner}",
     ),
     FallbackKind.KV_RANGE: FallbackType(

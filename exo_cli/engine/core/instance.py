@@ -201,8 +201,10 @@ class Instance(ResolvedOptions, _InstanceFields):
 
     @property
     def effective_draft(self) -> Draft:
-        """The draft source in use. Prompt lookup is mlx's default."""
-        return self.draft or ("lookup" if self.engine == "mlx" else "none")
+        """The draft source in use. Prompt lookup is mlx's default, and llama.cpp's where its plan says so."""
+        offload = self.shards[0].offload
+        has_lookup = self.engine == "mlx" or (offload is not None and offload.defaults_to_lookup)
+        return self.draft or ("lookup" if has_lookup else "none")
 
     @property
     def effective_options(self) -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""What speculative decoding adds to llama.cpp's memory, besides the file of a draft model.
+"""When llama.cpp speculates by default, and what that adds to its memory besides the file of a draft model.
 
 tests/engine/inference/llamacpp/test_draft_heads.py compares the sizes with what llama.cpp reports.
 """
@@ -12,6 +12,18 @@ LOOKUP_DRAFT_TOKENS = 7
 _MODEL_DRAFT_TOKENS = 3
 _FEATURE_COPIES = 3
 """The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
+
+
+def is_lookup_cheap(card: ModelCard, *, has_experts_in_ram: bool) -> bool:
+    """Return whether a wrong draft costs little. llama.cpp never backs off, and cannot skip drafts for a request.
+
+    It copies a recurrent state before each draft, and after a rejection restores it and runs the accepted tokens again.
+    Experts in RAM are read for each draft token. Recent builds take lookup beside an image for a missing draft model.
+    """
+    layout = card.gguf_layout
+    if layout is None or layout.pooling or card.projector_bytes or has_experts_in_ram:
+        return False
+    return not any(spec.state_size for spec in layout.specs)
 
 
 def find_draft_head(target: ModelCard, draft: Draft | None) -> DraftHead | None:

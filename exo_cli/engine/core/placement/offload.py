@@ -21,6 +21,7 @@ from exo_cli.engine.core.placement.gguf_drafts import (
     count_head_bytes,
     count_verification_bytes,
     find_draft_head,
+    is_lookup_cheap,
 )
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory, count_rpc_graph_bytes
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -271,9 +272,18 @@ class _Planner:
             return 0
         return count_head_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
 
-    def _count_speculation_ram(self, *, on_gpu: bool) -> int:
+    def _defaults_to_lookup(self, assignment: _Assignment) -> bool:
+        """Decide for the whole instance. The first rank of a split does not know where the others keep experts."""
+        if self._command.draft is not None or not self._is_first:
+            return False
+        has_experts_in_ram = (
+            self._layout.has_experts if self._stage else self._expert_sums[assignment.first_expert_layer] > 0
+        )
+        return is_lookup_cheap(self._card, has_experts_in_ram=has_experts_in_ram)
+
+    def _count_speculation_ram(self, plan: OffloadPlan, *, on_gpu: bool) -> int:
         """Return the RAM for drafting and verifying, besides the layers of a draft model."""
-        if self._command.draft in (None, "none"):
+        if self._command.draft in (None, "none") and not plan.defaults_to_lookup:
             return 0
         size = count_verification_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
         size += self._draft.embedding_bytes if self._draft else 0
@@ -291,7 +301,7 @@ class _Planner:
             return size + self._graph_bytes + (memory.compute_bytes(has_head=False) if assignment.first_layer else 0)
         size += (profile.vocab_token_bytes + 4 * plan.n_slots) * card.vocab_size
         size += 0 if on_gpu else self._count_companions(on_gpu=False)
-        size += self._count_speculation_ram(on_gpu=on_gpu) + memory.pooling_bytes()
+        size += self._count_speculation_ram(plan, on_gpu=on_gpu) + memory.pooling_bytes()
         size += memory.compute_bytes(has_head=not (on_gpu and self._has_gpu_head))
         size += plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
         return size + self._layout.input_bytes + (0 if self._has_gpu_head else self._layout.output_bytes)
@@ -312,6 +322,7 @@ class _Planner:
             n_checkpoints=settings.n_checkpoints,
             cpu_expert_layers=tuple(index for index in split_layers if sums[index + 1] > sums[index]),
             has_gpu_head=self._has_gpu_head,
+            defaults_to_lookup=self._defaults_to_lookup(assignment),
         )
         card_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
         total_bytes = self._count_ram(assignment, plan, checkpoint_bytes)

@@ -107,7 +107,7 @@ class Backend(ABC):
 
     def sample_token(self, payload: Payload) -> Chunk:
         """Return one token without streaming, which would withhold part of a character."""
-        fields = ["tokens", "completion_probabilities"]
+        fields = ["tokens", "completion_probabilities", "stop_type"]
         options = {"n_predict": 1, "stream": False, "return_tokens": True, "response_fields": fields}
         return self.client.call("/completion", self._to_request(payload | options))
 

@@ -6,7 +6,8 @@ slot. So one loop sends the prompt and the output so far again whenever:
 - the prefill reaches a position at which the slot is saved, or pauses for another client;
 - the output has used the KV cache that was reserved for it;
 - a token changes the presence and frequency penalties, which llama.cpp would also apply to the prompt's tokens;
-- a token breaks a grammar that the server does not enforce.
+- a token breaks a grammar that the server does not enforce;
+- a token lacks the requested logprobs, which most builds omit when they verify a draft.
 """
 
 import codecs
@@ -31,6 +32,8 @@ from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
 from exo_cli.engine.inference.llamacpp.slots import SlotLease
 
 _DRAFT_COUNTS = ("draft_n", "draft_n_accepted")
+_UNDRAFTED_TOKENS = 2
+"""The server has no switch for drafts per request, but leaves no room for one in a request for this many tokens."""
 
 
 class Completion:
@@ -51,8 +54,10 @@ class Completion:
         self._payload = {name: value for name, value in payload.items() if name not in PENALTIES}
         self._penalties = [payload[name] for name in PENALTIES if name in payload]
         self._guide: Guide | None = None
+        self._may_lose_logprobs, self._avoids_drafts = "n_probs" in payload and backend.settings.speculates, False
         # The server cannot start a grammar midway.
-        if "grammar" in payload and (self._penalties or "grammar_prefix" in payload or not backend.enforces_grammars):
+        may_restart = self._penalties or self._may_lose_logprobs
+        if "grammar" in payload and (may_restart or "grammar_prefix" in payload or not backend.enforces_grammars):
             self._guide = Guide(
                 backend.vocabulary, self._payload.pop("grammar"), self._payload.pop("grammar_prefix", "")
             )
@@ -90,7 +95,8 @@ class Completion:
         context_tokens, remaining = self._backend.settings.context_tokens, self._max_tokens - self._n_tokens
         step_tokens = remaining if "grammar" in self._payload else count_step_tokens(context_tokens)
         # The server withholds an incomplete character, so a request that got no further must ask for more.
-        self._n_requested = min(remaining, (1 if self._penalties else step_tokens) * (1 + self._n_retries))
+        request_tokens = _UNDRAFTED_TOKENS if self._avoids_drafts else step_tokens
+        self._n_requested = min(remaining, (1 if self._penalties else request_tokens) * (1 + self._n_retries))
         n_reserved = max(self._n_requested, min(remaining, step_tokens - self._n_tokens % step_tokens))
         if not self._lease.reserve(self._tokens, min(context_tokens, len(self._tokens) + n_reserved)):
             self._is_finished = True
@@ -162,6 +168,10 @@ class Completion:
             self._end_stream(choice["finish_reason"], n_tokens)
             return True
         token, text = parse_token_id(chunk), choice["text"]
+        logprobs = (choice.get("logprobs") or {}).get("content", ())
+        if self._may_lose_logprobs and not logprobs:
+            self._must_resample = self._avoids_drafts = True
+            return True
         # The server reports only the last token of a character that has several. With speculation, some builds count
         # all accepted tokens at the first.
         if n_tokens <= 1 or text.isascii() or self._backend.client.token_bytes([token]) == [text.encode()]:
@@ -172,7 +182,7 @@ class Completion:
                 self._finish("stop", self._n_tokens + 1)
             return True
         self._record_text(token, text, n_tokens)
-        self._emit(text, token, (choice.get("logprobs") or {}).get("content", ()))
+        self._emit(text, token, logprobs)
         return self._is_finished
 
     def _end_stream(self, reason: str, n_withheld: int) -> None:
@@ -192,23 +202,26 @@ class Completion:
     def _resample_character(self) -> None:
         """Sample allowed tokens until they end in a whole character, which a stream must start from."""
         guide, decoder, text = self._guide, codecs.getincrementaldecoder("utf-8")("replace"), ""
-        assert guide is not None, "only a grammar rejects tokens"
-        self._must_resample = False
+        self._must_resample, self._n_retries = False, 0
         while self._n_tokens < self._max_tokens and self._reserve():
             request = self._build_request()
-            response = self._backend.sample_token(request | {"logit_bias": guide.mask_biases(request)})
+            if guide is not None:
+                request["logit_bias"] = guide.mask_biases(request)
+            response = self._backend.sample_token(request)
             self._n_requests += 1
             if "error" in response:
                 self._forward_progress(response)
                 return
             self._lease.claim.sent_tokens = self._sent_length
-            if not guide.accept(token := response["tokens"][0], "", 1):
-                if not guide.is_accepting:
+            token = response["tokens"][0]
+            is_end = not guide.accept(token, "", 1) if guide else response["stop_type"] == "eos"
+            if is_end:
+                if guide is not None and not guide.is_accepting:
                     raise EngineError("cannot enforce the JSON schema: the model can produce no allowed token")
                 self._finish("stop", self._n_tokens + 1)
                 return
             self._record_text(token, "", 1)
-            text += decoder.decode(self._backend.vocabulary.pieces[token])
+            text += decoder.decode(self._backend.client.token_bytes([token])[0])
             if not decoder.getstate()[0]:
                 entries = response.get("completion_probabilities", ())
                 self._emit(text, token, [entry | {"bytes": list(text.encode())} for entry in entries])

@@ -226,10 +226,6 @@ class LlamaCppEngine:
             )
         if (backend := self._backend) is None or (slots := self._slots) is None:
             raise EngineError("no model is loaded", "not_ready")
-        # llama.cpp reports no logprobs for verified tokens, and has no switch per request.
-        if backend.settings.speculates and params.top_logprobs is not None:
-            reason = "the llamacpp engine cannot report logprobs with speculative decoding"
-            raise EngineError(f"{reason}: place the model without --draft, or with --engine mlx", "unsupported")
         if params.tokenizer_query is not None:
             tokenizer = ServerTokenizer(backend, raw=bool(params.raw))
             try:

@@ -6,13 +6,17 @@ import signal
 import subprocess
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
+from exo_cli.engine.core.fallbacks import FallbackKind
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError
+from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment, describe_exit_code
 from exo_cli.engine.inference.llamacpp.server_log import load_error
-from exo_cli.engine.inference.llamacpp.settings import ServerSettings, has_slot_files, server_arguments
+from exo_cli.engine.inference.llamacpp.settings import LOOKUP_OPTION, ServerSettings, has_slot_files, server_arguments
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.system.llama_server import VERSION_MARKERS
 from exo_cli.engine.system.private_network import SharedNetwork
@@ -48,6 +52,10 @@ class ProgramBackend(Backend):
         environment = self._build_environment()
         help_text = self._read_help(environment)
         options = frozenset(re.findall(r"--[a-z][a-z0-9-]*", help_text))
+        if self.settings.plan.defaults_to_lookup and LOOKUP_OPTION not in options:
+            self.settings = replace(self.settings, speculates=False)
+            remedy = Hint.advice("update llama.cpp, or place the model with --draft none")
+            report_fallback(FallbackKind.SPECULATION, f"{self._program} has no {LOOKUP_OPTION}", remedy)
         self.has_slot_files = has_slot_files(self.settings, options)
         arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]
         _check_options(self._program, arguments, options)

@@ -14,7 +14,7 @@ from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS
 from exo_cli.engine.inference import EngineError
 
 LOG_LEVEL_ERROR, _LOG_LEVEL_WARNING = 1, 2
-LOOKUP_NGRAM_TOKENS = 5
+LOOKUP_OPTION, LOOKUP_NGRAM_TOKENS = "--spec-ngram-simple-size-n", 5
 _MIN_DRAFT_PROBABILITY = 0.6
 ALL_LAYERS = 99_999
 _GPU_LOGICAL_BATCH_TOKENS = 2048
@@ -271,7 +271,7 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
     """Enable prompt lookup and any draft model or head. Only long matches and confident predictions become drafts."""
     values: dict[str, object] = {
         "--spec-type": "ngram-simple",
-        "--spec-ngram-simple-size-n": LOOKUP_NGRAM_TOKENS,
+        LOOKUP_OPTION: LOOKUP_NGRAM_TOKENS,
         "--spec-ngram-simple-size-m": LOOKUP_DRAFT_TOKENS,
     }
     if settings.draft_type is None:

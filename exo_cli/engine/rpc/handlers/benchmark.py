@@ -45,6 +45,8 @@ counted the coins and wrote down what she would need from the mill on the next d
 The same text, with the name Anna changed to Maria:
 Maria opened the"""
 _PROSE_PROMPT = "The lighthouse keeper had not seen a ship for three weeks. One evening,"
+_ERRATIC_SAMPLING = {"temperature": 10.0, "top_k": 40, "top_p": 1.0, "min_p": 0.0}
+"""Gives text that never repeats itself, so that prompt lookup has nothing to draft."""
 _MAX_TEXT_TOKENS = 96
 """About the length of the edited text. Beyond it, greedy decoding tends to loop, which flatters prompt lookup."""
 
@@ -188,7 +190,7 @@ class _BenchmarkSession:
         if test.phase != "prefill" and any(request.usage.tokens < max_tokens for run in runs for request in run):
             warnings.append(f"the engine reported fewer than the {max_tokens} tokens requested per stream")
         if not test.allows_drafts and any(request.usage.draft_tokens for run in runs for request in run):
-            warnings.append("the figures include speculative decoding: place the model without --draft to exclude it")
+            warnings.append("the figures include speculative decoding: place the model with --draft none to exclude it")
         speculates = test.allows_drafts or self._always_speculates
         return summarize_runs(self._instance, self._node_names, test.phase, runs, warnings, speculates=speculates)
 
@@ -222,9 +224,12 @@ class _BenchmarkSession:
             if first_output_at is None and event["type"] in {"chunk", "reasoning"}:
                 first_output_at = trio.current_time()
 
+        sampling = Sampling(temperature=0, repetition_penalty=1, max_tokens=test.max_tokens)
+        if self._always_speculates and not test.allows_drafts and self._instance.effective_draft == "lookup":
+            sampling = sampling.model_copy(update=_ERRATIC_SAMPLING)
         request = ChatParams(
             messages=(ChatMessage(role="user", content=test.create_prompt()),),
-            sampling=Sampling(temperature=0, repetition_penalty=1, max_tokens=test.max_tokens),
+            sampling=sampling,
             raw=True,
             benchmark="speculative" if test.allows_drafts else True,
         )

@@ -85,6 +85,23 @@ def test_batch_grows_if_many_experts_are_in_ram_beside_a_card(machine, name, bat
     assert count_gpu_layers(instance) == {"gpu0": instance.model_card.n_layers + 1}
 
 
+@pytest.mark.parametrize(
+    ("machine", "name", "draft"),
+    [
+        ("cpu", "qwen3-8b", "lookup"),
+        ("8+32", "gemma4-31b", "lookup"),
+        ("24+32", "qwen3-30b-a3b", "lookup"),
+        ("12+64", "qwen3-30b-a3b", "none"),
+        ("cpu", "qwen3-30b-a3b", "none"),
+        ("24+32", "qwen3.6-27b", "none"),
+    ],
+)
+def test_lookup_is_the_default_without_recurrent_layers_or_experts_in_ram(machine, name, draft):
+    instance = place(machine, name, context_tokens=8192)
+    assert instance.effective_draft == draft
+    assert place(machine, name, context_tokens=8192, draft="none").effective_draft == "none"
+
+
 def test_sliding_window_layers_are_charged_only_their_window():
     on_card = place(make_machine("a", 64, make_card_device(26)), "gemma4-31b", context_tokens=65536)
     layers = on_card.model_card.gguf_layout.layers

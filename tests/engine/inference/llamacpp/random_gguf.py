@@ -10,7 +10,7 @@ BYTE_TOKENS = [chr(code) for code, _ in sorted(UNICODE_TO_BYTE.items(), key=lamb
 VOCAB = [*BYTE_TOKENS, "ab", "<|end|>"]
 TEMPLATE = "{% for m in messages %}[{{ m.role }}]{{ m.content }}<|end|>{% endfor %}[assistant]"
 IMAGE_TOKENS = 4
-_HEAD_DIM = 64
+_HEAD_DIM, _VOCAB_SIZE = 64, len(VOCAB)
 _TOKENIZER = {
     "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2", "tokenizer.chat_template": TEMPLATE,
     "tokenizer.ggml.tokens": VOCAB, "tokenizer.ggml.merges": ["a b"],
@@ -163,7 +163,7 @@ def _write_file(path, architecture, hidden, keys, shapes, extra_tensors, extra_m
     return write_gguf(path, architecture, metadata | {"tokenizer.ggml.mask_token_id": len(VOCAB) - 2}, tensors)
 
 
-def write_pooled_model(path, kind, *, hidden=64, context=128, vocab_size=len(VOCAB), metadata=None):
+def write_pooled_model(path, kind, *, hidden=64, context=128, vocab_size=_VOCAB_SIZE, metadata=None):
     """Write a one-layer `bert` or `qwen3` embedding model, or with the suffix `-reranker` a reranker."""
     architecture, _, is_reranker = kind.partition("-")
     layer = _attention_shapes(hidden, hidden) | _mlp_shapes(hidden)

@@ -1,0 +1,104 @@
+"""Default options against `--draft none` on llama.cpp, with real weights: a file edit, and prose.
+
+Two nodes hold the same GGUF file and take turns. A ratio is the median over the pairs of responses, of the rate after
+the first token. The counts of draft tokens do not depend on the machine's load.
+"""
+
+import argparse
+import signal
+import statistics
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from bench.measure import Measurement, median_ratio, relative_spread
+from bench.servers import EXO
+from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
+from tests.models.model_cache import ModelCache
+from tests.models.nodes import Node
+
+ROUNDS, MAX_TOKENS, TARGETS = 2, 160, {"edit": 1.5, "prose": 0.97}
+_SOURCE = '''def load_orders(path):
+    """Read one order per line, and skip empty lines."""
+    orders = []
+    with open(path, encoding="utf-8") as file:
+        for line in file:
+            if not line.strip():
+                continue
+            name, quantity, price = line.split(",")
+            orders.append({"name": name, "quantity": int(quantity), "price": float(price)})
+    return orders
+
+
+def total_price(orders, discount=0.0):
+    """Return the price of all orders after the discount."""
+    total = sum(order["quantity"] * order["price"] for order in orders)
+    return round(total * (1 - discount), 2)
+'''
+_EDITS = ("load_orders to read_orders", "total_price to sum_prices", "discount to rebate")
+PROMPTS = {
+    "edit": [f"```python\n{_SOURCE}```\n\nRename {edit}. Reply with the whole file." for edit in _EDITS],
+    "prose": [
+        "Write a story about a lighthouse keeper who finds a letter.",
+        "Write an essay on the history of the printing press.",
+        "Explain to a child why the sky is blue.",
+    ],
+}
+
+
+def chat(node: Node, model: str, prompt: str, seed: int) -> dict[str, float]:
+    return node.exo("chat", "-m", model, "--no-stdin", "--seed", seed, "--max-tokens", MAX_TOKENS, prompt)["usage"]
+
+
+def decode_rate(usage: dict[str, float]) -> float:
+    return (usage["tokens"] - 1) / (usage["seconds"] - usage["first_token_seconds"])
+
+
+def compare(workload: str, nodes: Sequence[Node], model: str, rounds: int) -> Iterator[Measurement]:
+    """Compare the first node, which has default options, with the second."""
+    usages: dict[Node, list[dict[str, float]]] = {node: [] for node in nodes}
+    for seed, prompt in enumerate(PROMPTS[workload] * rounds):
+        for node in nodes[:: -1 if seed % 2 else 1]:
+            usages[node].append(chat(node, model, prompt, seed))
+    rates, plain_rates = (list(map(decode_rate, usages[node])) for node in nodes)
+    ratio = median_ratio(rates, plain_rates)
+    yield Measurement(
+        f"{workload}, default / --draft none", ratio, TARGETS[workload], True, relative_spread(plain_rates)
+    )
+    yield Measurement(f"{workload}, --draft none", statistics.median(plain_rates), unit="tok/s")
+    n_tokens, n_drafted, n_accepted = (
+        sum(usage.get(key, 0) for usage in usages[nodes[0]])
+        for key in ("tokens", "draft_tokens", "accepted_draft_tokens")
+    )
+    yield Measurement(f"{workload}, accepted drafts per 100 tokens", 100 * n_accepted / n_tokens, unit="tokens")
+    yield Measurement(
+        f"{workload}, wasted drafts per 100 tokens", 100 * (n_drafted - n_accepted) / n_tokens, unit="tokens"
+    )
+
+
+def run(file: Path | None = None, rounds: int = ROUNDS, llama_server: str = "wheel") -> Iterator[Measurement]:
+    file = (file or ModelCache(Path("build/test-models")).gguf("135m", "Q8_0")).resolve()
+    environment = {"PYTHONPATH": str(LLAMACPP_DIR), "EXO_LLAMA_SERVER": llama_server}
+    with ExitStack() as stack:
+        nodes = []
+        for options in ((), ("--draft", "none")):
+            home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            nodes.append(stack.enter_context(Node(EXO, home, environment)))
+            model = nodes[-1].exo("place", file, "--engine", "llamacpp", *options)["model"]
+        for workload in PROMPTS:
+            yield from compare(workload, nodes, model, rounds)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.lookup", description=__doc__)
+    parser.add_argument("file", nargs="?", type=Path, help="a GGUF file (default: make SmolLM2-135M as Q8_0)")
+    parser.add_argument("--rounds", type=int, choices=range(1, 100), default=ROUNDS, metavar="N")
+    parser.add_argument("--llama-server", default="wheel", metavar="PROGRAM", help="an absolute path, or wheel")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.
+    for row in run(**vars(parser.parse_args())):
+        print(f"{row.what:45} {row.value:10,.2f} {row.unit:6} {row.verdict}", flush=True)
+
+
+if __name__ == "__main__":
+    main()

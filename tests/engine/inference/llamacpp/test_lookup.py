@@ -1,0 +1,43 @@
+"""Prompt lookup as llama.cpp's default: logprobs, and builds that lack it."""
+
+import json
+
+import pytest
+
+from exo_cli.engine.runner.protocol import Warmup
+from tests.engine.inference.llamacpp.random_gguf import write_model
+from tests.engine.inference.llamacpp.test_backends import PLAN, generate, send_load, start, wrap_program
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_server_env
+from tests.engine.inference.smollm import LAYERS, gguf_file
+from tests.engine.runner.child_harness import RunnerProcess
+
+pytestmark = pytest.mark.long
+DEFAULTS = {"plan": PLAN.model_copy(update={"defaults_to_lookup": True}), "draft": None}
+PROMPT = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
+
+
+@pytest.mark.model
+@pytest.mark.parametrize("backend", ["llamacpp", pytest.param("llama-server", marks=pytest.mark.accept)])
+def test_every_token_has_logprobs_although_it_could_be_drafted(backend):
+    sampling = {"max_tokens": 30}
+    schema = json.dumps({"const": PROMPT.partition(": ")[2]})
+    with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+        start(runner, gguf_file(), layers=LAYERS, **DEFAULTS)
+        drafted, drafted_text, _ = generate(runner, PROMPT, sampling=sampling)
+        done, text, logprobs = generate(runner, PROMPT, sampling=sampling, top_logprobs=2)
+        _, json_text, json_logprobs = generate(runner, PROMPT, sampling=sampling, top_logprobs=0, json_schema=schema)
+    assert drafted.usage.accepted_draft_tokens > 0
+    assert (text, done.reason, done.usage.tokens) == (drafted_text, drafted.reason, drafted.usage.tokens)
+    assert "".join(entry.text for entry in logprobs) == text
+    assert all(entry.token == entry.top[0].token for entry in logprobs)
+    assert "".join(entry.text for entry in json_logprobs) == json_text
+    assert json.loads(json_text) == json.loads(schema)["const"]
+
+
+def test_old_program_serves_without_lookup_and_says_so(tmp_path):
+    script = 'case "$*" in --help) real --help | grep -v -e --spec- ;; *--spec-*) exit 1 ;; *) real "$@" ;; esac'
+    with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
+        send_load(runner, write_model(tmp_path / "m.gguf"), **DEFAULTS)
+        runner.send(Warmup())
+        runner.wait_for_status("RunnerReady")
+    assert b"runs without speculative decoding" in runner.errors
