@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from exo_cli.engine.inference.cache_files import CacheFiles
-from exo_cli.engine.inference.llamacpp.slot_table import SavedState, find_best_entry, match_prompt
+from exo_cli.engine.inference.llamacpp.slot_table import SavedState, StateKind, find_best_entry, match_prompt
 from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, PrefixEntry, common_prefix_length
 from exo_cli.engine.system.file_identity import identify_file
 
@@ -46,21 +46,24 @@ class DiskStates:
             name = list(self._entries)[index]
             if (data := self._files.read(_name_state(name))) is not None:
                 self._files.touch([name, _name_state(name)])
-                return SavedState(self._entries[name], data, is_anchor=name.startswith(_ANCHOR))
+                kind = StateKind.ANCHOR if name.startswith(_ANCHOR) else StateKind.STEP
+                return SavedState(self._entries[name], data, kind)
             self._delete(name)
 
-    def is_due(self, tokens: list[int], *, is_anchor: bool) -> bool:
+    def is_due(self, tokens: list[int], kind: StateKind) -> bool:
         """Whether the state after `tokens` adds enough to those on disk."""
+        if kind is StateKind.INTERVAL:
+            return False
         self._entries = {name: each for name, each in self._entries.items() if self._files.contains(_name_state(name))}
         covered = max((match_prompt(entry, [*tokens, 0]) for entry in self._entries.values()), default=0)
         # Without the anchor at a turn's end, a template that rewrites the turn would lose all since the one before.
-        min_tokens = 0 if is_anchor and not self._is_trimmable else len(tokens) // _GROWTH_DIVISOR
+        min_tokens = 0 if kind is StateKind.ANCHOR and not self._is_trimmable else len(tokens) // _GROWTH_DIVISOR
         return len(tokens) - covered >= max(MIN_PREFIX_TOKENS, min_tokens)
 
     def store(self, state: SavedState) -> None:
         """Write a state in the background if it is due, and delete all but the last of its earlier steps."""
         tokens = state.entry.tokens
-        if len(state.data) > self._files.limit_bytes or not self.is_due(tokens, is_anchor=state.is_anchor):
+        if len(state.data) > self._files.limit_bytes or not self.is_due(tokens, state.kind):
             return
         if not self._files.wait_for_room(time.monotonic() + _MAX_WAIT_SECONDS):
             return
@@ -73,7 +76,8 @@ class DiskStates:
             self._delete(name)
             prefixes.remove(name)
         packed = array("q", tokens).tobytes()
-        name = f"{_ANCHOR if state.is_anchor else _STEP}-{len(tokens)}-{hashlib.sha256(packed).hexdigest()[:32]}"
+        label = _ANCHOR if state.kind is StateKind.ANCHOR else _STEP
+        name = f"{label}-{len(tokens)}-{hashlib.sha256(packed).hexdigest()[:32]}"
         # Earlier steps keep their age, so that they make room for this one.
         names = [*(each for each in prefixes if each.startswith(_ANCHOR)), name]
         times = self._files.touch([file for each in names for file in (each, _name_state(each))])

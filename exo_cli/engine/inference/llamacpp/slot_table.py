@@ -7,6 +7,7 @@ save a copy wherever a later prompt is likely to diverge.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import NamedTuple
 
 from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, SUPERSEDED_FRACTION, PrefixEntry, common_prefix_length
@@ -18,17 +19,30 @@ _SERVER_CHECKPOINT_TOKENS = 4
 _BOUNDARY_TOLERANCE_TOKENS = 4
 _MAX_WAIT_RATIO = 8
 """A request waits for another to prefill at most this many tokens for each that it can then reuse."""
+_MIN_INTERVAL_TOKENS, _MAX_INTERVAL_COST = 1024, 0.04
+"""Stops within a system prompt are this far apart at least, and their copies take about this part of its prefill."""
 _MAX_STATES = 256
 """Lookups scan all states."""
 
 
+class StateKind(Enum):
+    """Why a state is saved."""
+
+    STEP = auto()
+    """The conversation continues from here, so its next step replaces it."""
+    ANCHOR = auto()
+    """Other conversations or edits branch off here."""
+    INTERVAL = auto()
+    """A subagent with other tools may leave the system prompt soon after. It stays in RAM, and is evicted first."""
+
+
 @dataclass(eq=False, slots=True)
 class SavedState:
-    """A copy of a slot. An anchor is where other conversations or edits branch off, so no later state replaces it."""
+    """A copy of a slot. A demoted one does not keep an idle slot from being saved."""
 
     entry: PrefixEntry
     data: bytes | memoryview = field(repr=False)
-    is_anchor: bool = False
+    kind: StateKind = StateKind.STEP
     is_demoted: bool = False
 
 
@@ -42,7 +56,7 @@ class SlotClaim:
         boundaries: The prompt's turn boundaries, in ascending order.
         starts_turn: Whether the prompt ends with a user's message.
         uses_cache: False for a benchmark, which neither reuses nor leaves a prefix.
-        stops: The positions at which its prefill has yet to stop, and for each whether it is an anchor.
+        stops: The positions at which its prefill has yet to stop, and the kind of state to save at each.
         awaited: The stops at which other requests wait for a copy.
         position: How far it has prefilled.
         inherited_tokens: The length of the sequence in its slot, until the server trims that.
@@ -54,7 +68,7 @@ class SlotClaim:
     boundaries: Sequence[int] = ()
     starts_turn: bool = False
     uses_cache: bool = True
-    stops: dict[int, bool] = field(default_factory=dict)
+    stops: dict[int, StateKind] = field(default_factory=dict)
     awaited: set[int] = field(default_factory=set)
     position: int = 0
     inherited_tokens: int = 0
@@ -133,7 +147,7 @@ class SlotTable:
             gain = min(stop, shared) - reusable
             is_worthwhile = gain >= self._min_stop_tokens and stop - leader.position <= _MAX_WAIT_RATIO * gain
             if is_worthwhile and stop < len(leader.tokens) and self._fits(stop):
-                leader.stops.setdefault(stop, True)
+                leader.stops.setdefault(stop, StateKind.ANCHOR)
                 leader.awaited.add(stop)
                 return True
         return False
@@ -179,7 +193,8 @@ class SlotTable:
     def add(self, state: SavedState) -> None:
         """Keep a state, in place of any that it covers. Call `evict` next."""
         self.saved = [old for old in self.saved if not _covers(state, old)]
-        self.saved.append(state)
+        state.is_demoted = state.kind is StateKind.INTERVAL
+        self.saved.insert(0 if state.is_demoted else len(self.saved), state)
 
     def discard(self, state: SavedState) -> None:
         self.saved = [other for other in self.saved if other is not state]
@@ -204,7 +219,7 @@ class SlotTable:
         passed = [
             state
             for state, length in shared.items()
-            if length >= state.entry.prompt_length and not state.is_anchor and state not in needed
+            if length >= state.entry.prompt_length and state.kind is StateKind.STEP and state not in needed
         ]
         # This prompt may be a side request, after which the conversation continues from its last step.
         retired = sorted(passed, key=lambda state: len(state.data))[-2:]
@@ -241,21 +256,34 @@ class SlotTable:
         known += [other.tokens for other in self.running.values()]
         return max((common_prefix_length(tokens, claim.tokens) for tokens in known), default=0)
 
-    def _plan_stops(self, claim: SlotClaim, branch: int) -> dict[int, bool]:
+    def _plan_stops(self, claim: SlotClaim, branch: int) -> dict[int, StateKind]:
         last = len(claim.tokens) - 1
         if self.shape.is_trimmable:
-            candidates = {**dict.fromkeys(claim.boundaries[:-1][:1], True), last: False}
+            candidates = {**dict.fromkeys(claim.boundaries[:-1][:1], StateKind.ANCHOR), last: StateKind.STEP}
         else:
-            candidates = {branch: True, **dict.fromkeys(claim.boundaries, True)}
-            candidates |= dict.fromkeys(claim.boundaries[-1:], claim.starts_turn)
-        stops, previous = dict[int, bool](), 0
-        for position, is_anchor in sorted(candidates.items()):
+            candidates = dict.fromkeys((branch, *claim.boundaries), StateKind.ANCHOR)
+            if not claim.starts_turn:
+                candidates |= dict.fromkeys(claim.boundaries[-1:], StateKind.STEP)
+        stops, previous = dict[int, StateKind](), 0
+        for position, kind in sorted(candidates.items()):
             prefix = claim.tokens[: position + 1]
             covered = max((previous, *(match_prompt(state.entry, prefix) for state in self.saved)))
             is_far = position - covered >= max(self._min_stop_tokens, position // self.shape.copy_speedup)
             if claim.position < position <= last and is_far and (self._has_disk or self._fits(position)):
-                stops[position], previous = is_anchor, position
-        return stops
+                stops[position], previous = kind, position
+        return dict.fromkeys(self._plan_intervals(claim), StateKind.INTERVAL) | stops
+
+    def _plan_intervals(self, claim: SlotClaim) -> Sequence[int]:
+        """Return evenly spaced stops within a new system prompt, as many as half of the unused RAM holds."""
+        if self.shape.is_trimmable or len(claim.boundaries) < 2:
+            return ()
+        end, interval = claim.boundaries[0], _MIN_INTERVAL_TOKENS
+        while positions := range(claim.position + interval, end - interval // 2, interval):
+            fits = 2 * sum(map(self.shape.count_bytes, positions)) <= self.limit_bytes - self.saved_bytes
+            if fits and sum(positions) // self.shape.copy_speedup <= _MAX_INTERVAL_COST * (end - claim.position):
+                break
+            interval *= 2
+        return positions
 
     def clear_idle_slots(
         self, pending_bytes: int = 0, *, is_forced: bool = False
@@ -314,4 +342,4 @@ def _continues(prompt: Sequence[int], entry: PrefixEntry) -> bool:
 def _covers(new: SavedState, old: SavedState) -> bool:
     if new.entry.tokens == old.entry.tokens:
         return True
-    return new.entry.is_trimmable and not old.is_anchor and new.entry.supersedes(old.entry)
+    return new.entry.is_trimmable and old.kind is StateKind.STEP and new.entry.supersedes(old.entry)

@@ -9,7 +9,7 @@ from exo_cli.engine.inference import Cancelled
 from exo_cli.engine.inference.fallbacks import log_note
 from exo_cli.engine.inference.llamacpp.disk_states import DiskStates
 from exo_cli.engine.inference.llamacpp.slot_files import SlotFileError, SlotFiles
-from exo_cli.engine.inference.llamacpp.slot_table import SavedState, SlotClaim, SlotTable
+from exo_cli.engine.inference.llamacpp.slot_table import SavedState, SlotClaim, SlotTable, StateKind
 from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, PrefixEntry
 
 _POLL_SECONDS = 0.05
@@ -92,12 +92,13 @@ class SlotPool:
     def reach_stop(self, claim: SlotClaim, slot: int, position: int) -> None:
         """Save a slot that holds the first `position` tokens of its prompt, if anything needs that."""
         with self._changed:
-            is_anchor, tokens = claim.stops.pop(position), claim.tokens[:position]
+            kind, tokens = claim.stops.pop(position), claim.tokens[:position]
             claim.position = position
             is_trimmable = self._table.shape.is_trimmable
-            is_needed = is_anchor or not is_trimmable or position in claim.awaited
-            if is_needed or (self._disk is not None and self._disk.is_due(tokens, is_anchor=False)):
-                self._save(slot, PrefixEntry(tokens, is_trimmable, {}, position), is_anchor=is_anchor)
+            is_needed = kind is StateKind.ANCHOR or not is_trimmable or position in claim.awaited
+            if is_needed or (self._disk is not None and self._disk.is_due(tokens, kind)):
+                self._save(slot, PrefixEntry(tokens, is_trimmable, {}, position), kind)
+            if kind is not StateKind.INTERVAL:
                 self._table.refresh(claim)
             self._changed.notify_all()
 
@@ -138,7 +139,7 @@ class SlotPool:
             with suppress(SlotFileError):  # The server also clears idle slots when its cache is full.
                 self._files.erase(slot)
 
-    def _save(self, slot: int, entry: PrefixEntry, *, is_anchor: bool = False) -> None:
+    def _save(self, slot: int, entry: PrefixEntry, kind: StateKind = StateKind.STEP) -> None:
         assert self._files is not None, "without files, the table has no room for states"
         size_bytes = self._table.shape.count_bytes(len(entry.tokens))
         self._table.evict(size_bytes)
@@ -151,7 +152,7 @@ class SlotPool:
         if n_tokens < MIN_PREFIX_TOKENS or (n_tokens > len(entry.tokens) and not entry.is_trimmable):
             return
         saved = PrefixEntry(entry.tokens[:n_tokens], entry.is_trimmable, {}, min(entry.prompt_length, n_tokens))
-        self._table.add(state := SavedState(saved, data, is_anchor))
+        self._table.add(state := SavedState(saved, data, kind))
         self._table.evict()
         if self._disk is not None:
             self._disk.store(state)

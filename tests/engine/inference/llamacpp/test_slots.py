@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from exo_cli.engine.inference.cache_files import CacheFiles
-from exo_cli.engine.inference.llamacpp import slots
+from exo_cli.engine.inference.llamacpp import slot_table, slots
 from exo_cli.engine.inference.llamacpp.disk_states import DiskStates
 from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
 from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotClaim, SlotTable
@@ -19,7 +19,8 @@ CONTEXT = 400
 
 
 @pytest.fixture(autouse=True)
-def _never_sleep(monkeypatch):
+def _scale_down(monkeypatch):
+    monkeypatch.setattr(slot_table, "_MIN_INTERVAL_TOKENS", 24)
     monkeypatch.setattr(slots, "_POLL_SECONDS", 0)
 
 
@@ -119,3 +120,10 @@ def test_state_that_the_server_does_not_reuse_is_dropped_from_ram_and_disk(tmp_p
     assert harness.count_cached([1] * 100, [99]) == 0
     assert state not in harness.table.saved
     assert "a saved prefix was dropped: llama.cpp reused 0 of 99 tokens" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("limit_bytes", "expected"), [(1 << 20, 144), (4000, 96), (2000, 0)])
+def test_spare_ram_keeps_part_of_a_system_prompt_for_a_subagent(tmp_path, limit_bytes, expected):
+    harness = Harness(tmp_path, is_trimmable=False, limit_bytes=limit_bytes)
+    harness.count_cached([1] * 150 + [2] * 150, [280, 299])
+    assert harness.count_cached([1] * 150 + [3] * 50, [180, 199]) == expected
