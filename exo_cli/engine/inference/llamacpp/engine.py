@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.instance import Shard
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement.gguf_memory import count_cache_bytes, count_weight_bytes
@@ -122,63 +123,72 @@ class LlamaCppEngine:
         """Prefetch the GGUF file into the page cache if it fits there, then start the server."""
         if not model_path.is_file():
             raise EngineError(f"the llamacpp engine requires a GGUF file, got {model_path.name}", "bad_model")
-        try:
-            program = find_llama_server()
-        except UsageError as error:
-            raise EngineError(str(error), "no_backend") from error
-        config, shard, draft_path = self._config, self._config.shard, self._config.resources.draft_path
+        program = _find_program()
+        config, shard = self._config, self._config.shard
         headers, metadata = read_gguf_headers(model_path), TokenizerMetadata(model_path)
-        parts, card = list(headers), config.instance.model_card
+        parts, card = [*headers, *self._list_companions(model_path)], config.instance.model_card
         if card.gguf_layout is None:
             card = with_gguf_layout(card, list(headers.values()))
-        if draft_path is not None:
-            if not has_same_vocabulary(model_path, draft_path):
-                raise EngineError(
-                    f"--draft: {draft_path.name} and {model_path.name} have different vocabularies", "bad_model"
-                )
-            parts += read_gguf_headers(draft_path)
-        if projector_path := config.resources.projector_path:
-            parts.append(projector_path)
-        elif config.instance.model_card.projector_bytes:
-            raise EngineError(f"the image projector (mmproj file) of {model_path.name} is missing", "bad_model")
         model_bytes, available_bytes = sum(part.stat().st_size for part in parts), memory_bytes()[1]
         network, clients = self._relay_tunnels(program)
         if model_bytes < available_bytes and not self._plan.mapped_bytes and not clients:
             _prefetch_weights(parts, len(shard.layers), on_progress, cancelled)
-        ram_bytes = model_bytes
-        if shard.devices and shard.memory_bytes:
-            ram_bytes = shard.memory_bytes - sum(device.memory_bytes for device in shard.devices)
         settings = plan_settings(
             config.instance,
             shard,
             model_path,
             threads=config.threads,
-            draft_path=draft_path,
-            projector_path=projector_path,
+            draft_path=config.resources.draft_path,
+            projector_path=config.resources.projector_path,
             has_gpu=sys.platform == "darwin" and not os.environ.get(CPU_ONLY_ENV),
-            fits_in_ram=ram_bytes < available_bytes,
+            fits_in_ram=_count_ram_bytes(shard, model_bytes) < available_bytes,
             rpc_endpoints=[client.endpoint for client in clients],
         )
-        self._backend = (
-            ProgramBackend(settings, metadata, program, self._report_loss, network)
-            if program
-            else WheelBackend(settings, metadata)
-        )
-        remote_bytes = sum(
-            count_weight_bytes(config.instance.model_card, each.layers) for each in config.instance.shards[1:]
-        )
+        if program:
+            self._backend = ProgramBackend(settings, metadata, program, self._report_loss, network)
+        else:
+            self._backend = WheelBackend(settings, metadata)
+        remote_bytes = sum(count_weight_bytes(card, each.layers) for each in config.instance.shards[1:])
+        self._start_server(self._backend, clients, remote_bytes, on_progress, cancelled)
+        self._slots = create_slot_pool(self._backend, config, card, parts)
+        note = f"{'llama-server' if program else 'llama.cpp'}, weights as stored"
+        return LoadResult(model_bytes - remote_bytes, f"{note}; {describe_transfer(clients)}" if clients else note)
+
+    def _list_companions(self, model_path: Path) -> list[Path]:
+        """Return the files of any draft model and projector. Raises EngineError if they do not suit the model."""
+        resources, files = self._config.resources, list[Path]()
+        if (draft_path := resources.draft_path) is not None:
+            if not has_same_vocabulary(model_path, draft_path):
+                raise EngineError(
+                    f"--draft: {draft_path.name} and {model_path.name} have different vocabularies", "bad_model"
+                )
+            files += read_gguf_headers(draft_path)
+        if resources.projector_path:
+            files.append(resources.projector_path)
+        elif self._config.instance.model_card.projector_bytes:
+            raise EngineError(f"the image projector (mmproj file) of {model_path.name} is missing", "bad_model")
+        return files
+
+    def _start_server(
+        self,
+        backend: Backend,
+        clients: Sequence[RpcClient],
+        remote_bytes: int,
+        on_progress: Progress,
+        cancelled: Cancelled,
+    ) -> None:
+        n_layers = len(self._config.shard.layers)
 
         def poll() -> bool:
             if self._loss is not None:
                 raise self._loss
             if clients:  # Sending the other ranks' weights takes most of the time.
                 fraction = min(1, sum(client.weight_bytes for client in clients) / max(1, remote_bytes))
-                on_progress(int(fraction * len(shard.layers)), len(shard.layers))
+                on_progress(int(fraction * n_layers), n_layers)
             return cancelled()
 
         try:
-            self._backend.start(poll)
-            self._slots = create_slot_pool(self._backend, config, card, parts)
+            backend.start(poll)
         except BaseException as error:
             with closing(self):
                 if isinstance(error, EngineError):
@@ -186,8 +196,6 @@ class LlamaCppEngine:
             raise
         for client in clients:
             client.finish_load()
-        note = f"{'llama-server' if program else 'llama.cpp'}, weights as stored"
-        return LoadResult(model_bytes - remote_bytes, f"{note}; {describe_transfer(clients)}" if clients else note)
 
     def _relay_tunnels(self, program: Path | None) -> tuple[SharedNetwork | None, list[RpcClient]]:
         """Return the network for llama-server and its client for each other rank, if the model is split."""
@@ -324,6 +332,19 @@ class LlamaCppEngine:
                     raise
             if not request.must_resume:
                 return
+
+
+def _find_program() -> Path | None:
+    try:
+        return find_llama_server()
+    except UsageError as error:
+        raise EngineError(str(error), "no_backend") from error
+
+
+def _count_ram_bytes(shard: Shard, model_bytes: int) -> int:
+    if shard.devices and shard.memory_bytes:
+        return shard.memory_bytes - sum(device.memory_bytes for device in shard.devices)
+    return model_bytes
 
 
 def _prefetch_weights(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:

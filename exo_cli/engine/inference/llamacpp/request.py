@@ -357,6 +357,10 @@ class Request:
             yield from self._emit_text(
                 text.removesuffix(next(filter(text.endswith, self._special_tokens), "")), (), num_generated
             )
+        yield from self._end_response(reason, num_generated)
+
+    def _end_response(self, reason: str, num_generated: int) -> Iterator[ParsedOutput]:
+        """Finish the request, unless the model has stopped inside a call that the server can still enforce."""
         if not self.is_finished and (reason == "length" or not self._enforce_step()):
             yield from self._emit_text("", (), num_generated)
             if reason != "length" and self._is_unconstrained and self._grammar and not self._grammar.is_accepting:
@@ -380,22 +384,30 @@ class Request:
             self._unreported.append(self.segment[-1])
         if text and self._strip_leading_space:
             text, self._strip_leading_space = text.removeprefix(" "), False
-        outputs, logprobs = list(self._parser.feed(text, tokens)), tuple[SampledTokenLogprob, ...]()
-        if self._logprobs is not None:
-            for entry in token_logprobs:
-                self._logprobs.push(entry, text)
-            logprobs = self._logprobs.pop_ready(self._parser.buffered_characters)
+        outputs = list(self._parser.feed(text, tokens))
+        logprobs = self._align_logprobs(token_logprobs, text)
         self._output_bytes += text.encode()
         is_complete = self._parser.is_finished or (not self.must_resume and self._grammar and self._grammar.is_finished)
         outputs = annotate_last_delta(outputs, tokens=tokens, logprobs=logprobs)
-        # What a grammar cannot resume enters the checkpoint only once the client sees it. Until then, it is restarted.
-        if self._unreported and (self._grammar is None or any(map(is_visible, outputs))):
-            outputs, self._unreported = attach_tokens(outputs, *self._unreported), []
-        yield from outputs
+        yield from self._report_tokens(outputs)
         if is_complete:
             self._finish_reason = "stop"
         elif self.must_resume and self._usage.tokens >= (self._sampling.max_tokens or self._context_tokens):
             self._finish_reason = "length"
+
+    def _align_logprobs(self, entries: Sequence[SampledTokenLogprob], text: str) -> tuple[SampledTokenLogprob, ...]:
+        """Return the logprobs of the tokens whose text the parser has released."""
+        if self._logprobs is None:
+            return ()
+        for entry in entries:
+            self._logprobs.push(entry, text)
+        return self._logprobs.pop_ready(self._parser.buffered_characters)
+
+    def _report_tokens(self, outputs: list[ParsedOutput]) -> list[ParsedOutput]:
+        """What a grammar cannot resume enters the checkpoint only once the client sees it. Until then, it restarts."""
+        if self._unreported and (self._grammar is None or any(map(is_visible, outputs))):
+            outputs, self._unreported = attach_tokens(outputs, *self._unreported), []
+        return outputs
 
     def _record_prompt_usage(self, prompt_tokens: int, cached_tokens: int) -> None:
         self._prompt_tokens = prompt_tokens
