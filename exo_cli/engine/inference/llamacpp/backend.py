@@ -39,10 +39,12 @@ class Backend(ABC):
     Attributes:
         enforces_grammars: Whether the server has llguidance.
         has_slot_files: Whether its slot files hold all of a state. If not, it keeps its own prompt cache.
+        saves_expired_cells: Whether its copies of a sliding window may fill the cache that all slots share.
     """
 
     enforces_grammars = False
     has_slot_files = True
+    saves_expired_cells = False
 
     def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata) -> None:
         self.settings, self.metadata = settings, metadata

@@ -16,7 +16,13 @@ from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment, describe_exit_code
 from exo_cli.engine.inference.llamacpp.server_log import load_error
-from exo_cli.engine.inference.llamacpp.settings import LOOKUP_OPTION, ServerSettings, has_slot_files, server_arguments
+from exo_cli.engine.inference.llamacpp.settings import (
+    LOOKUP_OPTION,
+    RECENT_BUILD_OPTION,
+    ServerSettings,
+    has_slot_files,
+    server_arguments,
+)
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.system.llama_server import VERSION_MARKERS
 from exo_cli.engine.system.private_network import SharedNetwork
@@ -56,6 +62,7 @@ class ProgramBackend(Backend):
             self.settings = replace(self.settings, speculates=False)
             remedy = Hint.advice("update llama.cpp, or place the model with --draft none")
             report_fallback(FallbackKind.SPECULATION, f"{self._program} has no {LOOKUP_OPTION}", remedy)
+        self.saves_expired_cells = RECENT_BUILD_OPTION not in options
         self.has_slot_files = has_slot_files(self.settings, options)
         arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]
         _check_options(self._program, arguments, options)

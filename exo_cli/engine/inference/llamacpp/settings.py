@@ -20,8 +20,8 @@ ALL_LAYERS = 99_999
 _GPU_LOGICAL_BATCH_TOKENS = 2048
 _CHECKPOINTS, _MIN_CHECKPOINTS_CONTEXT_TOKENS = 3, 16384
 """Without a plan: checkpoints of sliding-window and recurrent layers per slot, and the context that can hold them."""
-_FULL_SLOT_FILES_OPTION = "--moe-cache-mib"
-"""No option announces complete slot files. The builds that are known to have them also have this one."""
+RECENT_BUILD_OPTION = "--moe-cache-mib"
+"""No option announces complete and compact slot files. The builds that are known to have them also have this one."""
 _CACHE_TYPES = {None: "f16", 8: "q8_0", 4: "q4_0"}
 
 
@@ -209,7 +209,7 @@ def list_served_devices(shard: Shard) -> list[tuple[str, int]]:
 
 def has_slot_files(settings: ServerSettings, options: Collection[str]) -> bool:
     """Whether a build can save all of a slot. Older ones refuse with a projector, and omit a draft model's cache."""
-    return _FULL_SLOT_FILES_OPTION in options or (settings.projector_path is None and settings.draft_type is None)
+    return RECENT_BUILD_OPTION in options or (settings.projector_path is None and settings.draft_type is None)
 
 
 def server_arguments(settings: ServerSettings, options: Collection[str] = ()) -> list[str]:

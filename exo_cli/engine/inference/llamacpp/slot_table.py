@@ -6,7 +6,7 @@ save a copy wherever a later prompt is likely to diverge.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -91,6 +91,7 @@ class CacheShape(NamedTuple):
     Attributes:
         count_bytes: Estimates the size of a saved state from its length.
         copy_speedup: About how many tokens are saved or restored in the time that one is prefilled.
+        rewinds_alone: Whether the server aborts if it loads its checkpoint while another slot is in use.
     """
 
     n_slots: int
@@ -98,6 +99,7 @@ class CacheShape(NamedTuple):
     is_trimmable: bool
     count_bytes: Callable[[int], int]
     copy_speedup: int
+    rewinds_alone: bool = False
 
 
 class SlotTable:
@@ -154,6 +156,9 @@ class SlotTable:
 
     def assign(self, claim: SlotClaim) -> Assignment:
         """Give a slot to a claim for which there is room. The caller passes what it then saves to `add`."""
+        may_rewind = not self.shape.rewinds_alone or len(self.running) + len(self.idle) <= 1
+        if not may_rewind:
+            self.idle = {slot: replace(each, checkpoints={len(each.tokens) - 1: 0}) for slot, each in self.idle.items()}
         slot, source, cached_tokens = self._choose_source(claim)
         branch = self._find_branch(claim)
         save = dict[int, PrefixEntry]()
@@ -166,6 +171,8 @@ class SlotTable:
         self.running[slot], claim.position = claim, cached_tokens
         self.refresh(claim)
         others, erase = self.clear_idle_slots(sum(self.shape.count_bytes(len(each.tokens)) for each in save.values()))
+        if not may_rewind and not cached_tokens:
+            erase.append(slot)
         if claim.uses_cache:
             claim.stops = self._plan_stops(claim, branch)
         return Assignment(slot, others | save, erase, source, cached_tokens)

@@ -25,9 +25,9 @@ def _scale_down(monkeypatch):
 
 
 class Harness:
-    def __init__(self, folder, *, is_trimmable, n_slots=3, limit_bytes=1 << 20, has_disk=False):
+    def __init__(self, folder, *, is_trimmable, n_slots=3, limit_bytes=1 << 20, has_disk=False, rewinds_alone=False):
         self.server = FakeSlots(n_slots, 2 * CONTEXT, folder, is_trimmable=is_trimmable)
-        shape = CacheShape(n_slots, 2 * CONTEXT, is_trimmable, lambda n_tokens: 4 * n_tokens + 8, 256)
+        shape = CacheShape(n_slots, 2 * CONTEXT, is_trimmable, lambda n_tokens: 4 * n_tokens + 8, 256, rewinds_alone)
         self.table = SlotTable(shape, limit_bytes, has_disk=has_disk)
         paths = SimpleNamespace(path=folder, shared_memory_path=folder / "absent" / "slot")
         disk = DiskStates(CacheFiles(folder / "disk" / "m", 1 << 16), is_trimmable=is_trimmable) if has_disk else None
@@ -84,7 +84,7 @@ def test_no_request_continues_from_another_conversations_state(tmp_path, seed):
     rng, history, running = random.Random(seed), [], []
     limit_bytes = rng.choice([0, 2000, 1 << 20])
     options = {"n_slots": rng.choice([1, 2, 8]), "limit_bytes": limit_bytes, "has_disk": seed % 3 == 0}
-    harness = Harness(tmp_path, is_trimmable=seed % 4 == 0, **options)
+    harness = Harness(tmp_path, is_trimmable=seed % 4 == 0, rewinds_alone=seed % 4 == 1, **options)
     for _ in range(250):
         if not running or rng.random() < 0.25:
             running.append(harness.serve(*invent_request(rng, history), rng=rng))
@@ -127,3 +127,11 @@ def test_spare_ram_keeps_part_of_a_system_prompt_for_a_subagent(tmp_path, limit_
     harness = Harness(tmp_path, is_trimmable=False, limit_bytes=limit_bytes)
     harness.count_cached([1] * 150 + [2] * 150, [280, 299])
     assert harness.count_cached([1] * 150 + [3] * 50, [180, 199]) == expected
+
+
+@pytest.mark.parametrize(("rewinds_alone", "expected"), [(False, 96), (True, 0)])
+def test_server_that_would_abort_is_not_made_to_rewind_beside_another_slot(tmp_path, rewinds_alone, expected):
+    harness = Harness(tmp_path, is_trimmable=False, n_slots=2, limit_bytes=0, rewinds_alone=rewinds_alone)
+    for token in (1, 2):
+        harness.count_cached([token] * 100, [99])
+    assert harness.count_cached([1] * 100, [99]) == expected
