@@ -112,7 +112,7 @@ def test_output_is_truncated_before_stop_string(child):
 @every_engine
 def test_requests_run_concurrently(child):
     """Requests are sent in one write; otherwise the first could finish before the second arrives."""
-    lengths = {"first": 60, "second": 2, "third": 2}
+    lengths = {"first": 300, "second": 2, "third": 2}
     child.send(
         *(
             Generate(task_id=name, params=make_chat_params(temperature=0, max_tokens=max_tokens))
