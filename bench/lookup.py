@@ -78,7 +78,7 @@ def compare(workload: str, nodes: Sequence[Node], model: str, rounds: int) -> It
 
 
 def run(file: Path | None = None, rounds: int = ROUNDS, llama_server: str = "wheel") -> Iterator[Measurement]:
-    file = (file or ModelCache(Path("build/test-models")).gguf("135m", "Q8_0")).resolve()
+    file = (file or ModelCache(Path("build/test-models")).gguf("360m", "Q8_0")).resolve()
     environment = {"PYTHONPATH": str(LLAMACPP_DIR), "EXO_LLAMA_SERVER": llama_server}
     with ExitStack() as stack:
         nodes = []
@@ -92,7 +92,7 @@ def run(file: Path | None = None, rounds: int = ROUNDS, llama_server: str = "whe
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.lookup", description=__doc__)
-    parser.add_argument("file", nargs="?", type=Path, help="a GGUF file (default: make SmolLM2-135M as Q8_0)")
+    parser.add_argument("file", nargs="?", type=Path, help="a GGUF file (default: make SmolLM2-360M as Q8_0)")
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=ROUNDS, metavar="N")
     parser.add_argument("--llama-server", default="wheel", metavar="PROGRAM", help="an absolute path, or wheel")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.

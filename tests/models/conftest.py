@@ -10,13 +10,13 @@ import mlx.core as mx
 import pytest
 
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
-from tests.models.model_cache import REPOS, ModelCache
+from tests.models.model_cache import ModelCache
 from tests.models.nodes import Node
 
 
 def pytest_addoption(parser):
     group = parser.getgroup("real models")
-    group.addoption("--models", choices=[*REPOS, "all"], default="all", help="model size to test")
+    group.addoption("--models", choices=["135m", "1.7b", "3b", "all"], default="all", help="model size to test")
     group.addoption("--model-cache", default="build/test-models", help="folder for downloads and generated GGUF files")
     group.addoption("--exo", default=str(Path(sys.executable).with_name("exo")), help="exo executable to test")
 

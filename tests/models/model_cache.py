@@ -14,6 +14,7 @@ from tests.models.gguf_writer import write_f16_gguf
 
 REPOS = {
     "135m": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "360m": "HuggingFaceTB/SmolLM2-360M-Instruct",
     "1.7b": "HuggingFaceTB/SmolLM2-1.7B-Instruct",
     "3b": "HuggingFaceTB/SmolLM3-3B",
 }

@@ -252,9 +252,7 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     metadata = {key: value for key, value in metadata.items() if not (".attention." in key and value == 0)}
     heads = _require_positive_int(metadata, f"{architecture}.attention.head_count", 1)
     n_layers = _require_positive_int(metadata, f"{architecture}.block_count")
-    # A file with only an MTP head declares the layers of its model too.
-    if n_layers > len(tensors) and not any(".nextn." in tensor.name for tensor in tensors):
-        raise ValueError(f"the GGUF header declares {n_layers} layers but only {len(tensors)} tensors")
+    _check_layer_count(n_layers, tensors)
     bits = max(tensors, key=lambda tensor: tensor.size_bytes if tensor.name.startswith("blk.") else -1).type.bits
     card = ModelCard(
         model_id=model_id,
@@ -276,6 +274,17 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
         source="gguf",
         path=path,
     )
+    return _apply_pooling(card, headers)
+
+
+def _check_layer_count(n_layers: int, tensors: Sequence[Tensor]) -> None:
+    # A file with only an MTP head declares the layers of its model too.
+    if n_layers > len(tensors) and not any(".nextn." in tensor.name for tensor in tensors):
+        raise ValueError(f"the GGUF header declares {n_layers} layers but only {len(tensors)} tensors")
+
+
+def _apply_pooling(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
+    """Give an embedding or reranking model its capability and its limit on the context."""
     if (pooling := read_pooling(headers)) is None:
         return card
     context_length = min(card.context_length, MAX_EMBEDDING_CONTEXT)

@@ -39,9 +39,7 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     input_bytes = sum(size for name, size in others.items() if name.startswith(_INPUT_PREFIXES))
     pooling = read_pooling(headers)
     is_encoder = pooling is not None and not is_causal(headers[0])
-    tied_bytes = 0 if "output.weight" in others else others.get("token_embd.weight", 0)
-    if is_encoder:
-        tied_bytes = 0
+    tied_bytes = _count_tied_bytes(others, is_encoder=is_encoder)
     reader = _LayerReader(card, headers[0].metadata, is_encoder=is_encoder)
     indexes: dict[GgufLayer, int] = {}
     layers = (reader.read_layer(index, tensors) for index, tensors in enumerate(by_layer))
@@ -58,6 +56,11 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         pooling=pooling,
     )
     return copy_with(card, {"gguf_layout": layout})
+
+
+def _count_tied_bytes(sizes: Mapping[str, int], *, is_encoder: bool) -> int:
+    """Return the size of the second copy of the embeddings that serves as the output head, if there is one."""
+    return 0 if is_encoder or "output.weight" in sizes else sizes.get("token_embd.weight", 0)
 
 
 class _LayerReader:

@@ -55,7 +55,7 @@ class InputEncoder(ABC):
             original = item if isinstance(item, str) else item.text or ""
             text, is_cut = self._prepare(prompt + original if query is None else original)
             encoded = self._encode_text(text) if query is None else self._encode_pair(query, text)
-            is_truncated = is_cut or is_query_cut or encoded.is_truncated
+            is_truncated = any((is_cut, is_query_cut, encoded.is_truncated))
             if is_truncated and not params.truncate:
                 message = f"input {original[:40]!r}... exceeds the context length of {self._max_tokens} tokens"
                 raise EngineError(message, "context_overflow")
