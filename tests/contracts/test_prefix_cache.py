@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import TokenizerQuery
 from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, Step
@@ -39,7 +40,9 @@ def start(request, tmp_path_factory):
     (engine, kind), folder = request.param, tmp_path_factory.mktemp("cache")
     tokenizer = {"tokenizer.chat_template": TEMPLATE, "tokenizer.ggml.add_bos_token": False}
     model = write_cache_model(folder / "m.gguf", kind, context=CONTEXT, tokenizer=tokenizer)
-    card = read_gguf(model, "tiny")[0]
+    card, headers = read_gguf(model, "tiny")
+    if engine != "mlx":
+        card = with_gguf_layout(card, headers)
 
     def start_runner(*options):
         runner = RunnerProcess(*options, cache=folder / "cache", env=BACKEND_ENVS.get(engine, dict)())
@@ -154,3 +157,10 @@ def test_unrelated_conversations_in_parallel_keep_their_prefixes(runner):
     conversations = [invent_conversation(name, invent_text(name, 900), (2,), step_characters=60) for name in "IJLM"]
     first, *steps = (count_prefilled(runner, *group) for group in zip(*conversations, strict=True))
     assert max(steps) < first / 4
+
+
+@pytest.mark.parametrize("sampling", [{"max_tokens": 1}, {"max_tokens": 9, "presence_penalty": 1}])
+def test_a_schema_can_take_back_the_first_token(runner, sampling):
+    requests = invent_conversation(f"S{len(sampling)}", "", (0,))
+    [(task_id, _)] = run_together(runner, requests, json_schema='{"const": "cd"}', sampling=Sampling(**sampling))
+    assert runner.generated_text(task_id) == '"cd"'[: sampling["max_tokens"]]

@@ -40,11 +40,12 @@ class Backend(ABC):
         enforces_grammars: Whether the server has llguidance.
         has_slot_files: Whether its slot files hold all of a state. If not, it keeps its own prompt cache.
         saves_expired_cells: Whether its copies of a sliding window may fill the cache that all slots share.
+        aborts_on_repeat: Whether it cannot take back the last token of a slot in order to sample again.
     """
 
     enforces_grammars = False
     has_slot_files = True
-    saves_expired_cells = False
+    saves_expired_cells = aborts_on_repeat = False
 
     def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata) -> None:
         self.settings, self.metadata = settings, metadata

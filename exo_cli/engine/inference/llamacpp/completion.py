@@ -68,7 +68,7 @@ class Completion:
         self._token_counts = Counter[int]()
         self._draft_counts, self._stream_draft_counts = Counter[str](), Counter[str]()
         self._n_tokens = self._n_requests = self._n_retries = 0
-        self._n_tokens_before_stream = self._n_requested = self._sent_length = 0
+        self._n_tokens_before_stream = self._n_requested = self._sent_length = self._held_length = 0
         self._has_output = self._is_finished = self._must_pause = self._must_resample = False
 
     def run(self, generated: Sequence[GeneratedToken] = ()) -> None:
@@ -124,6 +124,8 @@ class Completion:
 
     def _build_request(self) -> Payload:
         request = self._payload | self._lease.request_fields | {"n_predict": self._n_requested}
+        is_repeat = self._held_length == len(self._tokens)
+        self._held_length = len(self._tokens) if self._n_requested == 1 else 0
         request["prompt"], self._sent_length = self._tokens.copy(), len(self._tokens)
         if self._payload.get("images"):
             request["prompt"] = [*self._payload["prompt"], *self._tokens[self._prompt_length :]]
@@ -138,7 +140,8 @@ class Completion:
         elif self._n_requests:
             request["seed"] = derive_seed(request["seed"], self._n_requests)
         if self._n_requests:
-            request["cache_prompt"] = True
+            # Build 9222 aborts if a recurrent slot holds exactly the prompt, as it does after a request for one token.
+            request["cache_prompt"] = not (is_repeat and self._backend.aborts_on_repeat)
         return request
 
     def _forward_progress(self, chunk: Chunk) -> bool:

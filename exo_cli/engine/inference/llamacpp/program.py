@@ -63,6 +63,7 @@ class ProgramBackend(Backend):
             remedy = Hint.advice("update llama.cpp, or place the model with --draft none")
             report_fallback(FallbackKind.SPECULATION, f"{self._program} has no {LOOKUP_OPTION}", remedy)
         self.saves_expired_cells = RECENT_BUILD_OPTION not in options
+        self.aborts_on_repeat = self.saves_expired_cells and self.settings.has_checkpoints
         self.has_slot_files = has_slot_files(self.settings, options)
         arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]
         _check_options(self._program, arguments, options)

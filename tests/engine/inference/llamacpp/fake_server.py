@@ -12,7 +12,7 @@ from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
 class FakeBackend:
     """The part of a `Backend` that a `Completion` uses, with a token per byte. Subclasses implement `stream`."""
 
-    enforces_grammars = False
+    enforces_grammars = aborts_on_repeat = False
 
     def __init__(self, context_tokens):
         self.settings = SimpleNamespace(context_tokens=context_tokens)
