@@ -40,6 +40,11 @@ class GgufMemory:
     kv_bits: int | None = None
     n_snapshots: int = 0
 
+    @classmethod
+    def for_plan(cls, instance: Instance, card: ModelCard, plan: OffloadPlan) -> "GgufMemory":
+        """Return the memory of an instance's server. An older instance's own card may lack the layout of `card`."""
+        return cls(card, plan.cache_tokens, plan.n_slots, plan.batch_tokens, instance.kv_bits)
+
     @property
     def layout(self) -> GgufLayout:
         assert self.card.gguf_layout is not None, "only a card with a GGUF layout can be sized for llama.cpp"
@@ -113,5 +118,5 @@ def count_rpc_graph_bytes(layer: GgufLayer) -> int:
 
 def count_cache_bytes(instance: Instance, shard: Shard, plan: OffloadPlan) -> int:
     """Return the size of a shard's KV caches and recurrent states."""
-    memory = GgufMemory(instance.model_card, plan.cache_tokens, plan.n_slots, plan.batch_tokens, instance.kv_bits)
+    memory = GgufMemory.for_plan(instance, instance.model_card, plan)
     return sum(map(memory.cache_bytes, memory.layout.layers[shard.start_layer : shard.end_layer]))

@@ -25,7 +25,7 @@ _TOKEN_BYTES, _HEADER_BYTES = 32, 4096
 def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, files: Sequence[Path]) -> SlotPool:
     """Return the pool of a server that has loaded `files`. The card needs a GGUF layout."""
     settings, plan = backend.settings, backend.settings.plan
-    memory = GgufMemory(card, plan.cache_tokens, plan.n_slots, plan.batch_tokens, config.instance.kv_bits)
+    memory = GgufMemory.for_plan(config.instance, card, plan)
 
     def count_bytes(n_tokens: int) -> int:
         """Recent builds add a slot's checkpoints to its file."""
