@@ -1,6 +1,6 @@
 """A cached token sequence, and how much of it a later prompt can reuse on either engine."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 MIN_PREFIX_TOKENS = 8
@@ -9,6 +9,9 @@ SUPERSEDED_FRACTION = 0.75
 """An entry is evicted first, and whole, once a request has copied this much of it."""
 MAX_GENERATION_SUFFIX_TOKENS = 16
 """How much of a prompt's end a chat template may render differently in the next turn."""
+BOUNDARY_TOLERANCE_TOKENS = 4
+"""The steps of a conversation may predict the same turn boundary this far apart."""
+_MIN_INTERVAL_TOKENS = 1024
 
 Checkpoints = dict[int, int]
 """Checkpoint IDs by position. Sequences with a common prefix share the checkpoints within it."""
@@ -34,9 +37,21 @@ class PrefixEntry:
         """Whether this continues `old`, perhaps with its response rendered differently, or answers it again."""
         length = common_prefix_length(self.tokens, old.tokens)
         needed = max(old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS, SUPERSEDED_FRACTION * len(old.tokens))
+        needed = max((needed, *old.checkpoints))  # A sibling's prompt may differ only in its last words.
         return (
             (self.is_trimmable or bool(self.checkpoints)) and length >= needed and len(self.tokens) >= len(old.tokens)
         )
+
+
+def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Callable[[range], bool]) -> Sequence[int]:
+    """Return as many evenly spaced positions as are affordable in the part of a system prompt after `start`.
+
+    A subagent with other tools leaves its parent's prompt somewhere in there. `boundaries` are the turn boundaries.
+    """
+    end, interval = boundaries[0] if len(boundaries) > 1 else 0, _MIN_INTERVAL_TOKENS
+    while (positions := range(start + interval, end - interval // 2, interval)) and not is_affordable(positions):
+        interval *= 2
+    return positions
 
 
 def common_prefix_length(left: Sequence[int], right: Sequence[int]) -> int:

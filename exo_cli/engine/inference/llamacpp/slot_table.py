@@ -10,17 +10,23 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, SUPERSEDED_FRACTION, PrefixEntry, common_prefix_length
+from exo_cli.engine.inference.prefixes import (
+    BOUNDARY_TOLERANCE_TOKENS,
+    MIN_PREFIX_TOKENS,
+    SUPERSEDED_FRACTION,
+    PrefixEntry,
+    common_prefix_length,
+    space_checkpoints,
+)
 
 _MIN_STOP_TOKENS, _MIN_TRIMMABLE_STOP_TOKENS = 16, 64
 """The prefill that a stop must be able to save. Without a stop, full attention loses only sharing in parallel."""
 _SERVER_CHECKPOINT_TOKENS = 4
 """The server takes a checkpoint of its own this far before the end of each prompt."""
-_BOUNDARY_TOLERANCE_TOKENS = 4
 _MAX_WAIT_RATIO = 8
 """A request waits for another to prefill at most this many tokens for each that it can then reuse."""
-_MIN_INTERVAL_TOKENS, _MAX_INTERVAL_COST = 1024, 0.04
-"""Stops within a system prompt are this far apart at least, and their copies take about this part of its prefill."""
+_MAX_INTERVAL_COST = 0.04
+"""The copies within a system prompt take at most about this part of its prefill."""
 _MAX_STATES = 256
 """Lookups scan all states."""
 
@@ -218,7 +224,7 @@ class SlotTable:
         shared = {state: common_prefix_length(state.entry.tokens, claim.tokens) for state in self.saved}
         needed = set[SavedState]()
         for position in (*claim.boundaries, len(claim.tokens)):
-            limit = position + _BOUNDARY_TOLERANCE_TOKENS
+            limit = position + BOUNDARY_TOLERANCE_TOKENS
             usable = {state: state.entry.usable_length(min(length, limit)) for state, length in shared.items()}
             best = max(usable, key=lambda state: (usable[state], -len(state.data)), default=None)
             if best is not None and usable[best] >= MIN_PREFIX_TOKENS:
@@ -282,15 +288,13 @@ class SlotTable:
 
     def _plan_intervals(self, claim: SlotClaim) -> Sequence[int]:
         """Return evenly spaced stops within a new system prompt, as many as half of the unused RAM holds."""
-        if self.shape.is_trimmable or len(claim.boundaries) < 2:
-            return ()
-        end, interval = claim.boundaries[0], _MIN_INTERVAL_TOKENS
-        while positions := range(claim.position + interval, end - interval // 2, interval):
+
+        def is_affordable(positions: range) -> bool:
+            max_copied_tokens = _MAX_INTERVAL_COST * (claim.boundaries[0] - claim.position)
             fits = 2 * sum(map(self.shape.count_bytes, positions)) <= self.limit_bytes - self.saved_bytes
-            if fits and sum(positions) // self.shape.copy_speedup <= _MAX_INTERVAL_COST * (end - claim.position):
-                break
-            interval *= 2
-        return positions
+            return fits and sum(positions) // self.shape.copy_speedup <= max_copied_tokens
+
+        return () if self.shape.is_trimmable else space_checkpoints(claim.position, claim.boundaries, is_affordable)
 
     def clear_idle_slots(
         self, pending_bytes: int = 0, *, is_forced: bool = False

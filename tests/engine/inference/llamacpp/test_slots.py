@@ -7,8 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from exo_cli.engine.inference import prefixes
 from exo_cli.engine.inference.cache_files import CacheFiles
-from exo_cli.engine.inference.llamacpp import slot_table, slots
+from exo_cli.engine.inference.llamacpp import slots
 from exo_cli.engine.inference.llamacpp.disk_states import DiskStates
 from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
 from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotClaim, SlotTable
@@ -20,7 +21,7 @@ CONTEXT = 400
 
 @pytest.fixture(autouse=True)
 def _scale_down(monkeypatch):
-    monkeypatch.setattr(slot_table, "_MIN_INTERVAL_TOKENS", 24)
+    monkeypatch.setattr(prefixes, "_MIN_INTERVAL_TOKENS", 24)
     monkeypatch.setattr(slots, "_POLL_SECONDS", 0)
 
 

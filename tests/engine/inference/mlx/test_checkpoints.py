@@ -9,6 +9,7 @@ import pytest
 from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference import prefixes
 from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.fallbacks import list_fallbacks
 from exo_cli.engine.inference.mlx.caches import rank_cache
@@ -118,6 +119,53 @@ def test_shared_text_inside_a_message_is_reused_once_seen_twice(tmp_path):
         request = server.run(params := chat(document + question))
     assert request.cached_tokens > len(SYSTEM + document)
     server.assert_matches_cold_run(request, params)
+
+
+def test_siblings_that_differ_in_their_last_word_keep_their_own_checkpoints(tmp_path):
+    server, questions = Server(write_model(tmp_path / "m", "qwen3_5")), ["word " * 20 + name for name in "AB"]
+    server.scheduler._cache_manager.set_spare_bytes([1 << 30])
+    for question in questions:
+        first = server.run(chat(question))
+    for question in questions:
+        assert server.run(chat(question, "Done.", "Go on.")).cached_tokens >= len(first.prompt) - 4
+
+
+def test_user_turn_keeps_its_checkpoint_through_tool_steps(tmp_path):
+    template = TEMPLATE.replace(
+        "{{ m.content }}",
+        "{{ '(hm' if m.role == 'assistant' and 'user' not in messages[loop.index:] | map(attribute='role') }}"
+        "{{ m.content }}",
+    ).replace("[a]{{ '(hm' if add_generation_prompt }}", "{{ '[a](hm' if add_generation_prompt }}")
+    server, params = Server(write_tiny_model(tmp_path / "m", "qwen3_5", chat_template=template)), chat("word " * 20)
+    first = server.run(params)
+    for role in ("tool", "tool", "tool", "user"):
+        step = ChatMessage(role="assistant", content="Let me look."), ChatMessage(role=role, content="A long result.")
+        last = server.run(params := params.model_copy(update={"messages": (*params.messages, *step)}))
+    assert last.cached_tokens >= len(first.prompt) - 8
+
+
+@pytest.mark.parametrize("name", sample(["qwen3_5", "gpt_oss"], "qwen3_5"))
+def test_part_of_a_system_prompt_is_reused_while_memory_is_spare(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(prefixes, "_MIN_INTERVAL_TOKENS", 64)
+    server, system = Server(write_model(tmp_path / "m", name), context=512), "word " * 90
+    server.scheduler._cache_manager.set_spare_bytes([1 << 30])
+    server.run(chat("Go.", system=system))
+    subagent = server.run(params := chat("Help.", system=system[:280] + "other tools"))
+    assert subagent.cached_tokens == 256
+    server.assert_matches_cold_run(subagent, params)
+
+
+def test_checkpoints_in_a_system_prompt_give_way_to_the_conversation(tmp_path, monkeypatch):
+    monkeypatch.setattr(prefixes, "_MIN_INTERVAL_TOKENS", 32)
+    server, system = Server(write_model(tmp_path / "m", "qwen3_5"), context=512), "word " * 90
+    server.scheduler._cache_manager.set_spare_bytes([1 << 30])
+    first = server.run(chat("What is a cat?", system=system))
+    assert server.runner.kv_caches.size_bytes > server.budget.reserved_bytes[0]
+    server.scheduler._cache_manager.set_spare_bytes([0])
+    second = server.run(params := chat("What is a cat?", "A pet.", "Why?", system=system))
+    assert server.runner.kv_caches.size_bytes <= server.budget.reserved_bytes[0]
+    assert second.cached_tokens >= len(first.prompt) - 4
+    server.assert_matches_cold_run(second, params)
 
 
 @pytest.mark.parametrize("name", sample(["gpt_oss", "nemotron_h"], "gpt_oss"))

@@ -10,7 +10,14 @@ from exo_cli.engine.inference.mlx.caches.prefix_cache import PrefixIndex, Trim
 from exo_cli.engine.inference.mlx.disk_cache.coordinator import DiskCoordinator
 from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
-from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, Checkpoints, PrefixEntry, common_prefix_length
+from exo_cli.engine.inference.prefixes import (
+    BOUNDARY_TOLERANCE_TOKENS,
+    MIN_PREFIX_TOKENS,
+    Checkpoints,
+    PrefixEntry,
+    common_prefix_length,
+    space_checkpoints,
+)
 
 _MAX_PREFIXES = 512
 """Lookups scan all entries, and Metal limits the number of buffers."""
@@ -37,7 +44,9 @@ class KVCacheManager:
         self._prefixes = PrefixIndex()
         self._running: dict[Request, Checkpoints] = {}
         self.checkpoint_positions = WeakKeyDictionary[Request, list[int]]()
+        self._interval_positions = WeakKeyDictionary[Request, Sequence[int]]()
         self._checkpoint_ids: set[int] = set()
+        self._interval_ids: set[int] = set()  # Checkpoints within a system prompt, which no reservation covers.
         self._cache_ids = itertools.count(1)
         self.supports_batched_prefill = model_runner.kv_caches.supports_batched_prefill()
 
@@ -124,11 +133,15 @@ class KVCacheManager:
     def _plan_checkpoints(self, request: Request) -> None:
         """Thin out the request's checkpoint positions, and add the point where it leaves the cached sequences.
 
-        That point finds shared text inside a message, such as a document followed by different questions.
+        That point finds shared text inside a message, such as a document followed by different questions. A new
+        system prompt gets further checkpoints, as many as half of the unused memory holds.
         """
         if request not in self.checkpoint_positions:
             return
         candidates, positions = list(self.checkpoint_positions[request]), list[int]()
+        self._interval_positions[request] = space_checkpoints(
+            request.num_computed_tokens, candidates, lambda spaced: self._has_room_for(2 * len(spaced))
+        )
         branch = self._prefixes.find_branch(request.tokens)
         if request.num_computed_tokens < branch < len(request.tokens):
             candidates.append(branch)
@@ -137,18 +150,35 @@ class KVCacheManager:
                 positions.append(position)
         self.checkpoint_positions[request] = positions[:MAX_CHECKPOINTS]
 
+    def _has_room_for(self, n_checkpoints: int) -> bool:
+        return not self._count_excess_bytes(self._running_lengths(), self._spare_bytes, n_checkpoints)
+
+    def list_stops(self, request: Request) -> list[int]:
+        """Return the positions at which the request's prefill stops for a checkpoint."""
+        return [*self.checkpoint_positions.get(request, ()), *self._interval_positions.get(request, ())]
+
     def checkpoint_if_due(self, request: Request) -> None:
         """Save a checkpoint if prefill has reached a planned position, replacing an inherited one if necessary."""
         position, checkpoints = request.num_computed_tokens, self._running[request]
-        if position not in self.checkpoint_positions.get(request, ()) or position in checkpoints:
+        if position not in self.list_stops(request) or position in checkpoints:
             return
-        if len(checkpoints) == MAX_CHECKPOINTS:
-            del checkpoints[min(checkpoints.keys() - self.checkpoint_positions[request])]
-        checkpoints[position] = self.next_cache_id()
+        is_interval = position not in self.checkpoint_positions[request]
+        reserved = {each for each, checkpoint in checkpoints.items() if checkpoint not in self._interval_ids}
+        if is_interval and not self._has_room_for(1):
+            return
+        if not is_interval and len(reserved) == MAX_CHECKPOINTS:
+            limits = [
+                each + BOUNDARY_TOLERANCE_TOKENS for each in self.checkpoint_positions[request] if each < position
+            ]
+            needed = {max((each for each in reserved if each <= limit), default=0) for limit in limits}
+            del checkpoints[min(reserved - needed)]
+        checkpoint = checkpoints[position] = self.next_cache_id()
         self.evict_prefixes(self._running_lengths())
-        self._model_runner.save_checkpoint(checkpoints[position], request.cache_id)
-        self._checkpoint_ids.add(checkpoints[position])
-        if self._disk is not None and not request.is_benchmark:
+        self._model_runner.save_checkpoint(checkpoint, request.cache_id)
+        self._checkpoint_ids.add(checkpoint)
+        if is_interval:
+            self._interval_ids.add(checkpoint)
+        elif self._disk is not None and not request.is_benchmark:
             self._disk.save(request.cache_id, request.tokens[:position])
 
     def release(self, request: Request) -> None:
@@ -222,7 +252,7 @@ class KVCacheManager:
     def clear(self) -> None:
         """Free all caches, including those of running requests."""
         self._prefixes, self._running, self._checkpoint_ids = PrefixIndex(), {}, set()
-        self._has_eviction_plan = False
+        self._interval_ids, self._has_eviction_plan = set(), False
         self._model_runner.clear()
 
     def _cache_prefix(self, cache_id: int, tokens: list[int], checkpoints: Checkpoints, prompt_length: int) -> None:
@@ -232,6 +262,8 @@ class KVCacheManager:
 
     def evict_prefixes(self, running_lengths: list[int], n_snapshots: int = 0) -> int:
         """Trim and evict prefixes until they fit beside the running sequences. Return the remaining excess."""
+        if self._interval_ids and self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots):
+            self._drop_interval_checkpoints()
         trims: list[Trim] = []
         while True:
             excess_bytes = self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots)
@@ -243,6 +275,11 @@ class KVCacheManager:
         self._free_unused_checkpoints()
         return excess_bytes
 
+    def _drop_interval_checkpoints(self) -> None:
+        for checkpoints in self._list_checkpoint_owners():
+            for position in [each for each, checkpoint in checkpoints.items() if checkpoint in self._interval_ids]:
+                del checkpoints[position]
+
     def _count_excess_bytes(self, running_lengths: list[int], spare_bytes: Sequence[int], n_snapshots: int = 0) -> int:
         lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
         # A snapshot for rollback is as large as a checkpoint.
@@ -252,13 +289,16 @@ class KVCacheManager:
     def _running_lengths(self) -> list[int]:
         return [len(request.tokens) for request in self._running]
 
+    def _list_checkpoint_owners(self) -> list[Checkpoints]:
+        return [*self._running.values(), *(entry.checkpoints for entry in self._prefixes.entries.values())]
+
     def _used_checkpoints(self) -> set[int]:
-        owners = (*self._running.values(), *(entry.checkpoints for entry in self._prefixes.entries.values()))
-        return {checkpoint for checkpoints in owners for checkpoint in checkpoints.values()}
+        return {checkpoint for checkpoints in self._list_checkpoint_owners() for checkpoint in checkpoints.values()}
 
     def _free_unused_checkpoints(self) -> None:
         unused = self._checkpoint_ids - self._used_checkpoints()
         self._checkpoint_ids -= unused
+        self._interval_ids &= self._checkpoint_ids
         self._free_caches(sorted(unused))
 
     def _free_caches(self, cache_ids: Iterable[int]) -> None:

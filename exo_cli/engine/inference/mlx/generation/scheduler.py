@@ -261,7 +261,7 @@ class Scheduler:
         """Return the next tokens to prefill: as many as fit in the workspace, up to the next checkpoint."""
         start, tokens = request.num_computed_tokens, request.tokens
         chunk_tokens = min(chunk_tokens, MAX_SCORED_CHUNK_TOKENS) if request.is_scoring else chunk_tokens
-        checkpoints = self._cache_manager.checkpoint_positions.get(request, ())
+        checkpoints = self._cache_manager.list_stops(request)
         end = min(position for position in (*checkpoints, len(tokens)) if position > start)
         end = start + self._config.budget.fit_chunk(min(chunk_tokens, end - start), start)
         if request.images is None:
