@@ -28,6 +28,7 @@ from exo_cli.engine.system.llama_server import VERSION_MARKERS
 from exo_cli.engine.system.private_network import SharedNetwork
 
 OLDEST_BUILD = 7880
+_LAUNCH_ATTEMPTS = 3
 _HELP_TIMEOUT_SECONDS = 120
 
 
@@ -70,11 +71,20 @@ class ProgramBackend(Backend):
         if (draft_type := self.settings.draft_type) and draft_type not in help_text:
             raise _draft_error(self._program, draft_type)
         argv = self._network.wrap_command([str(self._program), "--host", str(self.folder.socket_path), *arguments])
-        self._process = process = ServerProcess("llama-server", argv, environment, self.folder.process_group)
-        if not process.wait_until(self._is_healthy, cancelled):
-            raise load_error(self.settings.file_names, list(process.log), process.describe_exit())
+        process = self._launch(argv, environment, cancelled)
         self._report_fallbacks(list(process.log))
         process.supervise(self._on_exit)
+
+    def _launch(self, argv: list[str], environment: Mapping[str, str], cancelled: Cancelled) -> ServerProcess:
+        """Return a healthy server. One that fails without a cause is asked again: it may exit before it logs that."""
+        for _ in range(_LAUNCH_ATTEMPTS):
+            self._process = process = ServerProcess("llama-server", argv, environment, self.folder.process_group)
+            if process.wait_until(self._is_healthy, cancelled):
+                return process
+            error = load_error(self.settings.file_names, list(process.log), process.describe_exit())
+            if not str(error).endswith(describe_exit_code(1)):
+                break
+        raise error
 
     def explain(self, error: ConnectionError) -> EngineError:
         process = self._process
