@@ -191,6 +191,8 @@ def test_failed_load_reports_its_cause(backend, model, tmp_path, old, new, exit_
         ("echo 'libcuda.so.1: no such file' >&2; exit 127", ExitCode.UNAVAILABLE, "libcuda.so.1: no such file"),
         ('[ "$1" = --help ] || kill -9 $$; real "$@"', 1, "llama-server was killed by signal 9"),
         ('real "$@" $([ "$1" = --help ] || echo --device CUDA9)', 1, "invalid device: CUDA9"),
+        # Only the second start logs its cause.
+        ('[ "$1" = --help ] && real "$@" && exit; mkdir "$0.ran" 2>&- || echo bad_alloc; exit 1', 1, "bad_alloc"),
     ],
 )
 def test_unusable_program_fails_the_load(model, tmp_path, script, exit_code, message):
