@@ -28,7 +28,7 @@ from exo_cli.engine.system.llama_server import VERSION_MARKERS
 from exo_cli.engine.system.private_network import SharedNetwork
 
 OLDEST_BUILD = 7880
-_LAUNCH_ATTEMPTS = 3
+_LAUNCH_ATTEMPTS = 5
 _HELP_TIMEOUT_SECONDS = 120
 
 
@@ -78,6 +78,7 @@ class ProgramBackend(Backend):
     def _launch(self, argv: list[str], environment: Mapping[str, str], cancelled: Cancelled) -> ServerProcess:
         """Return a healthy server. One that fails without a cause is asked again: it may exit before it logs that."""
         for _ in range(_LAUNCH_ATTEMPTS):
+            self.folder.socket_path.unlink(missing_ok=True)  # A failed server leaves it, and the next could not bind.
             self._process = process = ServerProcess("llama-server", argv, environment, self.folder.process_group)
             if process.wait_until(self._is_healthy, cancelled):
                 return process

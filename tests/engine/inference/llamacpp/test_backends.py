@@ -191,8 +191,6 @@ def test_failed_load_reports_its_cause(backend, model, tmp_path, old, new, exit_
         ("echo 'libcuda.so.1: no such file' >&2; exit 127", ExitCode.UNAVAILABLE, "libcuda.so.1: no such file"),
         ('[ "$1" = --help ] || kill -9 $$; real "$@"', 1, "llama-server was killed by signal 9"),
         ('real "$@" $([ "$1" = --help ] || echo --device CUDA9)', 1, "invalid device: CUDA9"),
-        # Only the second start logs its cause.
-        ('[ "$1" = --help ] && real "$@" && exit; mkdir "$0.ran" 2>&- || echo bad_alloc; exit 1', 1, "bad_alloc"),
     ],
 )
 def test_unusable_program_fails_the_load(model, tmp_path, script, exit_code, message):
@@ -201,6 +199,14 @@ def test_unusable_program_fails_the_load(model, tmp_path, script, exit_code, mes
         failed = runner.wait_for_status("RunnerFailed")
     assert message in failed.error_message
     assert failed.exit_code == exit_code
+
+
+def test_cause_is_found_although_the_first_start_loses_its_log(model, tmp_path):
+    (broken := tmp_path / "m.gguf").write_bytes(model.read_bytes().replace(b"gpt-2", b"gpt-x"))
+    script = '[ "$1" != --help ] && mkdir "$0.ran" 2>/dev/null && exec >/dev/null 2>&1; real "$@"'
+    with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
+        send_load(runner, broken)
+        assert "unknown pre-tokenizer type" in runner.wait_for_status("RunnerFailed").error_message
 
 
 def test_stop_cancels_a_load_that_hangs(model, tmp_path):
