@@ -58,5 +58,5 @@ class ToolParams(FrozenModel):
 
     @property
     def listed_tools(self) -> tuple[Tool, ...]:
-        """The tools to list in the prompt. Without any, the model would not be told how to call one."""
+        """The tools to list in the prompt. Without any, the prompt would lack the format of a call."""
         return tuple(tool for tool in self.enabled_tools if not tool.deferred) or self.enabled_tools

@@ -47,7 +47,7 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
         mode = [backend.client.call("/props").get("build_info"), settings.cache_type]
         directory = config.prefixes_folder / fingerprint_server(files, mode)
         disk = DiskStates(CacheFiles(directory, config.prefixes_bytes), is_trimmable=is_trimmable)
-    # The plan also reserves RAM for checkpoints that the server has been told not to keep.
+    # The plan also reserves RAM for checkpoints that the server is configured not to keep.
     n_checkpoints = plan.n_slots * (plan.n_checkpoints - settings.n_server_checkpoints)
     limit_bytes = plan.prompt_cache_bytes + n_checkpoints * memory.checkpoint_bytes(settings.context_tokens)
     slot_files = SlotFiles(backend.client, backend.folder, is_trimmable=is_trimmable)

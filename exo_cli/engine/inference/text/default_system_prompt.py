@@ -13,7 +13,7 @@ _SYSTEM, _QUESTION = ChatMessage(role="system", content="exo0marker"), ChatMessa
 def find_default_system_prompt(template: ChatTemplate, params: ChatParams, render: Callable[[ChatParams], str]) -> str:
     """Return the text that a system message would replace. It can depend on the date and the request's options."""
     if params.think and _ignores_switch_with_tools(template, params):
-        # Told to reason beside tools, which it was not trained for, Granite 3.3 invents their results.
+        # Granite 3.3 was not trained to reason with tools, and invents their results if both are enabled.
         params = params.model_copy(update={"think": False})
 
     def render_head(*messages: ChatMessage) -> str:

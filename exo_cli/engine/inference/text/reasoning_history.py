@@ -38,7 +38,7 @@ def inline_reasoning(
 ) -> ChatParams:
     """Move the reasoning of the calls since the last user message into their content, if only that renders it.
 
-    Earlier calls are included if the template was told to keep reasoning.
+    Earlier calls are included if a template variable keeps reasoning.
     A template that removes reasoning from the content too, or adds an empty section of its own, is left alone.
     """
     if markers is None or markers.wrappers:  # Such a format wraps the content, so reasoning cannot go inside it.
