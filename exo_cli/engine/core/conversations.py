@@ -103,7 +103,7 @@ def _describe_destination(state: State, instance: Instance) -> Destination:
 
 def _needs_checkpoints(card: ModelCard) -> bool:
     if card.gguf_layout is not None:
-        return any(layer.state_size or layer.window for layer in card.gguf_layout.specs)
+        return not card.gguf_layout.is_trimmable
     layers = card.layout.specs if card.layout else ()
     return any(layer.state_size or layer.conv_size or (layer.attention and layer.attention.window) for layer in layers)
 

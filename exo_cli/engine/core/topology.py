@@ -24,6 +24,11 @@ def address_host(address: str) -> str:
     return address.rpartition(":")[0].strip("[]")
 
 
+def shorten_node_name(name: str) -> str:
+    """Keep an untrusted node name on one short line."""
+    return " ".join(name.split())[:40]
+
+
 def edge_key(source: str, sink: str, address: str) -> str:
     """Return an edge's key in `State.edges`."""
     return f"{source} {sink} {address}"

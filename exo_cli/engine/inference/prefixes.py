@@ -11,6 +11,8 @@ MAX_GENERATION_SUFFIX_TOKENS = 16
 """How much of a prompt's end a chat template may render differently in the next turn."""
 BOUNDARY_TOLERANCE_TOKENS = 4
 """The steps of a conversation may predict the same turn boundary this far apart."""
+RESTORE_SPEEDUP = 32
+"""About how many tokens load from disk in the time that one is prefilled."""
 _MIN_INTERVAL_TOKENS = 1024
 
 Checkpoints = dict[int, int]

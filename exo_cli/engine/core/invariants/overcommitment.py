@@ -6,6 +6,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement.ledger import NODE_LIMIT, RAM, Overcommitment, find_overcommitments
 from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import shorten_node_name
 
 _POOL_NAMES = {RAM: "RAM", NODE_LIMIT: "memory under --max-memory"}
 
@@ -55,7 +56,7 @@ def _is_certain(state: State, instance: Instance, excess: Overcommitment) -> boo
 
 
 def _describe(state: State, excess: Overcommitment) -> str:
-    name = " ".join(state.nodes[excess.node_id].facts.name.split())[:40] or excess.node_id
+    name = shorten_node_name(state.nodes[excess.node_id].facts.name) or excess.node_id
     pool = _POOL_NAMES.get(excess.pool, excess.pool)
     needed, missing = format_bytes(excess.needed_bytes), format_bytes(excess.missing_bytes)
     return f"it needs {needed} of {pool} on {name}, {missing} more than was available"

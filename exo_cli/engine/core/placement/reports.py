@@ -12,6 +12,7 @@ from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.speed import Rank, SpeedModel
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
+from exo_cli.engine.core.topology import shorten_node_name
 
 _MAX_NODE_LINES = 8
 
@@ -117,8 +118,7 @@ def _format_pool_fit(pool: PoolFit) -> str:
 
 
 def _format_node_name(node: NodeFit) -> str:
-    """Keep an untrusted node name on one short line."""
-    return " ".join(node.name.split())[:40] or node.node_id
+    return shorten_node_name(node.name) or node.node_id
 
 
 def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:

@@ -25,7 +25,7 @@ from exo_cli.engine.core.placement.reports import ContextLimit, Nearest
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, list_variants, plan_request
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY
-from exo_cli.engine.core.topology import LlamaRpcFacts, NodeFacts
+from exo_cli.engine.core.topology import LlamaRpcFacts, NodeFacts, shorten_node_name
 
 _MAX_DELETE_CANDIDATES, _MAX_NODES_LISTED = 16, 8
 
@@ -109,7 +109,7 @@ def _format_command(request: PlacementRequest, plan: Plan, *, changes_engine: bo
 def _describe_change(description: str, original: PlacementRequest, request: PlacementRequest, plan: Plan) -> Nearest:
     command, n_nodes = plan.problem.command, len(plan.shards)
     change = description.format(
-        nodes=", ".join(_format_name(plan.problem.state.nodes[key].facts) for key in plan.node_ids)
+        nodes=", ".join(shorten_node_name(plan.problem.state.nodes[key].facts.name) for key in plan.node_ids)
         if n_nodes <= _MAX_NODES_LISTED
         else f"{n_nodes} nodes",
         engine=command.engine,
@@ -118,11 +118,6 @@ def _describe_change(description: str, original: PlacementRequest, request: Plac
     )
     changes_engine = request.command.engine != original.command.engine
     return Nearest(what=f"it fits {change}", command=_format_command(request, plan, changes_engine=changes_engine))
-
-
-def _format_name(facts: NodeFacts) -> str:
-    """Keep an untrusted node name on one short line."""
-    return " ".join(facts.name.split())[:40]
 
 
 def _count_reserved_bytes(instance: Instance) -> int:
@@ -231,9 +226,9 @@ def _assume(state: State, changes: Sequence[Callable[[NodeFacts], NodeFacts]]) -
 def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_SetupStep]:
     allowed = request.command.nodes or state.nodes
     servers = {key: node.facts for key, node in state.nodes.items() if key in allowed and not node.facts.is_client}
-    if names := ", ".join(_format_name(facts) for facts in servers.values() if not runs_on("llamacpp", facts)):
+    if names := ", ".join(shorten_node_name(each.name) for each in servers.values() if not runs_on("llamacpp", each)):
         yield _SetupStep(f"llama.cpp on {names}", install_hint("llamacpp"), _install_llamacpp)
-    if names := ", ".join(_format_name(facts) for facts in servers.values() if _enable_gpus(facts) != facts):
+    if names := ", ".join(shorten_node_name(each.name) for each in servers.values() if _enable_gpus(each) != each):
         yield _SetupStep(f"a GPU build of llama.cpp on {names}", Hint("exo doctor", f"on {names}"), _enable_gpus)
     if len(servers) > 1 and (rejection := reject_rpc_nodes(state, list(servers))):
         yield _SetupStep("a split over llama.cpp's RPC", rejection.hint or "exo doctor", _enable_rpc, rejection.reason)

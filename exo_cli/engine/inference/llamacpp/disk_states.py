@@ -9,13 +9,11 @@ from pathlib import Path
 
 from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.llamacpp.slot_table import SavedState, StateKind, find_best_entry, match_prompt
-from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, PrefixEntry, common_prefix_length
+from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, RESTORE_SPEEDUP, PrefixEntry, common_prefix_length
 from exo_cli.engine.system.file_identity import identify_file
 
 _GROWTH_DIVISOR = 25
 """A file holds a whole conversation, so one is written only after this fraction of it is new."""
-_RESTORE_SPEEDUP = 32
-"""About how many tokens load from disk in the time that one is prefilled."""
 _MAX_WAIT_SECONDS = 2.0
 _ANCHOR, _STEP, _STATE = "anchor", "step", "state"
 
@@ -40,7 +38,7 @@ class DiskStates:
     def load(self, prompt: Sequence[int], cached_tokens: int) -> SavedState | None:
         """Return the best state for a prompt, if reading it is quicker than prefilling after `cached_tokens`."""
         while True:
-            index = find_best_entry(list(self._entries.values()), prompt, cached_tokens, _RESTORE_SPEEDUP)
+            index = find_best_entry(list(self._entries.values()), prompt, cached_tokens, RESTORE_SPEEDUP)
             if index is None:
                 return None
             name = list(self._entries)[index]

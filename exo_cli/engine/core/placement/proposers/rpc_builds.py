@@ -8,7 +8,7 @@ from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.node_filter import reject_infeasible
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import UNKNOWN_BUILD
+from exo_cli.engine.core.topology import UNKNOWN_BUILD, shorten_node_name
 
 
 def group_by_build(state: State, node_ids: NodeSet) -> list[NodeSet]:
@@ -25,7 +25,7 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
     """Return why llama.cpp cannot split a model over all of these nodes, or None if it can."""
     builds = dict[str, str]()
     for facts in (state.nodes[node_id].facts for node_id in node_ids):
-        name, rpc = " ".join(facts.name.split())[:40], facts.llama_rpc
+        name, rpc = shorten_node_name(facts.name), facts.llama_rpc
         if rpc is None:
             reason = f"the llama.cpp of {name} has no RPC server"
             hint: str = Hint("exo node restart --llama-server PROGRAM", f"on {name}, from a build with -DGGML_RPC=ON")

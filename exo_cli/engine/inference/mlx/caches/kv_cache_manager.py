@@ -13,6 +13,7 @@ from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.prefixes import (
     BOUNDARY_TOLERANCE_TOKENS,
     MIN_PREFIX_TOKENS,
+    RESTORE_SPEEDUP,
     Checkpoints,
     PrefixEntry,
     common_prefix_length,
@@ -21,8 +22,6 @@ from exo_cli.engine.inference.prefixes import (
 
 _MAX_PREFIXES = 512
 """Lookups scan all entries, and Metal limits the number of buffers."""
-_RESTORE_SPEEDUP = 32
-"""About how many tokens load from disk in the time that one is prefilled."""
 _MAX_RESTORE_ATTEMPTS = 3
 
 
@@ -82,7 +81,7 @@ class KVCacheManager:
             return
         tokens = request.reusable_tokens
         _, in_memory = self._prefixes.find_longest(tokens)
-        min_length = in_memory + max(MIN_PREFIX_TOKENS, in_memory // _RESTORE_SPEEDUP)
+        min_length = in_memory + max(MIN_PREFIX_TOKENS, in_memory // RESTORE_SPEEDUP)
         if min_length >= len(tokens):
             return
         for _ in range(_MAX_RESTORE_ATTEMPTS):
