@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance, Placement
@@ -122,7 +123,11 @@ class TaskCreated(FrozenModel):
 
 
 class TaskStatusUpdated(FrozenModel):
-    """A task's status changed. The optional fields are set when the task finishes."""
+    """A task's status changed. The optional fields are set when the task finishes.
+
+    `is_runner_fault` marks a failure that was the runner's and not the request's, so the runner must stop serving.
+    Requests that were in flight together fail together, and may be logged before the runner's status.
+    """
 
     type: Literal["TaskStatusUpdated"] = "TaskStatusUpdated"
     task_id: Identifier
@@ -132,6 +137,7 @@ class TaskStatusUpdated(FrozenModel):
     finish_reason: str | None = None
     error_message: str | None = None
     timing: RequestTiming | None = omitted_if_unset(None)
+    is_runner_fault: bool = omitted_if_unset(False)
 
 
 class TaskDeleted(FrozenModel):
@@ -156,6 +162,7 @@ class DownloadProgress(FrozenModel):
     `permanent` marks a failure as not retryable. `layers` lists the available layer ranges of a partial model; it is
     null for a complete model and in older logs. `missing_disk_bytes` is set if the files do not fit on the disk.
     `damaged_files` names the first files that are fetched again because they were deleted or corrupt.
+    A failure has a `cause` and its `path` if a model that cannot be downloaded is missing, unreadable or has changed.
     """
 
     node_id: Identifier
@@ -168,6 +175,8 @@ class DownloadProgress(FrozenModel):
     layers: LayerRanges | None = None
     missing_disk_bytes: int = omitted_if_unset(0)
     damaged_files: tuple[str, ...] = omitted_if_unset(())
+    cause: FailureCause | None = omitted_if_unset(None)
+    path: str | None = omitted_if_unset(None)
 
     def has_layers(self, layers: range | None) -> bool:
         """Return whether the node has the files for `layers`, or for the whole model if `layers` is None."""

@@ -119,6 +119,8 @@ def record_runner_failure(
         phase=status.phase,
         terminal=bool(status.is_permanent) or count - network_count >= FAILURES_MAX,
         network_count=network_count or None,
+        cause=status.cause,
+        path=status.path,
     )
 
 

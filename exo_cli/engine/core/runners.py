@@ -10,8 +10,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback, FallbackKind
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
 
 class RunnerIdle(FrozenModel):
@@ -86,7 +87,7 @@ class RunnerFailed(FrozenModel):
     """The process died or reported a fatal error. `phase` is its status at the time.
 
     `is_network_error` marks a failed connection to another rank, and `is_permanent` an error that a retry would repeat.
-    The node sets them; the runner never sends them.
+    `path` is the file that `cause` is about. The node sets all four; the runner never sends them.
     """
 
     type: Literal["RunnerFailed"] = "RunnerFailed"
@@ -96,6 +97,8 @@ class RunnerFailed(FrozenModel):
     exit_code: int | None = None
     is_network_error: bool | None = Field(default=None, exclude_if=lambda value: value is None)
     is_permanent: bool | None = Field(default=None, exclude_if=lambda value: value is None)
+    cause: FailureCause | None = omitted_if_unset(None)
+    path: str | None = omitted_if_unset(None)
 
 
 RunnerStatus = Annotated[

@@ -14,6 +14,7 @@ from typing import TypeVar, cast, dataclass_transform
 from pydantic import ConfigDict, Field, TypeAdapter
 
 from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard
@@ -72,7 +73,7 @@ class Cordon(FrozenModel):
 class Failures(FrozenModel):
     """The consecutive runner failures of an instance, cleared by a completed request or a minute of serving.
 
-    `runner_id` and `phase` describe the latest failure. `serving_since` is when the instance resumed serving.
+    `runner_id`, `phase`, `cause` and `path` describe the latest one. `serving_since` is when serving resumed.
     `network_count` is how many of the failures were network errors, which are retried without limit.
     """
 
@@ -85,6 +86,8 @@ class Failures(FrozenModel):
     serving_since: datetime | None = None
     terminal: bool = False
     network_count: int | None = None
+    cause: FailureCause | None = omitted_if_unset(None)
+    path: str | None = omitted_if_unset(None)
 
     @property
     def summary(self) -> str:

@@ -95,6 +95,7 @@ class _GenerationBase(FrozenModel):
     error_message: str | None = None
     migration: Migration | None = Field(default=None, exclude_if=_is_none)
     timing: RequestTiming | None = omitted_if_unset(None)
+    is_runner_fault: bool = omitted_if_unset(False)
 
 
 class TextGeneration(_GenerationBase):

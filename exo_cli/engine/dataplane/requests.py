@@ -41,7 +41,8 @@ _STATUS_BY_FINISH_REASON: dict[FinishReason, TaskStatus] = {
     "error": TaskStatus.FAILED,
 }
 
-_INFRASTRUCTURE_ERROR_CODES = frozenset({"runner_failed", "group_lost", "node_lost"})
+_RUNNER_ERROR_CODES = frozenset({"runner_failed", "group_lost"})
+_INFRASTRUCTURE_ERROR_CODES = _RUNNER_ERROR_CODES | {"node_lost"}
 """Failures not caused by the request or its client. Their messages name the phase that was interrupted."""
 _READER_LOST = "lost contact with the node that accepted the request"
 _ANNOUNCE_SECONDS, _ANNOUNCE_RETRY_SECONDS = PAUSE_SECONDS + 30.0, 0.5
@@ -219,6 +220,7 @@ class RequestManager:
                 "error_message": (logged_error or "")[:500] or None,
                 "digest": done.digest,
                 "timing": timing,
+                "is_runner_fault": done.code in _RUNNER_ERROR_CODES,
             }
         )
         await self._submit_input(TaskEnded(finished_task))

@@ -139,7 +139,7 @@ class DownloadManager:
             await self._enqueue(DownloadChanged(tracker.pending_progress()))
 
     async def _download(self, instance: Instance, tracker: "DownloadTracker") -> Path | None:
-        missing_disk_bytes = 0
+        evidence = dict[str, object]()
         try:
             tracker.damaged_files = await self._find_damaged_files(instance)
             await self._load_existing_progress(instance, tracker)
@@ -158,16 +158,18 @@ class DownloadManager:
             permanent = error.details.get("permanent") is True
             # A permanent failure needs user action, and users see only this message, so append the hint.
             message = error.message + (f" ({format_hint_inline(error.hints[0])})" if permanent and error.hints else "")
+            evidence = {key: error.details[key] for key in ("cause", "path") if key in error.details}
             if error.code == "no_space":
                 shortfall = error.details.get("missing_bytes")
-                missing_disk_bytes = shortfall if isinstance(shortfall, int) else max(1, tracker.remaining_bytes)
+                is_known = isinstance(shortfall, int)
+                evidence["missing_disk_bytes"] = shortfall if is_known else max(1, tracker.remaining_bytes)
         except OSError as error:
             message, permanent = str(error), False
         except Exception as error:
             _LOG.exception("the download of %a failed unexpectedly", instance.model_card.model_id)
             message, permanent = f"{type(error).__name__}: {error}", False
         failure = tracker.failed_progress(message, permanent=permanent)
-        await self._enqueue(DownloadChanged(failure.model_copy(update={"missing_disk_bytes": missing_disk_bytes})))
+        await self._enqueue(DownloadChanged(failure.model_copy(update=evidence)))
         return None
 
     async def _find_damaged_files(self, instance: Instance) -> tuple[str, ...]:

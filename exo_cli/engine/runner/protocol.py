@@ -38,6 +38,8 @@ PERMANENT_EXIT_CODES = {
     "foreign_code": ExitCode.AUTH,
 }
 """A runner's exit code for each engine error that a retry would repeat. Released nodes reject new report fields."""
+HEALTH_CHECK_FAILED = "health check failed"
+"""The start of the error with which a runner exits if it cannot answer its own request."""
 
 
 class Assign(FrozenModel):

@@ -26,13 +26,15 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
+from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem, match_resource_error
 from exo_cli.engine.runner.protocol import (
     MAX_REPORT_BYTES,
-    PERMANENT_EXIT_CODES,
     REPORT_ADAPTER,
     Assign,
+    Load,
     Ping,
     Pong,
     Report,
@@ -153,16 +155,11 @@ def _sanitize_line(line: bytes) -> str:
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
 
 
-# Matched by text: the ring's watchdog can only write to stderr, and released nodes reject new report fields.
-_NETWORK_ERROR = re.compile(
-    r"rank \d+ (lost its connection|cannot join the ring|timed out after)|\[ring\]|while connecting to its group"
-)
 # -P keeps the working directory off the child's import path.
 RUNNER_ARGV = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
 _THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 _MAX_MESSAGE_CHARACTERS = 4000
 WATCHDOG_INTERVAL_SECONDS = 0.5
-_EXTERNAL_SIGNALS = {signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,12 +210,12 @@ class ProcessHost:
             process = await self._spawn(assign)
         except OSError as error:
             reason = f"cannot start {self._command[0]}: {error.strerror or error}"
-            await on_report(StatusReport(status=RunnerFailed(error_message=reason)))
+            await on_report(StatusReport(status=RunnerFailed(error_message=reason, cause=match_resource_error(reason))))
             return
         log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)
         runner = RunnerSupervisor(process, log, self._shutdown_timeouts, Watchdog(self._stall_timeouts))
         await runner.supervise(assign, on_start, on_report)
-        await on_report(StatusReport(status=runner.final_status()))
+        await on_report(StatusReport(status=await runner.final_status()))
 
     async def _spawn(self, assign: Assign) -> trio.Process:
         # BLAS threads busy-wait, so the assigned count overrides the environment.
@@ -255,7 +252,7 @@ class RunnerSupervisor:
         assert isinstance(stdout, trio.lowlevel.FdStream), "started with pipes"
         assert isinstance(stderr, trio.lowlevel.FdStream), "started with pipes"
         self._reports, self._stderr = PipeReader(stdout), PipeReader(stderr)
-        self._tail = OutputTail()
+        self._tail, self._postmortem = OutputTail(), Postmortem(process.pid)
         self._outbox, self._commands = trio.open_memory_channel[RunnerCommand](16)
         self._phase: str | None = None
         self._final_status: RunnerStatus | None = None
@@ -279,6 +276,7 @@ class RunnerSupervisor:
         """Return the signs of life since the last call, or None if reports are unread or the runner is stopping."""
         if self._is_handling_reports or self._stopping.is_set():
             return None
+        self._postmortem.sample()
         if (liveness := self._watchdog.liveness).pong is not None:
             with suppress(trio.WouldBlock, trio.BrokenResourceError):
                 self._outbox.send_nowait(Ping())
@@ -286,8 +284,8 @@ class RunnerSupervisor:
         return liveness
 
     def fail(self, error: str) -> None:
-        """Kill the runner, and report `error` as the cause."""
-        self._kill(error)
+        """Kill a stalled runner, and report `error`."""
+        self._kill(error, FailureCause.STALL)
 
     async def supervise(
         self,
@@ -306,18 +304,13 @@ class RunnerSupervisor:
         finally:
             await self._clean_up()
 
-    def final_status(self) -> RunnerStatus:
+    async def final_status(self) -> RunnerStatus:
         """Return the terminal status. The first known cause wins: a stop request, a reported failure or the exit."""
         code = self._process.returncode
         status = self._final_status or RunnerFailed(error_message=_describe_exit(code, self._tail.text))
         if not isinstance(status, RunnerFailed):
             return status
-        exit_fields = {"signal": -code} if code is not None and code < 0 else {"exit_code": code}
-        # Only a reported exit code counts: a library may exit with any.
-        is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
-        is_network_error = not is_permanent and bool(_NETWORK_ERROR.search(status.error_message or ""))
-        kinds = {"is_network_error": is_network_error or None, "is_permanent": is_permanent or None}
-        return status.model_copy(update={"phase": status.phase or self._phase, **kinds, **exit_fields})
+        return await self._postmortem.explain(status.model_copy(update={"phase": status.phase or self._phase}), code)
 
     def _request_stop(self) -> None:
         self._final_status = self._final_status or RunnerShutdown()
@@ -341,6 +334,8 @@ class RunnerSupervisor:
             try:
                 async for command in self._commands:
                     self._watchdog.on_command(command)
+                    if isinstance(command, Load):
+                        await self._postmortem.record_files(command)
                     await self._stdin.send_all(encode_command(command))
             except trio.BrokenResourceError:
                 return  # The runner closed stdin. Its exit status explains why, and later sends fail.
@@ -353,10 +348,10 @@ class RunnerSupervisor:
             # Unread reports may show progress, so do not count time while the node is behind.
             is_paused = self._is_handling_reports or self._stopping.is_set()
             error = None if is_paused else self._watchdog.tick(WATCHDOG_INTERVAL_SECONDS)
-        self._kill(error)
+        self.fail(error)
 
-    def _kill(self, error: str) -> None:
-        self._final_status = self._final_status or RunnerFailed(error_message=error)
+    def _kill(self, error: str, cause: FailureCause) -> None:
+        self._final_status = self._final_status or RunnerFailed(error_message=error, cause=cause)
         self._stopping.set()
         self._kill_process_group()
 
@@ -368,7 +363,7 @@ class RunnerSupervisor:
                     await self._outbox.send(Stop())
             await trio.sleep_forever()
         self._final_status = self._final_status or RunnerFailed(
-            error_message="the runner closed its report pipe but did not exit"
+            error_message="the runner closed its report pipe but did not exit", cause=FailureCause.STALL
         )
         self._process.terminate()
         await trio.sleep(self._shutdown_timeouts.terminate_seconds)
@@ -384,7 +379,7 @@ class RunnerSupervisor:
                 for line in lines.feed(chunk):
                     await self._handle_report(REPORT_ADAPTER.validate_json(line), on_report)
             except (ValidationError, OverlongLineError) as error:
-                self._kill(f"invalid report: {_describe_invalid_report(error)}")
+                self._kill(f"invalid report: {_describe_invalid_report(error)}", FailureCause.ENGINE_ERROR)
                 return
             self._is_handling_reports = False
         # Discard any line truncated by the exit. A runner that closed its pipe but is still alive must be stopped.
@@ -437,7 +432,7 @@ def _describe_exit(code: int | None, stderr_tail: str) -> str:
     if code is None:
         return "killed, but the process has not exited"
     cause = f"exited with code {code}" if code >= 0 else f"killed by signal {-code} ({_signal_name(-code)})"
-    if not stderr_tail or -code in _EXTERNAL_SIGNALS:
+    if not stderr_tail or -code in EXTERNAL_SIGNALS:
         return cause
     return f"{cause}; last output:\n{stderr_tail[-_MAX_MESSAGE_CHARACTERS:]}"
 

@@ -145,12 +145,15 @@ class ModelStore(ModelLibrary):
         await self.check_files(card, lambda _read_bytes, _total_bytes: None, layers)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             return path
-        differing = next(iter(await trio.to_thread.run_sync(self.pinned.candidates, card)), None)
-        problem = f"{differing} differs from the model that was placed" if differing else f"{card.model_id} is missing"
+        fault = await trio.to_thread.run_sync(self.pinned.find_fault, card)
         reason, hint, permanent = await self._explain_no_source(card)
         if transient_error:
             reason, permanent = f"{reason}; tried the hub: {transient_error.message}", False
-        raise UnavailableError(f"{problem}, and {reason}", hint, details={"permanent": permanent})
+        details: dict[str, object] = {"permanent": permanent}
+        if fault is None:
+            raise UnavailableError(f"{card.model_id} is missing, and {reason}", hint, details=details)
+        details |= {"cause": fault.cause, "path": str(fault.path)}
+        raise UnavailableError(f"{fault}, and {reason}", hint, details=details)
 
     async def _explain_no_source(self, card: ModelCard) -> tuple[str, str, bool]:
         """Return why peers did not supply a pinned model, a hint, and whether retrying is pointless."""

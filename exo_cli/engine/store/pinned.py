@@ -13,9 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.models.weight_files import FileSelection, LayerRanges
 from exo_cli.engine.store import inventory
 from exo_cli.engine.store.checksums import ChecksumCache, record_download
+from exo_cli.engine.store.file_faults import FileFault, check_readable, identify_model_files
 from exo_cli.engine.store.files import missing_files
 from exo_cli.engine.store.integrity import build_manifest, list_model_files
 from exo_cli.engine.store.locations import (
@@ -84,6 +86,18 @@ class PinnedModels:
                 if matches:
                     candidates[path] = list_pinned_files(card, path)
         return candidates
+
+    def find_fault(self, card: ModelCard) -> FileFault | None:
+        """Return what is wrong with the original of a model that `find` cannot find, or None if it has no path."""
+        path = next(iter(self.candidates(card)), Path(card.path or ""))
+        if not path.is_absolute():
+            return None
+        for file in (path, *identify_model_files(path)):
+            if fault := check_readable(file):
+                return fault
+        if path.is_dir() and (names := missing_files(path)) and (fault := check_readable(path / names[0])):
+            return fault
+        return FileFault(FailureCause.FILE_CHANGED, path, "differs from the model that was placed")
 
     def describe(self, card: ModelCard, files: Mapping[str, Path]) -> Manifest | None:
         """Return the manifest of a copy, with its digest as the commit; None if a checksum is unknown."""

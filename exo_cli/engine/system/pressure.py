@@ -1,17 +1,20 @@
-"""Kernel counters of memory reclaim and CPU throttling, for the machine and for the cgroups of given processes."""
+"""Kernel counters of memory reclaim, OOM kills and CPU throttling, for the machine and for processes' cgroups."""
 
 import mmap
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.resources import ROOT, cgroup_dirs, read_cpu_quota, read_int, read_stat_file
 
 _VMSTAT_COUNTER = re.compile(r"^(pageoutrun|allocstall|pgmajfault|pswpin|workingset_refault)\w* (\d+)$", re.MULTILINE)
 _STALL_TOTAL = re.compile(r"^some .*total=(\d+)$", re.MULTILINE)
 MACHINE = "the machine"
+_NO_LIMIT_BYTES = 1 << 62
+"""cgroup v1 reports a number above this instead of "max"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,36 @@ def read_cpu_quotas(pids: Iterable[int], root: Path = ROOT) -> dict[str, CpuQuot
             stat = read_stat_file(directory / "cpu.stat")
             quotas[str(directory)] = CpuQuota(cpus, stat.get("nr_periods", 0), stat.get("nr_throttled", 0))
     return quotas
+
+
+def read_oom_kills(pids: Iterable[int], root: Path = ROOT) -> dict[str, int]:
+    """Return how many processes the kernel has killed for memory, on `MACHINE` and, by path, in their cgroups."""
+    return {scope: _read_oom_kills(scope, root) for scope in (MACHINE, *map(str, _list_cgroups(pids, "memory", root)))}
+
+
+def describe_oom_kill(samples: Iterable[Mapping[str, int]], root: Path = ROOT) -> str | None:
+    """Describe the shortage if the kernel has killed a process since any of the samples of `read_oom_kills`."""
+    lowest = dict[str, int]()
+    for sample in samples:
+        lowest = {**sample, **lowest}
+    scopes = [scope for scope, count in lowest.items() if _read_oom_kills(scope, root) > count]
+    if not scopes:
+        return None
+    cgroups = [Path(scope) for scope in scopes if scope != MACHINE]
+    # cgroup v1 counts a kill only in the victim's own cgroup, although the limit may be an ancestor's.
+    directories = {directory for cgroup in cgroups for directory in (cgroup, *cgroup.parents)}
+    files = (directory / name for directory in directories for name in ("memory.max", "memory.limit_in_bytes"))
+    limit = min(filter(None, map(read_int, files)), default=_NO_LIMIT_BYTES)
+    if limit >= _NO_LIMIT_BYTES:
+        return "out of memory"
+    return f"out of memory under a cgroup limit of {format_bytes(limit)}"
+
+
+def _read_oom_kills(scope: str, root: Path) -> int:
+    if scope == MACHINE:
+        return read_stat_file(root / "proc/vmstat").get("oom_kill", 0)
+    counters = read_stat_file(Path(scope, "memory.events")) or read_stat_file(Path(scope, "memory.oom_control"))
+    return counters.get("oom_kill", 0)
 
 
 def _list_cgroups(pids: Iterable[int], controller: str, root: Path) -> set[Path]:

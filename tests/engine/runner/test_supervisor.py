@@ -14,6 +14,7 @@ import pytest
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -158,7 +159,7 @@ async def test_kill_during_generation_is_reported_within_one_second(tmp_path):
         killed_at = trio.current_time()
     assert recorder.ended_at - killed_at < 1
     assert recorder.final_status == RunnerFailed(
-        error_message="killed by signal 9 (SIGKILL)", phase="RunnerIdle", signal=9
+        error_message="killed by signal 9 (SIGKILL)", phase="RunnerIdle", signal=9, cause=FailureCause.SIGNAL
     )
     assert is_reaped(recorder.handle.pid)
     with pytest.raises(trio.BrokenResourceError):
@@ -200,7 +201,7 @@ async def test_stall_during_decode_kills_runner_and_reports_phase(tmp_path):
         stopped_at = trio.current_time()
     assert recorder.ended_at - stopped_at < 1.0 + 2 * WATCHDOG_INTERVAL_SECONDS + 0.5
     assert recorder.final_status == RunnerFailed(
-        error_message="no progress for 1 s while decoding", phase="RunnerLoaded", exit_code=None, signal=9
+        error_message="no progress for 1 s while decoding", phase="RunnerLoaded", signal=9, cause=FailureCause.STALL
     )
     assert is_reaped(recorder.handle.pid)
 

@@ -275,13 +275,17 @@ def _decide_task_report(state: State, report: ReportTask) -> Decision:
                     finish_reason=task.finish_reason,
                     error_message=task.error_message,
                     timing=task.timing,
+                    is_runner_fault=task.is_runner_fault,
                 )
             )
         events.append(TaskDeleted(task_id=task_id))
     return tuple(events)
 
 
-_EMPTY_RESULT_FIELDS = dict.fromkeys(("tokens", "seconds", "finish_reason", "error_message", "timing"))
+_EMPTY_RESULT_FIELDS = {
+    **dict.fromkeys(("tokens", "seconds", "finish_reason", "error_message", "timing")),
+    "is_runner_fault": False,
+}
 
 
 def orphan_cleanup_commands(state: State) -> Iterator[tuple[str, Command]]:

@@ -1,0 +1,106 @@
+"""Finds why a runner failed, in the kernel's kill counts, its exit status, its last error and its model's files."""
+
+import re
+import signal
+from collections import deque
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import trio
+
+from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED, PERMANENT_EXIT_CODES, Load
+from exo_cli.engine.store.file_faults import FileFault, find_file_fault, identify_model_files
+from exo_cli.engine.system.pressure import describe_oom_kill, read_oom_kills
+from exo_cli.engine.system.resources import ROOT
+
+if TYPE_CHECKING:
+    from exo_cli.engine.system.file_identity import FileIdentity
+
+EXTERNAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
+_KILL_COUNT_SAMPLES = 8
+"""The kernel counts a kill at once, but a large process can take several samples to exit."""
+_DISK_SECONDS = 3.0
+# Errors are matched by text: native libraries have no other form, and released nodes reject new report fields.
+_NETWORK_ERROR = re.compile(
+    r"rank \d+ (lost its connection|cannot join the ring|timed out after)|\[ring\]|while connecting to its group"
+)
+_KILL_SIGNAL = re.compile(r"killed by signal (\d+)")
+_RESOURCE_ERRORS = {
+    FailureCause.DEVICE_MEMORY: re.compile(
+        r"OutOfDeviceMemory|(?:cuda|hip)Malloc|(?:CUDA|ROCm|HIP) error: out of memory|\[metal::malloc\]"
+        r"|Insufficient Memory|(?:unable|failed) to allocate (?:CUDA|ROCm|Vulkan|MTL|Metal|SYCL)\d* "
+    ),
+    FailureCause.HOST_MEMORY: re.compile(
+        r"(?i)malloc\]|out of memory|MemoryError|OutOfHostMemory|bad_alloc|(?:cannot|unable to|failed to) allocate"
+    ),
+    FailureCause.DISK_FULL: re.compile(r"No space left on device|Dis[ck] quota exceeded"),
+    FailureCause.RESOURCE_LIMIT: re.compile(
+        r"Too many open files|Resource temporarily unavailable|can't start new thread|[Tt]hread creation failed"
+    ),
+}
+
+
+def match_resource_error(message: str) -> FailureCause | None:
+    """Return the resource whose exhaustion an error message reports, if any."""
+    return next((cause for cause, pattern in _RESOURCE_ERRORS.items() if pattern.search(message)), None)
+
+
+class Postmortem:
+    """Keeps the evidence about one runner process that is gone once it has failed."""
+
+    def __init__(self, pid: int, root: Path = ROOT) -> None:
+        self._pid, self._root = pid, root
+        self._kill_counts = deque[dict[str, int]](maxlen=_KILL_COUNT_SAMPLES)
+        self._files: dict[Path, FileIdentity] = {}
+        self.sample()
+
+    def sample(self) -> None:
+        """Record the kill counts, so that a later failure is compared only with recent ones."""
+        self._kill_counts.append(read_oom_kills([self._pid], root=self._root))
+
+    async def record_files(self, load: Load) -> None:
+        """Record the identity of the files that the runner is about to load."""
+        with trio.move_on_after(_DISK_SECONDS):
+            for path in filter(None, (load.model_path, load.draft_path, load.adapter_path, load.projector_path)):
+                self._files |= await trio.to_thread.run_sync(identify_model_files, Path(path), abandon_on_cancel=True)
+
+    async def explain(self, status: RunnerFailed, exit_code: int | None) -> RunnerFailed:
+        """Complete a failure. `status` has what the runner reported, or the cause for which its node killed it."""
+        message = status.error_message or ""
+        # Only a reported exit code counts: a library may exit with any.
+        is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
+        if exit_code is not None and exit_code < 0:
+            status = status.model_copy(update={"signal": -exit_code})
+        else:
+            status = status.model_copy(update={"exit_code": exit_code})
+        if not is_permanent and _NETWORK_ERROR.search(message):
+            return status.model_copy(update={"is_network_error": True, "cause": None})
+        if status.cause is None and (killed := self._explain_kill(status)):
+            return killed
+        cause = match_resource_error(message)
+        if cause is None and (fault := await self._find_file_fault()):
+            fields = {"cause": fault.cause, "path": str(fault.path), "error_message": f"{fault}: {message}"}
+            return status.model_copy(update=fields)
+        if cause is None and message.startswith(HEALTH_CHECK_FAILED):
+            cause = FailureCause.HEALTH_CHECK
+        cause = cause or status.cause or FailureCause.ENGINE_ERROR
+        return status.model_copy(update={"cause": cause, "is_permanent": is_permanent or None})
+
+    def _explain_kill(self, status: RunnerFailed) -> RunnerFailed | None:
+        """Name the cause if the runner, or its engine's server, was killed from outside."""
+        match = _KILL_SIGNAL.search(status.error_message or "")
+        if match is None or (number := int(match[1])) not in EXTERNAL_SIGNALS:
+            return None
+        if number == signal.SIGKILL and (shortage := describe_oom_kill(self._kill_counts, self._root)):
+            message = f"{shortage}: {status.error_message}"
+            return status.model_copy(update={"cause": FailureCause.HOST_MEMORY, "error_message": message})
+        return status.model_copy(update={"cause": FailureCause.SIGNAL})
+
+    async def _find_file_fault(self) -> FileFault | None:
+        if not self._files:
+            return None
+        with trio.move_on_after(_DISK_SECONDS):
+            return await trio.to_thread.run_sync(find_file_fault, self._files, abandon_on_cancel=True)
+        return FileFault(FailureCause.FILE_UNREADABLE, next(iter(self._files)), "is on a disk that does not respond")

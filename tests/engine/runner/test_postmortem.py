@@ -1,0 +1,85 @@
+"""The cause of a runner's failure, from a fake /proc and /sys and from real files."""
+
+import pytest
+
+from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.runner.postmortem import Postmortem
+from exo_cli.engine.runner.protocol import Load
+
+PID = 42
+KILLED = RunnerFailed(error_message="killed by signal 9 (SIGKILL)")
+SERVER_KILLED = RunnerFailed(error_message="llama-server was killed by signal 9 (Killed)", exit_code=1)
+V1, V2 = "sys/fs/cgroup/memory/home", "sys/fs/cgroup/home"
+
+
+def write(root, files):
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+@pytest.mark.parametrize(("status", "exit_code"), [(KILLED, -9), (SERVER_KILLED, 1)])
+@pytest.mark.parametrize(
+    ("counter", "shortage"),
+    [
+        ("proc/vmstat", "out of memory: "),
+        (f"{V1}/exo/memory.oom_control", "out of memory under a cgroup limit of 140"),
+        (f"{V2}/memory.events", "out of memory under a cgroup limit of 140"),
+    ],
+)
+async def test_kill_is_for_memory_only_if_the_kernel_counted_one_recently(
+    tmp_path, status, exit_code, counter, shortage
+):
+    limits = {f"{V1}/memory.limit_in_bytes": str(140 << 20), f"{V2}/memory.max": str(140 << 20)}
+    write(tmp_path, {f"proc/{PID}/cgroup": "4:memory:/home/exo\n0::/home\n", counter: "oom_kill 3\n", **limits})
+    postmortem = Postmortem(PID, tmp_path)
+    assert (await postmortem.explain(status, exit_code)).cause == "signal"
+
+    write(tmp_path, {counter: "oom_kill 4\n"})
+    postmortem.sample()
+    explained = await postmortem.explain(status, exit_code)
+    assert explained.cause == "host_memory"
+    assert explained.error_message.startswith(shortage)
+
+    for _ in range(10):
+        postmortem.sample()
+    assert (await postmortem.explain(status, exit_code)).cause == "signal"
+
+
+@pytest.mark.parametrize(
+    ("message", "cause"),
+    [
+        ("llama.cpp cannot load m.gguf: unable to allocate CUDA0 buffer", "device_memory"),
+        ("llama-server exited with code 1: vk::Device::allocateMemory: ErrorOutOfDeviceMemory", "device_memory"),
+        ("RuntimeError: [metal::malloc] Attempting to allocate 99 bytes", "device_memory"),
+        ("llama.cpp cannot load m.gguf: unable to allocate CPU buffer", "host_memory"),
+        ("llama.cpp cannot load m.gguf: unable to allocate CUDA_Host buffer", "host_memory"),
+        ("health check failed: MemoryError", "host_memory"),
+        ("OSError: [Errno 28] No space left on device", "disk_full"),
+        ("RuntimeError: can't start new thread", "resource_limit"),
+        ("health check failed: the model produced NaN or infinite logits", "health_check"),
+        ("llama-server was killed by signal 11 (Segmentation fault)", "engine_error"),
+        ("rank 1 lost its connection to rank 0", None),
+    ],
+)
+async def test_last_error_names_the_cause(tmp_path, message, cause):
+    assert (await Postmortem(PID, tmp_path).explain(RunnerFailed(error_message=message), 1)).cause == cause
+
+
+@pytest.mark.parametrize("is_folder", [False, True])
+async def test_crash_is_traced_to_the_file_that_changed_or_vanished(tmp_path, is_folder):
+    write(tmp_path, {"model/weights.gguf": "weights"})
+    file, postmortem = tmp_path / "model/weights.gguf", Postmortem(PID, tmp_path)
+    await postmortem.record_files(Load(model_path=str(file.parent if is_folder else file)))
+    crash = RunnerFailed(error_message="killed by signal 7 (SIGBUS)")
+    file.chmod(0o444)
+    assert (await postmortem.explain(crash, -7)).cause == "engine_error"
+
+    file.chmod(0o644)
+    file.write_text("")
+    explained = await postmortem.explain(crash, -7)
+    assert (explained.cause, explained.path, explained.signal) == ("file_changed", str(file), 7)
+
+    file.unlink()
+    assert (await postmortem.explain(crash, -7)).error_message == f"{file} was not found: killed by signal 7 (SIGBUS)"
+    assert (await postmortem.explain(KILLED, -9)).cause == "signal"
