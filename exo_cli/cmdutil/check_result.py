@@ -9,7 +9,7 @@ OK, WARNING, FAILED = "ok", "warning", "failed"
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of a diagnostic check, as in `documents.Finding`. `remedy` is a suggested shell command."""
+    """The result of a diagnostic check, as in `documents.Finding`. It ends with the fields of a `Diagnostic`."""
 
     check: str
     status: str
@@ -17,8 +17,8 @@ class CheckResult:
     remedy: str | None = None
 
     def __post_init__(self) -> None:
-        """Move a remedy's comment to the detail, so that the remedy can be pasted into any shell."""
-        command, comment = split_hint(self.remedy or "")
-        if comment:
-            object.__setattr__(self, "remedy", command or None)
-            object.__setattr__(self, "detail", f"{self.detail} (remedy: {comment})")
+        """Move a remedy's advice to the detail, so that the remedy can be pasted into any shell."""
+        command, advice = split_hint(self.remedy or "")
+        object.__setattr__(self, "remedy", command or None)
+        if advice:
+            object.__setattr__(self, "detail", f"{self.detail} (remedy: {advice})")

@@ -43,7 +43,7 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
     yield from check_engines(facts, backends.fault, inventory.build)
     if backends.kernel_fault:
         meaning = FALLBACK_TYPES[FallbackKind.CPU_KERNELS]
-        detail = f"a model on mlx {meaning.summary}: {backends.kernel_fault}; {meaning.cost}"
+        detail = f"a model on mlx {meaning.template.cause}: {backends.kernel_fault}; {meaning.cost}"
         yield CheckResult("engine", WARNING, detail, cpu_kernels_install_command())
     nodes = _fetch_node_facts(host)
     local = [node for node in nodes if node.host and facts.host and node.host.host_id == facts.host.host_id]

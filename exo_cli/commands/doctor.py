@@ -493,17 +493,13 @@ def _tail_node_log(host: Host) -> list[str]:
 
 
 def check_node(client: Client) -> Iterator[CheckResult]:
-    """Check the connected node's version, event log, connection to the master and fault injection."""
+    """Check the connected node's version, connection to the master and fault injection."""
     item = client.call(rpc.node())["item"]
     hello = client.hello
     yield CheckResult("node", OK, f"{item['node_id']} ({item['name']}) is running, pid {hello.get('pid')}")
     if hello.get("version") != __version__:
         detail = f"node runs exo {hello.get('version')}, but the CLI is {__version__}"
         yield CheckResult("node", FAILED, detail, "exo node restart")
-    if item.get("read_only"):
-        yield CheckResult(
-            "node", FAILED, f"cannot write the event log: {item['read_only']}", f"df -h {item.get('log_dir')}"
-        )
     if item.get("phase") == "seeking":
         attempts = "; ".join(f"{address}: {reason}" for address, reason in item["peer_errors"].items())
         yield CheckResult(
@@ -558,8 +554,8 @@ def check_cluster_health(client: Client) -> Iterator[CheckResult]:
     problems = [problem for problem in summary.get("faults") or () if problem.get("what") not in reported]
     for problem in problems:
         status = FAILED if problem.get("fatal") or "kind" in problem else WARNING
-        detail = "; ".join(filter(None, (views.format_fault(problem), problem.get("advice"))))
-        yield CheckResult("cluster", status, detail, problem.get("remedy", "exo runners why"))
+        remedy = Hint(problem.get("remedy", "exo runners why"), problem.get("advice", ""))
+        yield CheckResult("cluster", status, views.format_fault(problem), remedy)
     if not problems:
         yield CheckResult("cluster", OK, "no pending operations")
 

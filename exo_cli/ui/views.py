@@ -481,7 +481,7 @@ def format_fallback(fallback: rpc.Fallback) -> str:
 
 
 def format_fault(fault: rpc.Fault) -> str:
-    """Format a health problem. The text of a condition already names its host."""
+    """Format a health problem. The text of one with a `kind` already names its host."""
     what = format_cell(fault.get("what"))
     return what if "kind" in fault else f"{format_cell(fault.get('id'))} {what}"
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from pydantic import Field
 
+from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.frozen import FrozenModel
 
@@ -46,65 +47,66 @@ class FallbackType:
     """What a kind of fallback means.
 
     Attributes:
-        summary: A predicate whose subject is the model.
-        remedy: The command for a fallback that names none, as a template of `runner` (its ID) and `model`.
+        template: Its fields are `runner` (an ID) and `model`. The cause is a predicate whose subject is the model, and
+            the remedy applies unless the fallback names another.
     """
 
-    summary: str
+    template: Diagnostic
     cost: str
-    remedy: str
 
 
 _OTHER_ENGINE = Hint.advice("a GGUF file of this model may run faster with --engine llamacpp")
 
 FALLBACK_TYPES: Final[Mapping[FallbackKind, FallbackType]] = {
     FallbackKind.GPU: FallbackType(
-        "runs without its GPU",
+        Diagnostic("runs without its GPU", Hint("exo runners restart {runner}", "after repairing the GPU driver")),
         "it is many times slower, and takes RAM that was not reserved",
-        Hint("exo runners restart {runner}", "after repairing the GPU driver"),
     ),
     FallbackKind.CPU_KERNELS: FallbackType(
-        "runs without the CPU kernels",
+        Diagnostic("runs without the CPU kernels", "exo doctor"),
         "it is several times slower, and needs more memory for its KV cache",
-        "exo doctor",
     ),
     FallbackKind.MATMUL_KERNELS: FallbackType(
-        "runs without its fastest matmul kernels", "the affected layers are several times slower", _OTHER_ENGINE
+        Diagnostic("runs without its fastest matmul kernels", _OTHER_ENGINE),
+        "the affected layers are several times slower",
     ),
     FallbackKind.BLAS: FallbackType(
-        "runs without OpenBLAS", "float32 matmuls outside the CPU kernels are about ten times slower", "exo doctor"
+        Diagnostic("runs without OpenBLAS", "exo doctor"),
+        "float32 matmuls outside the CPU kernels are about ten times slower",
     ),
     FallbackKind.GRAPH_CAPTURE: FallbackType(
-        "runs without graph capture",
+        Diagnostic("runs without graph capture", _OTHER_ENGINE),
         "every layer goes through Python, which slows decoding, and a repeated request may get another answer",
-        _OTHER_ENGINE,
     ),
     FallbackKind.BATCHING: FallbackType(
-        "serves one request at a time",
+        Diagnostic(
+            "serves one request at a time", Hint("exo place {model} --new", "each replica serves one more request")
+        ),
         "concurrent requests wait in a queue",
-        Hint("exo place {model} --new", "each replica serves one more request"),
     ),
     FallbackKind.SPECULATION: FallbackType(
-        "runs without speculative decoding",
+        Diagnostic("runs without speculative decoding", "exo runners logs {runner}"),
         "drafts give no speedup",
-        "exo runners logs {runner}",
     ),
     FallbackKind.KV_RANGE: FallbackType(
-        "has clamped keys or values",
+        Diagnostic(
+            "has clamped keys or values", Hint("exo node restart --cpu-dtype stored", "keeps the KV cache in float32")
+        ),
         "its answers may be wrong",
-        Hint("exo node restart --cpu-dtype stored", "keeps the KV cache in float32"),
     ),
     FallbackKind.SAVED_PREFIXES: FallbackType(
-        "does not save its prefix cache", "prompts are prefilled again after a restart", "exo runners logs {runner}"
+        Diagnostic("does not save its prefix cache", "exo runners logs {runner}"),
+        "prompts are prefilled again after a restart",
     ),
     FallbackKind.ALL_REDUCE: FallbackType(
-        "runs without the native all-reduce",
+        Diagnostic("runs without the native all-reduce", "exo runners restart {runner}"),
         "the ranks take longer to sum each layer's results",
-        "exo runners restart {runner}",
     ),
     FallbackKind.TENSOR_CACHE: FallbackType(
-        "does not keep all of its weights on disk",
+        Diagnostic(
+            "does not keep all of its weights on disk",
+            Hint.advice("free disk space on its node, or make its cache directory writable"),
+        ),
         "its next load must receive them over the network again",
-        Hint.advice("free disk space on its node, or make its cache directory writable"),
     ),
 }

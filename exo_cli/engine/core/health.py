@@ -12,6 +12,8 @@ from typing import Final
 
 from pydantic import Field
 
+from exo_cli.engine.core.diagnostics import Diagnostic
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
@@ -82,109 +84,112 @@ class Impact(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ConditionType:
-    """What a kind of condition means. The texts are templates of `host`, `node` (its ID), `peer` and `subject`.
+    """What a kind of condition means.
 
     Attributes:
-        summary: A clause that names the host and the cause.
-        advice: What a person has to do before, or by, running `command`.
-        command: The arguments of the `exo` command that repairs the condition or confirms its repair.
+        template: Its fields are `host`, `node` (the host's ID), `peer` and `subject`.
         needs_action: Whether the condition lasts until someone intervenes.
     """
 
     impact: Impact
-    summary: str
-    advice: str
-    command: tuple[str, ...] = ("status", "--wait", "2m")
+    template: Diagnostic
     needs_action: bool = True
 
+
+_CONFIRM = "exo status --wait 2m"
 
 CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
     ConditionKind.LOG_UNWRITABLE: ConditionType(
         Impact.DISABLE,
-        "{host} cannot write its event log",
-        "free or repair the data disk of {host}; its node then rejoins by itself",
+        Diagnostic(
+            "{host} cannot write its event log",
+            Hint(_CONFIRM, "free or repair the data disk of {host}; its node then rejoins by itself"),
+        ),
     ),
     ConditionKind.LOG_LAGGING: ConditionType(
         Impact.DISABLE,
-        "{host} has stopped applying the event log",
-        "check the disk of {host} and its link to the master",
-        ("doctor", "network"),
+        Diagnostic(
+            "{host} has stopped applying the event log",
+            Hint("exo doctor network", "check the disk of {host} and its link to the master"),
+        ),
     ),
     ConditionKind.MEMORY_PRESSURE: ConditionType(
         Impact.AVOID,
-        "{host} is short of memory",
-        "close other programs on {host}, or delete a model",
+        Diagnostic("{host} is short of memory", Hint(_CONFIRM, "close other programs on {host}, or delete a model")),
     ),
     ConditionKind.CPU_THROTTLED: ConditionType(
         Impact.AVOID,
-        "{host} has a throttled CPU",
-        "raise the CPU quota of {host}",
+        Diagnostic("{host} has a throttled CPU", Hint(_CONFIRM, "raise the CPU quota of {host}")),
     ),
     ConditionKind.PACKAGE_CHANGED: ConditionType(
         Impact.AVOID,
-        "the exo package on {host} has changed since its node started",
-        "restart the node on {host}",
-        ("node", "restart", "{node}"),
+        Diagnostic(
+            "the exo package on {host} has changed since its node started",
+            Hint("exo node restart {node}", "restart the node on {host}"),
+        ),
     ),
     ConditionKind.VERSION_MISMATCH: ConditionType(
         Impact.NONE,
-        "{host} runs another version of exo",
-        "install the same version on {host} and the other machines, and run exo node restart on each that changed",
+        Diagnostic(
+            "{host} runs another version of exo",
+            Hint(
+                _CONFIRM,
+                "install the same version on {host} and the others, and run exo node restart on each that changed",
+            ),
+        ),
     ),
     ConditionKind.LINK_REFUSED: ConditionType(
         Impact.AVOID,
-        "{peer} cannot connect to {host}",
-        "allow incoming connections from {peer} in the firewall of {host}",
-        ("doctor", "network"),
+        Diagnostic(
+            "{peer} cannot connect to {host}",
+            Hint("exo doctor network", "allow incoming connections from {peer} in the firewall of {host}"),
+        ),
     ),
     ConditionKind.LINK_MTU: ConditionType(
         Impact.AVOID,
-        "large packets from {peer} do not reach {host}",
-        "give {peer}, {host} and every switch between them the same MTU",
-        ("doctor", "network"),
+        Diagnostic(
+            "large packets from {peer} do not reach {host}",
+            Hint("exo doctor network", "give {peer}, {host} and every switch between them the same MTU"),
+        ),
     ),
     ConditionKind.LINK_LOSSY: ConditionType(
         Impact.AVOID,
-        "the link from {peer} to {host} loses packets",
-        "check the cable or Wi-Fi between {peer} and {host}",
-        ("doctor", "network"),
+        Diagnostic(
+            "the link from {peer} to {host} loses packets",
+            Hint("exo doctor network", "check the cable or Wi-Fi between {peer} and {host}"),
+        ),
         needs_action=False,
     ),
     ConditionKind.LINK_SLOW: ConditionType(
         Impact.AVOID,
-        "the link from {peer} to {host} has become slow",
-        "check the cable or Wi-Fi between {peer} and {host}",
-        ("cluster", "topology", "--measure"),
+        Diagnostic(
+            "the link from {peer} to {host} has become slow",
+            Hint("exo cluster topology --measure", "check the cable or Wi-Fi between {peer} and {host}"),
+        ),
         needs_action=False,
     ),
     ConditionKind.RUNNER_STALLED: ConditionType(
         Impact.NONE,
-        "runner {subject} on {host} has stalled",
-        "restart the runner",
-        ("runners", "restart", "{subject}"),
+        Diagnostic(
+            "runner {subject} on {host} has stalled", Hint("exo runners restart {subject}", "restart the runner")
+        ),
         needs_action=False,
     ),
     ConditionKind.RUNNER_UNTRACKED: ConditionType(
         Impact.NONE,
-        "runner {subject} has a process on {host} but is not in the state",
-        "restart the node on {host}, which ends the process",
-        ("node", "restart", "{node}"),
+        Diagnostic(
+            "runner {subject} has a process on {host} but is not in the state",
+            Hint("exo node restart {node}", "restart the node on {host}, which ends the process"),
+        ),
     ),
     ConditionKind.RUNNER_MISSING: ConditionType(
         Impact.NONE,
-        "runner {subject} is in the state but has no process on {host}",
-        "restart the runner",
-        ("runners", "restart", "{subject}"),
+        Diagnostic(
+            "runner {subject} is in the state but has no process on {host}",
+            Hint("exo runners restart {subject}", "restart the runner"),
+        ),
     ),
 }
-
-
-@dataclass(frozen=True, slots=True)
-class Remedy:
-    """The arguments of an `exo` command, and what to do before or by running it."""
-
-    arguments: tuple[str, ...]
-    advice: str
 
 
 def impact_of(condition: Condition) -> Impact:
@@ -192,19 +197,14 @@ def impact_of(condition: Condition) -> Impact:
     return CONDITION_TYPES[condition.kind].impact
 
 
+def diagnose_condition(condition: Condition) -> Diagnostic:
+    """Return a condition's cause, with its host and evidence, and its remedy."""
+    host, peer = condition.host or condition.node_id, condition.peer_host or condition.peer_id
+    template = CONDITION_TYPES[condition.kind].template
+    diagnostic = template.fill(host=host, node=condition.node_id, peer=peer, subject=condition.subject)
+    return diagnostic.add_evidence(condition.detail)
+
+
 def describe_condition(condition: Condition) -> str:
     """Return a clause that names the host, the cause and the evidence."""
-    summary = _fill_template(CONDITION_TYPES[condition.kind].summary, condition)
-    return f"{summary}: {condition.detail}" if condition.detail else summary
-
-
-def suggest_remedy(condition: Condition) -> Remedy:
-    """Return the remedy for a condition. Its arguments are not quoted."""
-    condition_type = CONDITION_TYPES[condition.kind]
-    arguments = tuple(_fill_template(argument, condition) for argument in condition_type.command)
-    return Remedy(arguments, _fill_template(condition_type.advice, condition))
-
-
-def _fill_template(template: str, condition: Condition) -> str:
-    host, peer = condition.host or condition.node_id, condition.peer_host or condition.peer_id
-    return template.format(host=host, node=condition.node_id, peer=peer, subject=condition.subject)
+    return diagnose_condition(condition).cause

@@ -6,6 +6,7 @@ connected at the advertised address.
 
 from collections.abc import Iterable
 
+from exo_cli.engine.core.diagnostics import LINK_LOST, PORT_BLOCKED, Diagnostic
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import RING_PORTS, Edge, Endpoint, address_host, edge_key
@@ -67,13 +68,19 @@ def find_better_address(state: State, node_id: str) -> str | None:
     return next(common, None) if any(map(never_reached, sources)) else None
 
 
+def diagnose_link(edge: Edge, source: str, sink: str) -> Diagnostic:
+    """Describe an edge that is broken or has a `blocked_port`, with these names for its ends."""
+    host = address_host(edge.address)
+    if edge.blocked_port and not edge.is_broken:
+        ports = f"{RING_PORTS[0]}-{RING_PORTS[-1]}"
+        return PORT_BLOCKED.fill(peer=source, host=sink, link=host, port=edge.blocked_port, ports=ports)
+    return LINK_LOST.fill(peer=source, host=sink, link=", ".join(filter(None, (edge.interface, host))))
+
+
 def describe_blocked_port(state: State, edge: Edge) -> str:
     """Name the host, port and likely firewall of an edge with a `blocked_port`."""
     source, sink = (state.nodes[key].facts.name if key in state.nodes else key for key in (edge.source, edge.sink))
-    return (
-        f"{source} cannot connect to ring port {edge.blocked_port} of {sink} ({address_host(edge.address)}): "
-        f"a firewall on {sink} probably blocks TCP {RING_PORTS[0]}-{RING_PORTS[-1]}"
-    )
+    return diagnose_link(edge, source, sink).cause
 
 
 def describe_impairment(state: State, edge: Edge) -> str:

@@ -19,7 +19,7 @@ def report_fallback(kind: FallbackKind, cause: str, remedy: str = "") -> None:
     with _lock:
         if kind not in _fallbacks:
             _fallbacks[kind] = Fallback(kind=kind, cause=cause[:MAX_CAUSE_CHARS], remedy=remedy)
-            log_note(f"the model {FALLBACK_TYPES[kind].summary}", cause)
+            log_note(f"the model {FALLBACK_TYPES[kind].template.cause}", cause)
 
 
 def clear_fallback(kind: FallbackKind) -> None:

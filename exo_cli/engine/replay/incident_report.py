@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterator
 
 from exo_cli.engine.core.desired_state import describe_pending_reason
+from exo_cli.engine.core.hints import split_hint
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay import reports
@@ -54,6 +55,7 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
     is_loop = incident.kind == "runner_crashed" and pattern.count >= CRASH_LOOP_FAILURES
     is_recurring = pattern.count >= CRASH_LOOP_FAILURES or bool(incident.occurrences)
     remedy = choose_remedy(incident, fold, names, is_recurring=is_recurring) if fold.timed else None
+    command, advice = split_hint(remedy or "")
     return {
         "kind": "crash_loop" if is_loop else _name_kind(incident),
         "root_cause": incident.root_cause,
@@ -79,8 +81,8 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
         "consequences": _describe_consequences(incident, names),
         "effect": names.substitute("; ".join(_iter_effects(incident, fold))) or "no model was affected",
         "next": f"{REPLAY_COMMAND} {shlex.join(_suggest_query(incident, fold, names))}",
-        "remedy": shlex.join(["exo", *remedy.arguments]) if remedy else None,
-        "advice": " ".join(names.substitute(remedy.advice).split()) if remedy and remedy.advice else None,
+        "remedy": command or None,
+        "advice": " ".join(names.substitute(advice).split()) or None,
     }
 
 

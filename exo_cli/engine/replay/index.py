@@ -32,7 +32,7 @@ from exo_cli.engine.log.reader import ScannedLine, ScanPosition
 from exo_cli.engine.replay.source import LogSource, SkipPolicy
 
 # Increment whenever the stored content changes: fold metadata, rendered text or invariant rules.
-VERSION = 10
+VERSION = 11
 BLOCK_ROWS = 256
 MAX_SIDECARS = 8
 _RECORD_MAX = (1 << 63) - 1  # SQLite's largest integer

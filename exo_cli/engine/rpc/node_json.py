@@ -1,16 +1,16 @@
 """JSON views of nodes and cluster health, as seen by the local node. Scripts depend on their keys."""
 
 import os
-import shlex
 from collections import Counter
 from collections.abc import Iterator
 
 import trio
 
 from exo_cli import __version__
+from exo_cli.engine.core.diagnostics import NODE_LOST, Diagnostic
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, describe_condition, suggest_remedy
+from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, diagnose_condition
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.placement.device_budgets import device_items
 from exo_cli.engine.core.protocol import rpc
@@ -203,17 +203,16 @@ def _active_download_items(node: RpcContext) -> list[rpc.Download]:
     ]
 
 
+def _diagnosed_item(kind: str, node_id: str, host: str, diagnostic: Diagnostic) -> rpc.Fault:
+    """Describe the fault of a host, under the kind that its incident has in replay."""
+    item = _problem_item(node_id, diagnostic.cause)
+    return {**item, "kind": kind, "host": host, "remedy": diagnostic.command, "advice": diagnostic.advice}
+
+
 def _condition_item(condition: Condition) -> rpc.Fault:
-    remedy = suggest_remedy(condition)
-    item: rpc.Fault = {
-        "id": condition.node_id,
-        "what": describe_condition(condition),
-        "fatal": CONDITION_TYPES[condition.kind].needs_action,
-        "kind": condition.kind.value,
-        "host": condition.host or condition.node_id,
-        "remedy": shlex.join(["exo", *remedy.arguments]),
-        "advice": remedy.advice,
-    }
+    host = condition.host or condition.node_id
+    item = _diagnosed_item(condition.kind.value, condition.node_id, host, diagnose_condition(condition))
+    item["fatal"] = CONDITION_TYPES[condition.kind].needs_action
     return {**item, "peer_id": condition.peer_id} if condition.peer_id else item
 
 
@@ -239,7 +238,7 @@ def _node_problems(
         # A node that boots alone and takes over has no heartbeats from its peers, but does not suspect them yet.
         is_alive = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
         if member["state"] == "suspect" or (node.replica.is_master and not is_alive):
-            yield _problem_item(member_id, f"({member['name']}) is not responding")
+            yield _diagnosed_item("node_lost", member_id, member["name"], NODE_LOST.fill(host=member["name"]))
 
 
 def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:

@@ -12,8 +12,8 @@ from exo_cli.engine.core.health import (
     ConditionKind,
     Impact,
     describe_condition,
+    diagnose_condition,
     impact_of,
-    suggest_remedy,
 )
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.instance import Instance
@@ -97,5 +97,5 @@ def require_enabled(node: RpcContext) -> None:
     if disabling := [condition for condition in own if impact_of(condition) is Impact.DISABLE]:
         is_lagging = disabling[0].kind is ConditionKind.LOG_LAGGING  # A bad link then explains it.
         causes = [*(condition for condition in own if is_lagging and condition.kind in LINK_KINDS), disabling[0]]
-        hint = Hint("exo status --check", f"first {suggest_remedy(causes[0]).advice}")
+        hint = Hint("exo status --check", f"first {diagnose_condition(causes[0]).advice}")
         raise UnavailableError("; ".join(map(describe_condition, causes)), hint, code="node_impaired")

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.topology import RdmaFacts, RdmaPort
 
@@ -19,24 +20,17 @@ _LIST_PORTS = "system_profiler SPThunderboltDataType"
 _TOOL_ENVIRONMENT = {"PATH": "/usr/bin:/bin:/usr/sbin:/sbin", "LC_ALL": "C"}
 
 
-class RdmaProblem(NamedTuple):
-    """Why the machine or one of its cables cannot use RDMA, and a command that helps."""
-
-    detail: str
-    remedy: str | None = None
-
-
 @dataclass(frozen=True, slots=True)
 class RdmaStatus:
     """The usable ports, and the problems of the others."""
 
     os_version: str
     ports: tuple[RdmaPort, ...] = ()
-    problems: tuple[RdmaProblem, ...] = ()
+    problems: tuple[Diagnostic, ...] = ()
 
     @property
     def facts(self) -> RdmaFacts:
-        problem = self.problems[0].detail[:256] if self.problems else None
+        problem = self.problems[0].cause[:256] if self.problems else None
         return RdmaFacts(os_version=self.os_version, ports=self.ports, problem=problem)
 
 
@@ -66,22 +60,22 @@ def detect_rdma(*, has_jaccl: bool, address: str = "", run: Callable[[str], str]
     """Inspect this machine. `has_jaccl` describes its MLX build, and `address` is the node's advertised one."""
     os_version = platform.mac_ver()[0]
     if tuple(map(int, re.findall("[0-9]+", os_version))) < MIN_MACOS:
-        problem = RdmaProblem("RDMA requires macOS 26.2 or newer")
+        problem = Diagnostic("RDMA requires macOS 26.2 or newer")
     elif "enabled" not in run("rdma_ctl status").lower():
-        problem = RdmaProblem("RDMA is disabled", Hint("rdma_ctl enable", "in macOS Recovery"))
+        problem = Diagnostic("RDMA is disabled", Hint("rdma_ctl enable", "in macOS Recovery"))
     elif not has_jaccl:
-        problem = RdmaProblem("MLX lacks the jaccl backend; reinstall exo on this version of macOS")
+        problem = Diagnostic("MLX lacks the jaccl backend; reinstall exo on this version of macOS")
     elif address.startswith("["):
-        problem = RdmaProblem("the RDMA coordinator requires an IPv4 address; set one with --advertise")
+        problem = Diagnostic("the RDMA coordinator requires an IPv4 address; set one with --advertise")
     elif results := list(_check_cables(run)):
         ports = tuple(result for result in results if isinstance(result, RdmaPort))
-        return RdmaStatus(os_version, ports, tuple(result for result in results if isinstance(result, RdmaProblem)))
+        return RdmaStatus(os_version, ports, tuple(result for result in results if isinstance(result, Diagnostic)))
     else:
-        problem = RdmaProblem("no Thunderbolt cable leads to another Mac", _LIST_PORTS)
+        problem = Diagnostic("no Thunderbolt cable leads to another Mac", _LIST_PORTS)
     return RdmaStatus(os_version, problems=(problem,))
 
 
-def _check_cables(run: Callable[[str], str]) -> Iterator[RdmaPort | RdmaProblem]:
+def _check_cables(run: Callable[[str], str]) -> Iterator[RdmaPort | Diagnostic]:
     hardware_ports, devices = run("networksetup -listallhardwareports"), run("ibv_devices").split()
     interfaces = dict(re.findall(r"Hardware Port: Thunderbolt (\d+)\s+Device: (\w{1,16})", hardware_ports))
     configs: dict[str, str] = dict(re.findall(r"(?m)^(\w+):(.*(?:\n[ \t].*)*)", run("ifconfig -a")))
@@ -94,13 +88,13 @@ def _check_cables(run: Callable[[str], str]) -> Iterator[RdmaPort | RdmaProblem]
     for cable in sorted(_parse_cables(run(f"{_LIST_PORTS} -json")), key=lambda cable: cable.receptacle):
         interface, port = interfaces.get(cable.receptacle), f"Thunderbolt port {cable.receptacle}"
         if cable.gigabits is not None and cable.gigabits < _THUNDERBOLT_5_GIGABITS:
-            yield RdmaProblem(f"{port} runs at {cable.gigabits} Gb/s; RDMA requires Thunderbolt 5", _LIST_PORTS)
+            yield Diagnostic(f"{port} runs at {cable.gigabits} Gb/s; RDMA requires Thunderbolt 5", _LIST_PORTS)
         elif interface is None or f"rdma_{interface}" not in devices:
-            yield RdmaProblem(f"{port} has no RDMA device", "ibv_devices")
+            yield Diagnostic(f"{port} has no RDMA device", "ibv_devices")
         elif interface in bridges:
-            yield RdmaProblem(f"{port} is part of Thunderbolt Bridge", f"sudo ifconfig {bridges[interface]} down")
+            yield Diagnostic(f"{port} is part of Thunderbolt Bridge", f"sudo ifconfig {bridges[interface]} down")
         elif not re.search(r"\sinet \d", configs.get(interface, "")):
-            yield RdmaProblem(f"{port} has no IPv4 address", f"sudo ipconfig set {interface} DHCP")
+            yield Diagnostic(f"{port} has no IPv4 address", f"sudo ipconfig set {interface} DHCP")
         else:
             yield RdmaPort(device=f"rdma_{interface}", uuid=cable.uuid[:64], peer_uuid=cable.peer_uuid[:64])
 

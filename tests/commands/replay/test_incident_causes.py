@@ -3,13 +3,12 @@
 A number among the events of a log is a pause in seconds.
 """
 
-import shlex
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from exo_cli.engine.core import events
-from exo_cli.engine.core.health import Condition, ConditionKind, suggest_remedy
+from exo_cli.engine.core.health import Condition, ConditionKind, diagnose_condition
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import MAX_INCIDENTS, IncidentTracker
 from exo_cli.engine.replay.incident_report import describe_incidents
@@ -228,7 +227,7 @@ def test_every_condition_is_an_incident_with_its_remedy(kind):
     [incident] = replay(*SERVING, event)
     assert (incident["kind"], incident["host"], incident["models"]) == (kind, HOSTS["n-b"], ["qwen3-4b"])
     assert incident["cause"].endswith(": evidence")
-    assert shlex.split(incident["remedy"], comments=True) == ["exo", *suggest_remedy(event.condition).arguments]
+    assert incident["remedy"] == diagnose_condition(event.condition).command
     assert "n-b" not in incident["cause"] + incident["advice"]
     [incident] = replay(*SERVING, event, 7, cleared(event))
     assert (incident["status"], incident["recovery_seconds"], incident["remedy"]) == (RECOVERED, 7, None)

@@ -153,7 +153,7 @@ SCENARIOS = {
     "firewall": (
         [*CLUSTER, link(blocked_port=7110), place(), RESET],
         "port blocked: laptop.local (qwen3-4b)  [ongoing]",
-        "advice: first open the ring ports on laptop.local\n  remedy: exo cluster topology --measure\n",
+        "advice: open TCP 7110-7129 in the firewall of laptop.local\n  remedy: exo cluster topology --measure\n",
     ),
     "memory shortfall": (
         [*SERVING, *LOSS, join("n-b", 2), BLOCKED],

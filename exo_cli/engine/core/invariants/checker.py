@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple, get_args
 
+from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.events import (
     ConditionCleared,
     ConditionRaised,
@@ -346,9 +347,9 @@ class InvariantChecker:
             self._traces.mark_removed(removed, index)
 
     def _report_safety_violation(self, violation: SafetyViolation, index: int) -> None:
-        kind, entity, reason, remedy, inspect_command = violation
+        kind, entity, diagnostic = violation
         trace = self._traces.get_trace(entity)
-        self.findings.add(Finding(kind, entity[1], index, reason, remedy, index, trace, inspect_command))
+        self.findings.add(Finding.from_diagnostic((kind, entity[1]), diagnostic, index, index, trace))
 
     def advance_time(self, state: State, at: datetime) -> None:
         """Advance the clock to `at` and report violations whose deadline has passed."""
@@ -386,11 +387,9 @@ class InvariantChecker:
         context = ViolationContext(
             state, violation.id, violation.event, violation.since_index, self._traces.get_removal_index
         )
-        why = rule.explain(context)
         remedy = rule.remedy(context) if callable(rule.remedy) else rule.remedy.replace("{id}", quote(context.id))
-        self.findings.add(
-            Finding(rule.kind, violation.id, violation.since_index, why, remedy, look=rule.inspect_command)
-        )
+        diagnostic = Diagnostic(rule.explain(context), remedy)
+        self.findings.add(Finding.from_diagnostic(violation.key, diagnostic, violation.since_index))
 
     def _recheck_stale_runner(self, state: State, event: RunnerStatusUpdated) -> None:
         """Report a stale runner unless its next status is RunnerShuttingDown (logs without timestamps only)."""
@@ -421,7 +420,9 @@ class InvariantChecker:
             why = explain_ghost_node_facts(
                 ViolationContext(state, node_id, event, index, self._traces.get_removal_index)
             )
-            self.findings.add(Finding(_GHOST_NODE, node_id, index, why, RESTART_NODE_REMEDY, look="exo node list"))
+            self.findings.add(
+                Finding.from_diagnostic((_GHOST_NODE, node_id), Diagnostic(why, RESTART_NODE_REMEDY), index)
+            )
 
     def _resolve_ghost_node(self, node_id: str, index: int) -> None:
         self._unjoined_nodes.discard(node_id)

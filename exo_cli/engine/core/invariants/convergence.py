@@ -4,7 +4,6 @@ Explanations describe what happened, because a finding may be resolved by the ti
 own start index, which is displayed next to them.
 """
 
-import shlex
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
@@ -26,10 +25,12 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
-from exo_cli.engine.core.health import Condition, ConditionKind, describe_condition, suggest_remedy
+from exo_cli.engine.core.health import Condition, ConditionKind, describe_condition, diagnose_condition
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.invariants.findings import Key
+from exo_cli.engine.core.invariants.safety import ORPHAN_TASK_REMEDY
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
 from exo_cli.engine.core.state import Runner, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES
@@ -246,7 +247,6 @@ class ConvergenceRule(NamedTuple):
     explain: Callable[[ViolationContext], str]
     remedy: str | Callable[[ViolationContext], str]
     is_immediate: Callable[[State, Event], bool] = lambda _state, _event: False
-    inspect_command: str | None = None
     report_at_end: bool = True
 
 
@@ -398,7 +398,7 @@ def _build_process_rule(kind: str, condition_kind: ConditionKind) -> Convergence
         return (event.condition.subject,) if event.condition.kind is condition_kind else ()
 
     def format_remedy(context: ViolationContext) -> str:
-        return shlex.join(["exo", *suggest_remedy(find_conditions(context.state)[context.id]).arguments])
+        return diagnose_condition(find_conditions(context.state)[context.id]).command
 
     return ConvergenceRule(
         kind=kind,
@@ -412,7 +412,7 @@ def _build_process_rule(kind: str, condition_kind: ConditionKind) -> Convergence
     )
 
 
-RESTART_NODE_REMEDY = "restart that node: its stale state is removed when it leaves"
+RESTART_NODE_REMEDY = Hint("exo node list", "restart that node: its stale state is removed when it leaves")
 
 CONVERGENCE_RULES = (
     ConvergenceRule(
@@ -450,8 +450,7 @@ CONVERGENCE_RULES = (
         holds=_can_task_progress,
         is_immediate=_is_task_for_unknown_instance,
         explain=explain_orphan_task,
-        remedy="restart every node: orphaned tasks are closed on startup",
-        inspect_command="exo node list",
+        remedy=ORPHAN_TASK_REMEDY,
     ),
     ConvergenceRule(
         kind="ghost_download",
@@ -466,7 +465,6 @@ CONVERGENCE_RULES = (
         holds=_download_has_node,
         explain=explain_ghost_download,
         remedy=RESTART_NODE_REMEDY,
-        inspect_command="exo node list",
     ),
     ConvergenceRule(
         kind="ghost_node",
@@ -482,7 +480,6 @@ CONVERGENCE_RULES = (
         holds=_is_member_or_has_no_edges,
         explain=explain_ghost_node_edges,
         remedy=RESTART_NODE_REMEDY,
-        inspect_command="exo node list",
     ),
     _build_process_rule("untracked_runner", ConditionKind.RUNNER_UNTRACKED),
     _build_process_rule("missing_runner", ConditionKind.RUNNER_MISSING),

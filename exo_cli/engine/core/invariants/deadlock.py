@@ -6,6 +6,7 @@ The check runs only at the current end of the log, because most earlier waits ar
 from collections.abc import Iterator
 from datetime import datetime
 
+from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.invariants.checker import CONVERGENCE_TIMEOUT
@@ -38,8 +39,9 @@ def _find_deadlocks(state: State, at: datetime | None, *, timed: bool) -> Iterat
         if is_stuck(state, instance, at, upstream=not timed):
             since_index = max((runner.since_index for runner in runners), default=state.index)
             remedy = f"exo runners restart {quote(instance.instance_id)}"
-            why = _explain_deadlock(state, instance, at, timed)
-            yield Finding(NO_PROGRESS, instance.instance_id, since_index, why, remedy, events=[since_index])
+            diagnostic = Diagnostic(_explain_deadlock(state, instance, at, timed), remedy)
+            key = NO_PROGRESS, instance.instance_id
+            yield Finding.from_diagnostic(key, diagnostic, since_index, events=[since_index])
 
 
 def _explain_deadlock(state: State, instance: Instance, at: datetime | None, timed: bool) -> str:

@@ -1,8 +1,11 @@
 """Reported invariant violations, collected in memory that does not grow with the log."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TypedDict
+from typing import Self, TypedDict
+
+from exo_cli.engine.core.diagnostics import Diagnostic
+from exo_cli.engine.core.hints import split_hint
 
 MAX_RESOLVED_FINDINGS = 1000
 # The entity ID of findings about the log itself.
@@ -61,6 +64,14 @@ class Finding:
     events: list[int] = field(default_factory=list[int])
     look: str | None = None
 
+    @classmethod
+    def from_diagnostic(
+        cls, key: Key, diagnostic: Diagnostic, index: int, until_index: int | None = None, events: Iterable[int] = ()
+    ) -> Self:
+        """Build the finding of a kind and entity ID that begins at `index`."""
+        remedy, look = split_remedy(diagnostic.remedy)
+        return cls(*key, index, diagnostic.cause, remedy, until_index, list(events), look)
+
     def is_active_at(self, index: int) -> bool:
         """Return whether the violation is active after the record at `index`."""
         until = get_exclusive_end(self.since_index, self.until_index)
@@ -77,6 +88,12 @@ class Finding:
             "remedy": self.remedy,
             "look": self.look,
         }
+
+
+def split_remedy(hint: str) -> tuple[str, str | None]:
+    """Return a finding's `remedy` and `look`: a lone command, or advice and the command that goes with it."""
+    command, advice = split_hint(hint)
+    return (advice, command or None) if advice else (command, None)
 
 
 def get_exclusive_end(since_index: int, until_index: int | None) -> int | None:

@@ -3,8 +3,9 @@
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
+from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.events import InstanceCreated, Record, RunnerStatusUpdated, TaskStatusUpdated
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, Finding, Key
 from exo_cli.engine.core.invariants.overcommitment import explain_overcommitment
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, is_valid_transition
@@ -17,12 +18,11 @@ class SafetyViolation(NamedTuple):
 
     kind: str
     entity: Key
-    reason: str
-    remedy: str
-    inspect_command: str | None = None
+    diagnostic: Diagnostic
 
 
-_OTHER_LOG_REMEDY = "replay another node's log: its copy may be intact"
+ORPHAN_TASK_REMEDY = Hint("exo node list", "restart every node: orphaned tasks are closed on startup")
+_OTHER_LOG_REMEDY = Hint("exo node list", "replay another node's log: its copy may be intact")
 
 
 def _check_runner_transition(state: State, event: RunnerStatusUpdated) -> SafetyViolation | None:
@@ -42,7 +42,8 @@ def _check_runner_transition(state: State, event: RunnerStatusUpdated) -> Safety
     else:
         reason = f"{new_status} of attempt {event.attempt} came after {old_status} of attempt {runner.attempt}"
         kind = "attempt_regression"
-    return SafetyViolation(kind, ("runner", event.runner_id), reason, f"exo runners restart {quote(event.runner_id)}")
+    diagnostic = Diagnostic(reason, f"exo runners restart {quote(event.runner_id)}")
+    return SafetyViolation(kind, ("runner", event.runner_id), diagnostic)
 
 
 def _check_task_transition(state: State, event: TaskStatusUpdated) -> SafetyViolation | None:
@@ -50,8 +51,7 @@ def _check_task_transition(state: State, event: TaskStatusUpdated) -> SafetyViol
     if task is None or task.task_status in ACTIVE_TASK_STATUSES or event.task_status not in ACTIVE_TASK_STATUSES:
         return None
     reason = f"{event.task_status} cannot follow {task.task_status}"
-    remedy = "restart every node: orphaned tasks are closed on startup"
-    return SafetyViolation("illegal_transition", ("task", event.task_id), reason, remedy, "exo node list")
+    return SafetyViolation("illegal_transition", ("task", event.task_id), Diagnostic(reason, ORPHAN_TASK_REMEDY))
 
 
 def _check_new_instance(state: State, event: InstanceCreated) -> SafetyViolation | None:
@@ -59,9 +59,9 @@ def _check_new_instance(state: State, event: InstanceCreated) -> SafetyViolation
     entity, remedy = ("instance", instance_id), f"exo delete {quote(instance_id)}"
     if instance_id in state.instances:
         reason = f"instance {instance_id} was created but already existed"
-        return SafetyViolation("overwritten_instance", entity, reason, remedy)
+        return SafetyViolation("overwritten_instance", entity, Diagnostic(reason, remedy))
     if excess := explain_overcommitment(state, event.instance):
-        return SafetyViolation("overcommitted_pool", entity, excess, remedy)
+        return SafetyViolation("overcommitted_pool", entity, Diagnostic(excess, remedy))
     return None
 
 
@@ -80,7 +80,7 @@ def check_record_order(state: State, record: Record) -> list[Finding]:
         findings.append(make_gap_finding(record.index, state.index, f"record {record.index} appears"))
     if record.term < state.term:
         reason = f"record {record.index} has term {record.term}, after term {state.term}"
-        findings.append(make_log_finding("term_regression", record.index, reason, _OTHER_LOG_REMEDY, "exo node list"))
+        findings.append(make_log_finding("term_regression", record.index, Diagnostic(reason, _OTHER_LOG_REMEDY)))
     return findings
 
 
@@ -94,9 +94,9 @@ def make_gap_finding(index: int, last_index: int, description: str) -> Finding:
         reason = (
             f"{description} after record {last_index}: {missing} missing" if last_index >= 0 else f"{missing} missing"
         )
-    return make_log_finding("index_gap", index, reason, _OTHER_LOG_REMEDY, "exo node list")
+    return make_log_finding("index_gap", index, Diagnostic(reason, _OTHER_LOG_REMEDY))
 
 
-def make_log_finding(kind: str, index: int, reason: str, remedy: str, inspect_command: str | None = None) -> Finding:
+def make_log_finding(kind: str, index: int, diagnostic: Diagnostic) -> Finding:
     """Build a finding about the log itself at a single index."""
-    return Finding(kind, LOG_ENTITY_ID, index, reason, remedy, until_index=index, events=[index], look=inspect_command)
+    return Finding.from_diagnostic((kind, LOG_ENTITY_ID), diagnostic, index, until_index=index, events=[index])

@@ -1,7 +1,7 @@
 """The JSON view of runners' fallbacks."""
 
 from exo_cli.engine.core.fallbacks import FALLBACK_TYPES
-from exo_cli.engine.core.hints import Hint, quote, split_hint
+from exo_cli.engine.core.hints import Hint, split_hint
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import get_fallbacks
@@ -15,12 +15,13 @@ def fallback_items(state: State, instance: Instance, shard: Shard) -> list[rpc.F
     model = instance.served_card.model_id
     for fallback in get_fallbacks(runner.status) if runner else ():
         meaning = FALLBACK_TYPES[fallback.kind]
-        remedy = fallback.remedy or meaning.remedy.format(runner=shard.runner_id, model=quote(model))
+        diagnostic = meaning.template.fill(runner=shard.runner_id, model=model)
+        remedy = fallback.remedy or diagnostic.remedy
         items.append(
             {
                 "kind": fallback.kind.value,
                 "runner_id": shard.runner_id,
-                "message": f"{model} on {host} {meaning.summary}",
+                "message": f"{model} on {host} {diagnostic.cause}",
                 "cause": fallback.cause,
                 "cost": meaning.cost,
                 "remedy": Hint(remedy, f"on {host}") if len(state.nodes) > 1 and split_hint(remedy)[0] else remedy,

@@ -6,7 +6,9 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any, cast
 
+from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.events import Event, Record, RunnerStatusUpdated
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.invariants.checker import InvariantChecker
 from exo_cli.engine.core.invariants.deadlock import check_deadlocks
 from exo_cli.engine.core.invariants.findings import (
@@ -14,6 +16,7 @@ from exo_cli.engine.core.invariants.findings import (
     Finding,
     FindingJson,
     Findings,
+    split_remedy,
 )
 from exo_cli.engine.core.invariants.safety import check_record_order, make_gap_finding, make_log_finding
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
@@ -103,9 +106,8 @@ class LogFold:
         if unknown:
             self.state.index += 1
             message = f"record {self.state.index} has an unknown event type"
-            self.findings.add(
-                make_log_finding("unknown_event", self.state.index, message, "upgrade exo", "exo --version")
-            )
+            diagnostic = Diagnostic(message, Hint("exo --version", "upgrade exo"))
+            self.findings.add(make_log_finding("unknown_event", self.state.index, diagnostic))
 
     def record_torn_tail(self, path: str, offset: int, n_bytes: int) -> None:
         """Record that the log ends with an incomplete write of `n_bytes` at `offset`."""
@@ -166,8 +168,8 @@ class LogFold:
 
     def _serialize_finding(self, finding: Finding) -> FindingJson:
         if not self.timed and finding.id != LOG_ENTITY_ID:
-            remedy, inspect_command = self._translator.suggest_remedy(finding.kind, finding.id)
-            finding = replace(finding, remedy=remedy, look=inspect_command)
+            remedy, look = split_remedy(self._translator.suggest_remedy(finding.kind, finding.id))
+            finding = replace(finding, remedy=remedy, look=look)
         return finding.to_dict()
 
     def _apply_record(self, record: Record) -> None:
@@ -285,8 +287,8 @@ class LogFold:
             return
         self.diverged = True
         message = f"state hash mismatch at record {index}: computed {computed}, recorded {recorded}"
-        remedy = f"replay with version {version!a}" if version else "replay with the version that wrote the log"
-        self.findings.add(make_log_finding("diverged", index, message, remedy, "exo --version"))
+        advice = f"replay with version {version!a}" if version else "replay with the version that wrote the log"
+        self.findings.add(make_log_finding("diverged", index, Diagnostic(message, Hint("exo --version", advice))))
 
     def _count_skipped(self, name: str) -> None:
         self._skipped[name] = self._skipped.get(name, 0) + 1

@@ -9,8 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 
+from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.events import DownloadKind, Event, NodeDownloadProgress, RunnerStatusUpdated
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.invariants.findings import UNREPORTED, Finding
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.reports import ComparedLog, ComparedRecord, RecordDifference
@@ -209,11 +210,9 @@ class UnreportedFailures:
             key = (failure.id, failure.attempt)
             if key not in self._reported:
                 self._reported.add(key)
-                remedy, inspect_command = _suggest_remedy(failure, state)
-                why = self._explain_failure(failure, key)
-                yield Finding(
-                    UNREPORTED, failure.id, failure.index, why, remedy, events=[failure.index], look=inspect_command
-                )
+                diagnostic = Diagnostic(self._explain_failure(failure, key), _suggest_remedy(failure, state))
+                index = failure.index
+                yield Finding.from_diagnostic((UNREPORTED, failure.id), diagnostic, index, events=[index])
 
     def _explain_failure(self, failure: JournalFailure, key: tuple[str, int | None]) -> str:
         attempt = "" if failure.attempt is None else f" (attempt {failure.attempt})"
@@ -237,10 +236,9 @@ def _get_failure_key(event: Event | None) -> tuple[str, int | None] | None:
             return None
 
 
-def _suggest_remedy(failure: JournalFailure, state: State) -> tuple[str, str | None]:
-    """Return the remedy for a failure and an optional command to inspect it."""
+def _suggest_remedy(failure: JournalFailure, state: State) -> str:
     if failure.instance_id in state.instances:
-        return f"exo runners restart {quote(failure.instance_id)}", None
+        return f"exo runners restart {quote(failure.instance_id)}"
     if failure.id in state.runners:
-        return f"exo runners forget {quote(failure.id)}", None
-    return "no action needed: it and its instance no longer exist", "exo runners"
+        return f"exo runners forget {quote(failure.id)}"
+    return Hint("exo runners", "no action needed: it and its instance no longer exist")

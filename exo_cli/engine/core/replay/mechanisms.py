@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
-from exo_cli.engine.core.health import CONDITION_TYPES, Condition, ConditionKind, Impact, impact_of
+from exo_cli.engine.core.health import CONDITION_TYPES, Condition, ConditionKind, Impact, diagnose_condition, impact_of
 from exo_cli.engine.core.replay.incidents import HOST_KINDS, RUNNER_KINDS, Incident, InstanceInfo, Position
 from exo_cli.engine.core.replay.incidents.conditions import bears_on
 
@@ -152,7 +152,7 @@ def _explains_fault(cause: Incident, condition: Condition, fault: Incident, inst
     is_on_host = fault.node_id == cause.node_id
     if fault.kind in {"node_stopped", "node_restarted"} and fault.node_id in {cause.node_id, cause.peer_id}:
         is_later = fault.detected.index > cause.detected.index
-        is_remedy = is_on_host and is_later and CONDITION_TYPES[condition.kind].command[:2] == ("node", "restart")
+        is_remedy = is_on_host and is_later and diagnose_condition(condition).command.startswith("exo node restart")
         # The node was started again, but the condition kept it out.
         is_kept_out = not is_later and (fault.cleared is None or fault.cleared.index > cause.detected.index)
         return is_remedy or (is_kept_out and CONDITION_TYPES[condition.kind].needs_action)

@@ -32,9 +32,9 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
-from exo_cli.engine.core.health import Condition
+from exo_cli.engine.core.health import CONDITION_TYPES, Condition, ConditionKind
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
+from exo_cli.engine.core.links import diagnose_link, find_blocked_hop
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, TaskStatus, TextEmbedding, TextGeneration
@@ -81,6 +81,7 @@ class Signal(NamedTuple):
 
     Attributes:
         detail: An error message, a reason, or a node's name.
+        remedy: The `Hint` that cures a fault whose cause is in `detail`.
         peer_id: The node at the other end of a connection, or the new master.
         endpoints: All hosts that a node listens on, if known. `addresses` has the advertised one.
         path: The location of a local model.
@@ -118,6 +119,7 @@ class Signal(NamedTuple):
     files: tuple[str, ...] = ()
     conditions: tuple[str, ...] = ()
     is_client: bool = False
+    remedy: str = ""
 
 
 SignalSink = Callable[[Signal, int, datetime | None], None]
@@ -197,7 +199,7 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
     message, node_id = status.error_message or "", state.node_of_runner(runner_id) or ""
     is_network = status.is_network_error or bool(_FORMAT_1_NETWORK_ERROR.search(message))
     if is_network and (edge := find_blocked_hop(state, instance)) is not None:
-        return _make_link_signal(state, "port_blocked", edge, (instance.instance_id,))
+        return _make_link_signal("port_blocked", edge, (instance.instance_id,))
     hosts = {str(rank): host for rank, host in enumerate(instance.node_ids)}
     named = [hosts[rank] for rank in _RANK.findall(message) if rank in hosts]
     peers = [host for host in (*named, *(instance.node_ids if len(hosts) == 2 else ())) if host != node_id]
@@ -221,11 +223,9 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
     )
 
 
-def _make_link_signal(state: State, kind: SignalKind, edge: Edge, instance_ids: tuple[str, ...] = ()) -> Signal:
-    link = ", ".join(filter(None, (edge.interface, address_host(edge.address))))
-    detail = f"the link from {edge.source} to {edge.sink} ({link}) went down"
-    detail = describe_blocked_port(state, edge) if kind == "port_blocked" else detail
-    signal = Signal(kind, edge.sink, detail=detail, peer_id=edge.source, addresses=(edge.address,))
+def _make_link_signal(kind: SignalKind, edge: Edge, instance_ids: tuple[str, ...] = ()) -> Signal:
+    cause, remedy = diagnose_link(edge.model_copy(update={"is_broken": kind == "link_lost"}), edge.source, edge.sink)
+    signal = Signal(kind, edge.sink, detail=cause, remedy=remedy, peer_id=edge.source, addresses=(edge.address,))
     return signal._replace(instance_ids=instance_ids)
 
 
@@ -330,20 +330,21 @@ def _on_node_info(state: State, event: NodeGatheredInfo) -> Signal | None:
 
 
 def _on_node_refused(_state: State, event: NodeRefused) -> Signal:
-    versions = f"peer protocol {event.protocol}, not {event.own_protocol}"
-    return Signal("node_refused", event.node_id, detail=f"it runs another version of exo ({versions})")
+    diagnostic = CONDITION_TYPES[ConditionKind.VERSION_MISMATCH].template.fill(host=event.node_id)
+    cause, remedy = diagnostic.add_evidence(f"peer protocol {event.protocol}, not {event.own_protocol}")
+    return Signal("node_refused", event.node_id, detail=cause, remedy=remedy)
 
 
 def _on_edge_changed(state: State, event: TopologyEdgeCreated | TopologyEdgeDeleted) -> Signal | None:
     edge, is_deleted = event.edge, type(event) is TopologyEdgeDeleted
     old = state.edges.get(edge_key(edge.source, edge.sink, edge.address))
     if edge.carries_ring and not is_deleted:
-        return None if old and old.carries_ring else _make_link_signal(state, "link_restored", edge)
+        return None if old and old.carries_ring else _make_link_signal("link_restored", edge)
     is_lost = is_deleted or edge.is_broken
     if is_lost and (old is None or old.is_broken or old.rtt_seconds is None):
         return None  # it did not work before either
     affected = tuple(key for key, instance in state.instances.items() if _needs_link(state, instance, edge, is_lost))
-    return _make_link_signal(state, "link_lost" if is_lost else "port_blocked", edge, affected) if affected else None
+    return _make_link_signal("link_lost" if is_lost else "port_blocked", edge, affected) if affected else None
 
 
 def _needs_link(state: State, instance: Instance, edge: Edge, is_lost: bool) -> bool:

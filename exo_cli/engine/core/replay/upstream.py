@@ -31,7 +31,7 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.replay.reports import StateDifference
 from exo_cli.engine.core.runners import TRANSITIONS, RunnerShutdown
@@ -237,15 +237,15 @@ class UpstreamTranslator:
         self._shards: dict[tuple[str, str], object] = {}
         self._command_ids: dict[str, str] = {}
 
-    def suggest_remedy(self, kind: str, subject: str) -> tuple[str, str | None]:
-        """Return a finding's remedy and inspection command for upstream's HTTP API."""
+    def suggest_remedy(self, kind: str, subject: str) -> str:
+        """Return a finding's remedy, a `Hint`, for upstream's HTTP API."""
         if kind == "orphan_task" and (command_id := self._command_ids.get(subject)):
-            return f"curl -X POST {_UPSTREAM_API_URL}/v1/cancel/{command_id}", None
+            return f"curl -X POST {_UPSTREAM_API_URL}/v1/cancel/{command_id}"
         if kind in {"no_progress", "overwritten_instance"}:
-            return f"curl -X DELETE {quote(f'{_UPSTREAM_API_URL}/instance/{subject}')}", None
+            return f"curl -X DELETE {quote(f'{_UPSTREAM_API_URL}/instance/{subject}')}"
         path = {"stale_runner": f"/runners/{subject}", "orphan_task": f"/tasks/{subject}"}.get(kind, "")
         inspect_command = f"curl {quote(f'{_UPSTREAM_API_URL}/state{path}')}"
-        return "restart every node: no API request can remove it", inspect_command
+        return Hint(inspect_command, "restart every node: no API request can remove it")
 
     def translate(self, kind: str, fields: Fields) -> Event | None:
         """Translate one upstream event. Return None if it has no equivalent.

@@ -144,7 +144,7 @@ class Link(TypedDict):
 class Fault(TypedDict):
     """A cluster health problem, described by `what`. A fatal problem does not resolve on its own.
 
-    `starting` marks an instance that is not ready yet but has had no error. A condition of a node, link or runner has
+    `starting` marks an instance that is not ready yet but has had no error. A fault of a node, link or runner has
     its `kind`, the `host` that it concerns, a `remedy` command, and `advice` on what to do before or by running that.
     An impaired link leads from `peer_id` to `id`.
     """

@@ -5,7 +5,7 @@ from dataclasses import replace
 from datetime import UTC
 from typing import Final
 
-from exo_cli.engine.core.health import LINK_KINDS, Condition, ConditionKind, Impact, describe_condition, impact_of
+from exo_cli.engine.core.health import LINK_KINDS, Condition, ConditionKind, Impact, diagnose_condition, impact_of
 from exo_cli.engine.core.replay.incidents.faults import Incident, InstanceInfo, Position, RootCause
 from exo_cli.engine.core.replay.incidents.history import CORRELATION_SECONDS, FaultHistory
 from exo_cli.engine.core.replay.signals import Signal
@@ -35,7 +35,7 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
         history.add_incident(fault)
     fault.condition, fault.cleared, fault.awaited_ids = condition, None, []
     # The report replaces IDs with names that are current and unambiguous.
-    fault.cause = describe_condition(condition.model_copy(update={"host": "", "peer_host": ""}))
+    fault.cause, fault.remedy = diagnose_condition(condition.model_copy(update={"host": "", "peer_host": ""}))
     fault.exposed |= {key: item.model_id for key, item in history.instances.items() if bears_on(fault, item)}
 
 

@@ -143,6 +143,7 @@ class Incident:
     """A fault and its consequences.
 
     Attributes:
+        cause: With `remedy`, the fault's `Diagnostic`. Both name nodes by ID.
         cleared: When the fault itself ended, e.g. when the node rejoined. Outages may end earlier or later.
         logged: The latest record that reported the fault. `start` may be that of an earlier symptom.
         count: How often the fault occurred, first at `first_start` if that is before `start`.
@@ -164,6 +165,7 @@ class Incident:
     node_id: str
     cause: str
     cleared: Position | None = None
+    remedy: str = ""
     count: int = 1
     note: str = ""
     peer_id: str = ""

@@ -1,5 +1,7 @@
 """Track the faults of nodes, of the links between them, and changes of master."""
 
+from exo_cli.engine.core.diagnostics import NODE_LOST
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.replay.incidents.conditions import confirm_recovery
 from exo_cli.engine.core.replay.incidents.faults import ABSENCE_KINDS, HostInfo, Incident, IncidentKind, Position
 from exo_cli.engine.core.replay.incidents.history import CORRELATION_SECONDS, FaultHistory, put_bounded
@@ -8,6 +10,7 @@ from exo_cli.engine.core.replay.signals import Signal
 MAX_HOSTS = 1000
 _DEPARTURE = "it left the cluster"
 _LOSS_CAUSES = {"silent": "its heartbeats stopped", "impaired": "the master removed it until it works again"}
+_IMPAIRED_REMEDY = Hint("exo status --check", "run this on {host}, whose node rejoins once it works")
 
 
 def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> None:
@@ -67,6 +70,8 @@ def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
     else:
         cause = _LOSS_CAUSES.get(signal.detail, signal.detail)
         incident = Incident("node_lost", "host", now, node_id, cause, peer_id=signal.peer_id, reason=signal.detail)
+    template = NODE_LOST._replace(remedy=_IMPAIRED_REMEDY) if signal.detail == "impaired" else NODE_LOST
+    incident.remedy = template.fill(host=node_id).remedy
     _open_node_outages(history, incident, now)
     if incident.kind != "node_left" or incident.outages:
         history.add_incident(incident)
@@ -117,7 +122,8 @@ def _open_node_outages(history: FaultHistory, incident: Incident, now: Position)
 def on_node_refused(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open one incident for a node that runs another version."""
     if all(incident.node_id != signal.node_id for incident in history.iter_uncleared("version_mismatch")):
-        history.add_incident(Incident("version_mismatch", "version", now, signal.node_id, signal.detail))
+        incident = Incident("version_mismatch", "version", now, signal.node_id, signal.detail, remedy=signal.remedy)
+        history.add_incident(incident)
 
 
 def on_link_fault(history: FaultHistory, signal: Signal, now: Position) -> None:
@@ -126,7 +132,7 @@ def on_link_fault(history: FaultHistory, signal: Signal, now: Position) -> None:
     kind: IncidentKind = "port_blocked" if is_blocked else "link_lost"
     known = {outage.instance_ids[-1] for incident, outage in history.list_open_outages() if incident.kind == kind}
     incident = Incident(kind, "firewall" if is_blocked else "link", now, signal.node_id, signal.detail)
-    incident.peer_id, incident.address = signal.peer_id, signal.addresses[0]
+    incident.peer_id, incident.address, incident.remedy = signal.peer_id, signal.addresses[0], signal.remedy
     for instance_id in signal.instance_ids:
         if instance_id not in known and (instance := history.instances.get(instance_id)) is not None:
             history.open_outage(incident, instance_id, instance)

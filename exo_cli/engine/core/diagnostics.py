@@ -1,0 +1,53 @@
+"""Diagnostics: the cause of a problem and its remedy.
+
+Conditions, fallbacks, findings, status faults, incidents and `exo doctor` detect problems in their own ways, and all
+describe them with this type. A fault that several of them report has one template, so that it reads the same in each.
+"""
+
+from typing import NamedTuple
+
+from exo_cli.engine.core.hints import Hint, quote, split_hint
+
+
+class Diagnostic(NamedTuple):
+    """A clause that says what is wrong, and a `Hint` that cures it or confirms its repair."""
+
+    cause: str
+    remedy: str = ""
+
+    @property
+    def command(self) -> str:
+        """The part of the remedy that can be pasted into a shell. It may be empty."""
+        return split_hint(self.remedy)[0]
+
+    @property
+    def advice(self) -> str:
+        """What a person has to do before, or by, running the command. It may be empty."""
+        return split_hint(self.remedy)[1]
+
+    def fill(self, **values: object) -> "Diagnostic":
+        """Replace the `{name}` fields of a template. Values in the command are quoted."""
+        command = self.command.format_map({name: quote(value) for name, value in values.items()})
+        return Diagnostic(self.cause.format_map(values), Hint(command, self.advice.format_map(values)))
+
+    def add_evidence(self, evidence: str) -> "Diagnostic":
+        """Append an error message or a measurement, if there is one, to the cause."""
+        return self._replace(cause=f"{self.cause}: {evidence}") if evidence else self
+
+
+# Faults that are not conditions. A link leads from `peer` to `host`.
+NODE_LOST = Diagnostic(
+    "{host} is not responding",
+    Hint(
+        "exo node restart",
+        "restart the node on {host}; if it runs, try exo doctor network; if it is gone for good, exo cluster rotate",
+    ),
+)
+LINK_LOST = Diagnostic(
+    "the link from {peer} to {host} ({link}) went down",
+    Hint("exo doctor network", "check the link between {peer} and {host}"),
+)
+PORT_BLOCKED = Diagnostic(
+    "{peer} cannot connect to ring port {port} of {host} ({link}): a firewall on {host} probably blocks TCP {ports}",
+    Hint("exo cluster topology --measure", "open TCP {ports} in the firewall of {host}"),
+)
