@@ -86,6 +86,22 @@ def block_one_way(source: Machine, sink: Machine) -> Iterator[None]:
 
 
 @contextmanager
+def drop_all_incoming(machine: Machine) -> Iterator[None]:
+    """Drop new TCP connections and all UDP, as a desktop firewall does."""
+    rules = 'iifname "lo" accept', "tcp flags & (syn | ack) == syn drop", "meta l4proto udp drop"
+    with _filter(machine.namespace, "inet", "input", *rules):
+        yield
+
+
+@contextmanager
+def separate(first: Machine, second: Machine) -> Iterator[None]:
+    """Drop every packet between two machines, as an access point with client isolation does."""
+    rules = (f'iifname "{one.name}" oifname "{other.name}" drop' for one, other in ((first, second), (second, first)))
+    with _filter(first.switch, "bridge", "forward", *rules):
+        yield
+
+
+@contextmanager
 def lose_packets(machine: Machine, percent: int = 25, direction: Direction = "both") -> Iterator[None]:
     """Drop a random share of the machine's packets. With 100 and one direction, the link is one-way for all packets."""
     with _drop_in_switch(machine, direction, f"numgen random mod 100 < {percent}" if percent < 100 else ""):

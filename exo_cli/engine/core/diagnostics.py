@@ -6,7 +6,7 @@ describe them with this type. A fault that several of them report has one templa
 
 from typing import NamedTuple
 
-from exo_cli.engine.core.hints import Hint, quote, split_hint
+from exo_cli.engine.core.hints import Hint, fill_hint, split_hint
 
 
 class Diagnostic(NamedTuple):
@@ -26,9 +26,8 @@ class Diagnostic(NamedTuple):
         return split_hint(self.remedy)[1]
 
     def fill(self, **values: object) -> "Diagnostic":
-        """Replace the `{name}` fields of a template. Values in the command are quoted."""
-        command = self.command.format_map({name: quote(value) for name, value in values.items()})
-        return Diagnostic(self.cause.format_map(values), Hint(command, self.advice.format_map(values)))
+        """Replace the `{name}` fields of a template."""
+        return Diagnostic(self.cause.format_map(values), fill_hint(self.remedy, **values))
 
     def add_evidence(self, evidence: str) -> "Diagnostic":
         """Append an error message or a measurement, if there is one, to the cause."""

@@ -55,6 +55,13 @@ def split_hint(hint: str) -> tuple[str, str]:
     return str(hint), ""
 
 
+def fill_hint(template: str, **values: object) -> Hint:
+    """Replace the `{name}` fields of a hint. Values in the command are quoted."""
+    command, explanation = split_hint(template)
+    quoted = {name: quote(value) for name, value in values.items()}
+    return Hint(command.format_map(quoted), explanation.format_map(values))
+
+
 def format_hint(hint: str) -> list[str]:
     """Return the lines that show a hint: the command, then the explanation in parentheses."""
     command, explanation = split_hint(hint)

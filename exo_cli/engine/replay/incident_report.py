@@ -52,11 +52,11 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
     is_abandoned = (is_abandoned and incident.condition is None) or (incident.is_retired and end == incident.cleared)
     has_recovered = end not in {None, start} and not is_abandoned
     is_timed = end is not None and has_recovered and not end.has_clock_step_since(start)
-    is_loop = incident.kind == "runner_crashed" and pattern.count >= CRASH_LOOP_FAILURES
+    is_loop = _name_kind(incident) == "runner_crashed" and pattern.count >= CRASH_LOOP_FAILURES
     is_recurring = pattern.count >= CRASH_LOOP_FAILURES or bool(incident.occurrences)
     remedy = choose_remedy(incident, fold, names, is_recurring=is_recurring) if fold.timed else None
     command, advice = split_hint(remedy or "")
-    return {
+    item: reports.Incident = {
         "kind": "crash_loop" if is_loop else _name_kind(incident),
         "root_cause": incident.root_cause,
         "status": "ongoing" if end is None else "recovered" if has_recovered else "ended",
@@ -84,9 +84,12 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
         "remedy": command or None,
         "advice": " ".join(names.substitute(advice).split()) or None,
     }
+    return {**item, "failure_cause": incident.failure_cause.value} if incident.failure_cause else item
 
 
 def _name_kind(fault: Incident) -> str:
+    if fault.root_cause == "files" and fault.failure_cause is not None:
+        return fault.failure_cause.value
     return fault.kind if fault.condition is None else fault.condition.kind.value
 
 

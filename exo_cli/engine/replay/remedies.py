@@ -1,9 +1,11 @@
 """Choose the remedy for an incident that is ongoing or keeps returning."""
 
 from exo_cli.engine.core.events import PendingReason
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import RUNNER_KINDS, Incident, Outage
+from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name
 
@@ -21,8 +23,10 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     is_stuck = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
     remedies_by_priority = (
         *(_suggest_placement(outage, fold) for outage in outages),
+        *(_suggest_cure(outage, fold, is_retried=True) for outage in outages),
         _suggest_prevention(incident, fold, names) if is_recurring and not is_stuck else None,
         *(fault.remedy for fault in incident.faults if fault.cleared is None),
+        *(_suggest_cure(outage, fold, is_retried=not has_given_up(outage, fold)) for outage in outages),
         *(_suggest_recovery(incident, outage, fold, precondition) for outage in outages),
     )
     download = Hint(f"exo models pull {quote(incident.model_id)}", precondition or f"run this on {incident.node_id}")
@@ -43,6 +47,12 @@ def _suggest_placement(outage: Outage, fold: LogFold) -> str | None:
     if outage.status != "unplaced" or instance is None:
         return None
     return f"exo place {quote(instance.path or shorten_model_name(outage.model_id))}"
+
+
+def _suggest_cure(outage: Outage, fold: LogFold, *, is_retried: bool) -> str | None:
+    """Return the remedy that `exo status` gives for an instance that has failed."""
+    instance = fold.state.instances.get(outage.instance_ids[-1])
+    return next(iter(list_failure_hints(fold.state, instance, is_retried=is_retried)), None) if instance else None
 
 
 def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str | None:
@@ -67,6 +77,8 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
             return Hint(node_logs, f"check the power and memory of {host}; this{where} shows why its node keeps ending")
         case "memory" if incident.cleared is not None:
             return Hint("exo status", f"{host} keeps running out of memory: close other programs, or place less on it")
+        case "runner" if incident.failure_cause is FailureCause.SIGNAL:
+            return Hint("exo status", f"another program on {host} keeps killing the runner, such as earlyoom")
         case "runner" if incident.runner_id in fold.state.runners:
             return Hint(runner_logs, "restarts have not helped; this shows what the runner did before each failure")
         case _ if incident.kind == "files_damaged":
@@ -81,8 +93,6 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
 def _suggest_recovery(incident: Incident, outage: Outage, fold: LogFold, precondition: str) -> str:
     """Return the remedy for a model that is down although its hosts and links work."""
     model, pending = shorten_model_name(outage.model_id), fold.state.pending_placements.get(outage.placement_id)
-    if outage.status == "down" and has_given_up(outage, fold):
-        return Hint(f"exo runners restart {quote(outage.instance_ids[-1])}", precondition)
     if pending is not None and pending.reason is PendingReason.INSUFFICIENT_MEMORY:
         plan = f"exo place {quote(pending.instance.model_card.path or model)} --new --dry-run"
         return Hint(plan, "this shows what fits; the model returns once enough memory is free")

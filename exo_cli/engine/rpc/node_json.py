@@ -11,6 +11,7 @@ from exo_cli.engine.core.diagnostics import NODE_LOST, Diagnostic
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, diagnose_condition
+from exo_cli.engine.core.hints import split_hint
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.placement.device_budgets import device_items
 from exo_cli.engine.core.protocol import rpc
@@ -21,6 +22,7 @@ from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.scheduler.decider import reject_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
+from exo_cli.engine.core.scheduler.failure_remedies import find_failure, list_failure_hints
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import log_size_bytes
@@ -243,13 +245,19 @@ def _node_problems(
 
 def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
     for instance in instances:
-        if instance["status"] != "ready":
-            status, progress = instance["status"], instance["progress"] or ""
-            message = f"({instance['model']}) is {progress if progress.startswith(status) else f'{status}: {progress}'}"
-            item = _problem_item(instance["instance_id"], message, fatal=instance["status"] == "failed")
-            has_trouble = item["fatal"] or instance["error"] or instance["pending_reason"]
-            is_blocked = (placed := state.instances.get(item["id"])) and find_blocked_hop(state, placed)
-            yield item if has_trouble or is_blocked else {**item, "starting": True}
+        status, progress = instance["status"], instance["progress"] or ""
+        if status == "ready":
+            continue
+        summary = progress if progress.startswith(status) else f"{status}: {progress}"
+        message = f"({instance['model']}) {'has' if status == 'failed' else 'is'} {summary}"
+        item = _problem_item(instance["instance_id"], message, fatal=status == "failed")
+        placed = state.instances.get(item["id"])
+        if placed and (hints := list_failure_hints(state, placed, is_retried=not item["fatal"])):
+            item["host"] = find_failure(state, placed).host
+            item["remedy"], advice = split_hint(hints[0])
+            item |= {"advice": advice} if advice else {}
+        has_trouble = item["fatal"] or instance["error"] or instance["pending_reason"]
+        yield item if has_trouble or (placed and find_blocked_hop(state, placed)) else {**item, "starting": True}
 
 
 def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> rpc.Fault:

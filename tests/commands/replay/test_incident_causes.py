@@ -18,6 +18,7 @@ from tests.commands.replay.test_incidents import (
     CRASH,
     HOSTS,
     LOSS,
+    MODEL,
     RESET,
     RESUME,
     SERVING,
@@ -27,6 +28,7 @@ from tests.commands.replay.test_incidents import (
     ready,
     report,
 )
+from tests.support.builders import make_download
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -231,6 +233,43 @@ def test_every_condition_is_an_incident_with_its_remedy(kind):
     assert "n-b" not in incident["cause"] + incident["advice"]
     [incident] = replay(*SERVING, event, 7, cleared(event))
     assert (incident["status"], incident["recovery_seconds"], incident["remedy"]) == (RECOVERED, 7, None)
+
+
+@pytest.mark.parametrize(
+    ("cause", "kind", "root_cause", "advice"),
+    [
+        ("host_memory", "crash_loop", "memory", "first free memory on laptop.local"),
+        ("device_memory", "crash_loop", "memory", "on the GPU of laptop.local"),
+        ("file_missing", "file_missing", "files", "restore /mnt/m.gguf on laptop.local, or mount its disk"),
+        ("file_changed", "file_changed", "files", "fetches /mnt/m.gguf again"),
+        ("file_unreadable", "file_unreadable", "files", "permissions"),
+        ("disk_full", "crash_loop", "disk", "free disk space on laptop.local"),
+        ("resource_limit", "crash_loop", "runner", "ulimit"),
+        ("signal", "crash_loop", "runner", "kills runners on laptop.local"),
+        ("engine_error", "crash_loop", "runner", "what the runner did"),
+    ],
+)
+def test_failure_has_the_remedy_of_its_cause(cause, kind, root_cause, advice):
+    failure = report("i-old-1", "Failed", error_message="killed by signal 9", cause=cause, path="/mnt/m.gguf")
+    [incident] = replay(*SERVING, *[failure, RESET, *STOP] * 4, failure)
+    assert (incident["kind"], incident["root_cause"], incident["failure_cause"]) == (kind, root_cause, cause)
+    assert advice in incident["advice"]
+    assert incident["remedy"] == (
+        "exo runners logs i-old-1" if cause == "engine_error" else "exo runners restart i-old"
+    )
+
+
+def test_replaced_local_file_is_placed_again():
+    instance = place().instance
+    card = instance.model_card.model_copy(update={"path": "/my models/m.gguf"})
+    placed = events.InstanceCreated(instance=instance.model_copy(update={"model_card": card}))
+    progress = make_download("n-b", MODEL, "Failed", error_message="differs", cause="file_changed", path=card.path)
+    killed = report("i-old-1", "Failed", error_message="killed by signal 9", cause="signal")
+    [incident] = replay(
+        *CLUSTER, placed, *ready(), killed, *STOP, events.NodeDownloadProgress(download_progress=progress)
+    )
+    assert (incident["kind"], incident["host"]) == ("file_changed", HOSTS["n-b"])
+    assert incident["remedy"] == "exo delete i-old && exo place '/my models/m.gguf'"
 
 
 @pytest.mark.parametrize(("observer", "seconds"), [("n-a", 900), ("n-b", 0)])

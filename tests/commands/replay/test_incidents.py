@@ -127,7 +127,7 @@ SCENARIOS = {
     "crash loop": (
         [*SERVING, *[CRASH, *STOP] * 4, CRASH],
         "crash loop, 5 times: laptop.local (qwen3-4b)  [ongoing]",
-        "remedy: exo runners restart i-old",
+        "remedy: exo runners logs i-old-1",
     ),
     "loop with symptoms": (
         [*SERVING, *[RESET, CRASH, *STOP, *ready()] * 3],

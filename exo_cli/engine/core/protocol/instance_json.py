@@ -15,7 +15,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import reservation_items
 from exo_cli.engine.core.protocol.fallback_json import fallback_items
 from exo_cli.engine.core.runners import SERVING, RunnerLoading
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import Failures, State
 
 _STATUS_DESCRIPTIONS = {
     "RunnerIdle": "has started",
@@ -208,7 +208,7 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
         return "pending", describe_pending(state, pending)
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:
-        return "failed", f"{failures.summary}: {failures.last_error}"
+        return "failed", f"{failures.summary}: {_describe_last_error(state, failures)}"
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     ready = sum(runner is not None and runner.status.type in SERVING for runner in runners)
     if ready == len(runners):
@@ -231,9 +231,13 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
         if runner is not None
     ]
     if failures is not None:
-        node = state.nodes.get(state.node_of_runner(failures.runner_id) or "")
-        return "loading", f"restarting after: {failures.last_error}" + (f" (on {node.facts.name})" if node else "")
+        return "loading", f"restarting after: {_describe_last_error(state, failures)}"
     return ("loading" if rank_statuses else "pending"), ", ".join(rank_statuses) or "waiting for runners"
+
+
+def _describe_last_error(state: State, failures: Failures) -> str:
+    node = state.nodes.get(state.node_of_runner(failures.runner_id) or "")
+    return f"{failures.last_error} (on {node.facts.name})" if node else str(failures.last_error)
 
 
 def format_rfc3339(at: datetime | None) -> str | None:

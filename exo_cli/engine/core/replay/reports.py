@@ -75,10 +75,12 @@ class Incident(TypedDict):
     """A fault and what it caused. `status` is ongoing, recovered or ended. `next` and `remedy` are commands.
 
     `advice` says where to run the remedy, or what to do first. If `count` exceeds 1, the times span all occurrences.
+    `failure_cause` is why a runner or download failed, if its node could tell.
     """
 
     kind: str
     root_cause: str
+    failure_cause: NotRequired[str]
     status: str
     at: str | None
     since_index: int | None

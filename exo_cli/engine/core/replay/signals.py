@@ -32,6 +32,7 @@ from exo_cli.engine.core.events import (
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
 )
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import CONDITION_TYPES, Condition, ConditionKind
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import diagnose_link, find_blocked_hop
@@ -87,7 +88,7 @@ class Signal(NamedTuple):
         path: The location of a local model.
         placement_ids: The placements that still exist after a snapshot or a deletion.
         is_network: The runner failed because it lost its connection to another rank.
-        is_exhausted: The runner ran out of memory, or the download out of disk space.
+        failure_cause: Why a runner or download failed. For a log before format 6, it is inferred from the message.
         is_repeat: The failure was already reported, by another rank or before a snapshot.
         is_timeout: The runner or download failed because it made no progress.
         task_ids: The requests that were running on the instance.
@@ -106,7 +107,7 @@ class Signal(NamedTuple):
     pause_seconds: float = 0.0
     incarnation: int = 0
     is_network: bool = False
-    is_exhausted: bool = False
+    failure_cause: FailureCause | None = None
     is_repeat: bool = False
     addresses: tuple[str, ...] = ()
     endpoints: tuple[str, ...] = ()
@@ -150,9 +151,8 @@ def iter_snapshot_signals(state: State) -> Iterator[Signal]:
         if is_serving(state, instance):
             yield Signal("instance_ready", instance_id=instance.instance_id)
         elif (failures := state.failures.get(instance.instance_id)) is not None:
-            status = RunnerFailed(
-                error_message=failures.last_error, is_network_error=failures.network_count == failures.count
-            )
+            is_network = failures.network_count == failures.count
+            status = RunnerFailed(error_message=failures.last_error, is_network_error=is_network, cause=failures.cause)
             yield _make_failure_signal(state, instance, failures.runner_id, status)._replace(is_repeat=True)
     for pending in state.pending_placements.values():
         yield _make_pending_signal(pending.instance, f"its instance on {', '.join(pending.node_names)} was lost")
@@ -203,24 +203,29 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
     hosts = {str(rank): host for rank, host in enumerate(instance.node_ids)}
     named = [hosts[rank] for rank in _RANK.findall(message) if rank in hosts]
     peers = [host for host in (*named, *(instance.node_ids if len(hosts) == 2 else ())) if host != node_id]
-    facts = state.nodes[node_id].facts if node_id in state.nodes else None
-    is_low_on_memory = facts is not None and facts.memory_available_bytes * 16 < facts.memory_bytes
-    is_oom_kill = status.signal == _SIGKILL and is_low_on_memory
     detail = summarize_error(_RANK.sub(lambda match: hosts.get(match[1], match[0]), message))
+    cause = status.cause or (FailureCause.HOST_MEMORY if _OUT_OF_MEMORY.search(message) else None)
+    if cause is None and status.signal == _SIGKILL and _is_low_on_memory(state, node_id):
+        cause, detail = FailureCause.HOST_MEMORY, f"{detail}, while {node_id} was out of memory"
     runners = (state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id)
     return Signal(
         "runner_failed",
         node_id,
         instance.instance_id,
-        detail=f"{detail}, while {node_id} was out of memory" if is_oom_kill else detail,
+        detail=detail,
         peer_id=peers[0] if is_network and peers else "",
         is_network=is_network,
-        is_exhausted=is_oom_kill or bool(_OUT_OF_MEMORY.search(message)),
+        failure_cause=cause,
         is_repeat=any(runner is not None and type(runner.status) is RunnerFailed for runner in runners),
-        is_timeout=bool(_TIMEOUT.search(message)),
+        is_timeout=cause is FailureCause.STALL or bool(_TIMEOUT.search(message)),
         runner_ids=(runner_id,),
         task_ids=_list_active_requests(state, instance.instance_id),
     )
+
+
+def _is_low_on_memory(state: State, node_id: str) -> bool:
+    node = state.nodes.get(node_id)
+    return node is not None and node.facts.memory_available_bytes * 16 < node.facts.memory_bytes
 
 
 def _make_link_signal(kind: SignalKind, edge: Edge, instance_ids: tuple[str, ...] = ()) -> Signal:
@@ -234,7 +239,8 @@ def _make_download_signal(progress: DownloadProgress) -> Signal | None:
         error = summarize_error(progress.error_message)
         is_full = bool(progress.missing_disk_bytes or _OUT_OF_DISK.search(error))
         signal = Signal("download_failed", progress.node_id, model_id=progress.model_id, detail=error)
-        return signal._replace(is_exhausted=is_full, is_timeout=bool(_TIMEOUT.search(error)))
+        cause = FailureCause.DISK_FULL if is_full else progress.cause
+        return signal._replace(failure_cause=cause, is_timeout=bool(_TIMEOUT.search(error)))
     if progress.kind is DownloadKind.COMPLETED:
         return Signal("download_completed", progress.node_id, model_id=progress.model_id)
     return None

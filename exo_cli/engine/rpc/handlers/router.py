@@ -13,7 +13,6 @@ from exo_cli.engine.core.conversations import ConversationHistory, digest_conver
 from exo_cli.engine.core.desired_state import describe_pending
 from exo_cli.engine.core.errors import (
     BadStateError,
-    ExitCode,
     ExoError,
     InfeasibleError,
     NotFoundError,
@@ -25,14 +24,13 @@ from exo_cli.engine.core.health import Condition, Impact, impact_of
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capability
-from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import prefer_not_draining
 from exo_cli.engine.core.placement.model_kind import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_item, instance_status
 from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PREFIX
-from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
@@ -297,13 +295,10 @@ class RequestRouter:
             hint = f"exo models search {shlex.join(name.split(':'))}" if is_ollama_tag else f"exo place {quote(name)}"
             return NotFoundError(message, hint, code="no_instance")
         item = instance_item(self._node.state, instances[0])
+        hints = list_failure_hints(self._node.state, instances[0], is_retried=item["status"] != "failed")
         return BadStateError(
             f"no ready instance of {item['model']}: {item['instance_id']} {item['progress']}",
-            *(
-                failure_hints(self._node.state, instances[0])
-                if item["status"] == "failed"
-                else [f"exo runners restart {item['instance_id']}"]
-            ),
+            *(hints or [f"exo runners restart {item['instance_id']}"]),
             code="not_ready",
         )
 
@@ -368,27 +363,6 @@ def _require_expected(state: State, pending: Sequence[PendingPlacement]) -> Pend
         Hint(f"exo delete {instance.instance_id}", "to place it differently"),
         code="placement_pending",
     )
-
-
-def failure_hints(state: State, instance: Instance) -> list[str]:
-    """Return what to do about an instance whose runner or download will not be retried."""
-    restart = Hint(f"exo runners restart {instance.instance_id}", "after fixing the cause")
-    if (failures := state.failures.get(instance.instance_id)) is None:
-        return [restart]
-    logs, runner = f"exo runners logs {failures.runner_id}", state.runners.get(failures.runner_id)
-    if runner is None or not isinstance(runner.status, RunnerFailed) or not runner.status.is_permanent:
-        return [logs, restart]
-    match runner.status.exit_code:
-        case ExitCode.INFEASIBLE:
-            return [Hint("exo models search", "find a supported model"), logs]
-        case ExitCode.UNAVAILABLE:
-            return [Hint("exo doctor", "on the runner's machine"), restart]
-        case ExitCode.CONFLICT:
-            return [f"exo node restart {state.node_of_runner(failures.runner_id)}"]
-        case ExitCode.AUTH:
-            return [Hint(f"exo node restart {TRUST_REMOTE_CODE_FLAG}", "on the runner's machine"), restart]
-        case _:
-            return [logs, restart]
 
 
 def instance_deleted_error(instance_id: str) -> BadStateError:

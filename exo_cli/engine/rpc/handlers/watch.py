@@ -41,12 +41,13 @@ from exo_cli.engine.core.protocol.instance_json import (
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.rescheduler import decide_reconcile
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
-from exo_cli.engine.rpc.handlers.router import failure_hints, instance_deleted_error
+from exo_cli.engine.rpc.handlers.router import instance_deleted_error
 from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_model_name, resolve_node, serves_model
 from exo_cli.engine.rpc.node_json import node_items
@@ -95,7 +96,7 @@ def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -
         return _blocked_ring_error(state, instance) if item["status"] != "ready" else None
     return BadStateError(
         f"instance {instance_id} failed: {item['error']}",
-        failure_hints(state, instance)[0],
+        list_failure_hints(state, instance)[0],
         f"exo delete {instance_id}",
         code="instance_failed",
         details={"instance_id": instance_id},

@@ -146,7 +146,7 @@ class Fault(TypedDict):
 
     `starting` marks an instance that is not ready yet but has had no error. A fault of a node, link or runner has
     its `kind`, the `host` that it concerns, a `remedy` command, and `advice` on what to do before or by running that.
-    An impaired link leads from `peer_id` to `id`.
+    An impaired link leads from `peer_id` to `id`. An instance that has failed has the last three.
     """
 
     id: str

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Final, Literal
 
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.replay.signals import Signal
 
@@ -152,6 +153,7 @@ class Incident:
         address: The address of `node_id` on a faulty link.
         task_ids: The interrupted requests, of which `n_migrated` resumed after at most `pause_seconds`.
         reason: How a node was lost, as in `NodeTimedOut`, or "alone" if it restarted without peers.
+        failure_cause: Why a runner or download failed, if its node could tell.
         is_timeout: Whether a runner or download failed because it made no progress.
         condition: The logged condition, of kind "condition". It bears on the instances in `exposed`.
         awaited_ids: The absent nodes without which nobody can tell whether the condition has ended.
@@ -180,6 +182,7 @@ class Incident:
     logged: Position | None = None
     first_start: Position | None = None
     reason: str = ""
+    failure_cause: FailureCause | None = None
     is_timeout: bool = False
     condition: Condition | None = None
     exposed: dict[str, str] = field(default_factory=dict[str, str])

@@ -1,6 +1,10 @@
 """Track instances, their outages and requests, and the faults of runners and downloads."""
 
+from collections.abc import Mapping
+from typing import Final
+
 from exo_cli.engine.core.events import DeleteReason
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.replay.incidents.faults import (
     ABSENCE_KINDS,
     MAX_REQUESTS,
@@ -23,6 +27,14 @@ from exo_cli.engine.core.replay.signals import Signal
 STABLE_CONNECTION_SECONDS = 10.0
 # Runners restart this soon after their node's address changes.
 ADDRESS_CHANGE_SECONDS = 10.0
+_ROOT_CAUSES: Final[Mapping[FailureCause | None, RootCause]] = {
+    FailureCause.HOST_MEMORY: "memory",
+    FailureCause.DEVICE_MEMORY: "memory",
+    FailureCause.FILE_MISSING: "files",
+    FailureCause.FILE_CHANGED: "files",
+    FailureCause.FILE_UNREADABLE: "files",
+    FailureCause.DISK_FULL: "disk",
+}
 
 
 def on_instance_created(history: FaultHistory, signal: Signal, _now: Position) -> None:
@@ -156,7 +168,8 @@ def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> No
         history.incidents.remove(incident)
         incident = earlier
     incident.kind, incident.node_id, incident.cause = kind, signal.node_id, signal.detail
-    incident.root_cause = "link" if signal.is_network else "memory" if signal.is_exhausted else "runner"
+    incident.root_cause = "link" if signal.is_network else _ROOT_CAUSES.get(signal.failure_cause, "runner")
+    incident.failure_cause = signal.failure_cause
     incident.runner_id, incident.peer_id = signal.runner_ids[0], signal.peer_id
     incident.logged, incident.is_timeout = now, signal.is_timeout
     incident.outages.clear()
@@ -199,13 +212,14 @@ def _open_download_outages(history: FaultHistory, incident: Incident) -> None:
 def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open or continue a download's incident, with the instances that wait for it."""
     on_files_damaged(history, signal, now)
+    root_cause = _ROOT_CAUSES.get(signal.failure_cause, "other")
     for incident in history.iter_uncleared("download_failed"):
         if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id) and incident.end is None:
             incident.cause, incident.count = signal.detail, incident.count + (not signal.is_repeat)
+            incident.root_cause, incident.failure_cause = root_cause, signal.failure_cause
             return
-    root_cause: RootCause = "disk" if signal.is_exhausted else "other"
     incident = Incident("download_failed", root_cause, now, signal.node_id, signal.detail, model_id=signal.model_id)
-    incident.is_timeout = signal.is_timeout
+    incident.failure_cause, incident.is_timeout = signal.failure_cause, signal.is_timeout
     _open_download_outages(history, incident)
     if incident.outages or not signal.is_repeat:
         history.add_incident(incident)

@@ -1,0 +1,86 @@
+"""What to do about an instance whose runner or download has failed. Errors, status and replay all suggest these."""
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from exo_cli.engine.core.errors import ExitCode
+from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.hints import Hint, fill_hint
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
+from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.state import State
+
+_RESTART = "exo runners restart {instance}"
+_RETRY = Hint(_RESTART, "after fixing the cause")
+_LOGS = Hint("exo runners logs {runner_id}", "this shows what the runner did before it failed")
+_SHORTEN = "or place the model with a smaller --context"
+_REPLACE = Hint(
+    "exo delete {instance} && exo place {source}",
+    "this loads {path} as it is now: run it where the model was placed, with the same options",
+)
+# Only the runner's own log can explain the other causes.
+_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
+    FailureCause.HOST_MEMORY: Hint(_RESTART, f"first free memory on {{host}} or raise its limit; {_SHORTEN}"),
+    FailureCause.DEVICE_MEMORY: Hint(_RESTART, f"first close other programs on the GPU of {{host}}; {_SHORTEN}"),
+    FailureCause.FILE_MISSING: Hint(_RESTART, "first restore {path} on {host}, or mount its disk"),
+    FailureCause.FILE_CHANGED: Hint(_RESTART, "this fetches {path} again"),
+    FailureCause.FILE_UNREADABLE: Hint(_RESTART, "first check the permissions and the disk of {path} on {host}"),
+    FailureCause.DISK_FULL: Hint(_RESTART, "first free disk space on {host}"),
+    FailureCause.RESOURCE_LIMIT: Hint(
+        _RESTART, "first raise the limits on open files and processes on {host} (ulimit -n, -u) and restart its node"
+    ),
+    FailureCause.SIGNAL: Hint(_RESTART, "first stop the program that kills runners on {host}, such as earlyoom"),
+}
+# For the errors that a retry would repeat.
+_BY_EXIT_CODE: Final[Mapping[int | None, tuple[str, ...]]] = {
+    ExitCode.INFEASIBLE: (Hint("exo models search", "find a supported model"), _LOGS),
+    ExitCode.UNAVAILABLE: (Hint("exo doctor", "run this on {host}"), _RETRY),
+    ExitCode.CONFLICT: ("exo node restart {node_id}",),
+    ExitCode.AUTH: (Hint(f"exo node restart {TRUST_REMOTE_CODE_FLAG}", "run this on {host}"), _RETRY),
+}
+
+
+class Failure(NamedTuple):
+    """Where and why an instance failed. A download has no `runner_id`."""
+
+    node_id: str = ""
+    host: str = ""
+    cause: FailureCause | None = None
+    path: str | None = None
+    runner_id: str = ""
+
+
+def find_failure(state: State, instance: Instance) -> Failure:
+    """Return an instance's latest failure, or an empty one. A download comes first, since runners wait for it."""
+    names = {node_id: node.facts.name for node_id, node in state.nodes.items()}
+    for progress in state.downloads_of(instance):
+        if progress.kind is DownloadKind.FAILED:
+            cause = FailureCause.DISK_FULL if progress.missing_disk_bytes else progress.cause
+            return Failure(progress.node_id, names.get(progress.node_id, progress.node_id), cause, progress.path)
+    if (failures := state.failures.get(instance.instance_id)) is None:
+        return Failure()
+    node_id = state.node_of_runner(failures.runner_id) or ""
+    return Failure(node_id, names.get(node_id, node_id), failures.cause, failures.path, failures.runner_id)
+
+
+def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = False) -> list[str]:
+    """Return what to do about an instance that is down, best first. While it `is_retried`, only cures are listed."""
+    failure = find_failure(state, instance)
+    templates = _list_cures(state, instance, failure)
+    if not templates and not is_retried:
+        templates = (_LOGS, _RETRY) if failure.runner_id else (_RETRY,)
+    values = {**failure._asdict(), "instance": instance.instance_id, "source": instance.model_card.path}
+    return [fill_hint(template, **values) for template in templates]
+
+
+def _list_cures(state: State, instance: Instance, failure: Failure) -> tuple[str, ...]:
+    if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:
+        return (_REPLACE,)
+    if failure.cause in _BY_CAUSE:
+        return (_BY_CAUSE[failure.cause],)
+    runner = state.runners.get(failure.runner_id)
+    if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.is_permanent:
+        return _BY_EXIT_CODE.get(runner.status.exit_code, ())
+    return ()
