@@ -12,6 +12,8 @@ from pydantic import Field
 
 ClientId = tuple[Annotated[str, Field(max_length=32)], ...]
 """Opaque IDs of an account and of one of its users. It is empty for a node's own requests."""
+BACKGROUND_ACCOUNT = "background"
+"""The account that all background requests share. It gets the seats that nobody else wants."""
 DECODE_SECONDS_PER_PREFILL_SECOND = 0.5
 """Other clients' streams get a third of the time. Prefill gets the rest, and loses some of it to the interruptions."""
 T = TypeVar("T")
@@ -19,6 +21,10 @@ T = TypeVar("T")
 
 def _list_levels(client: ClientId) -> tuple[ClientId, ClientId]:
     return client[:1], client
+
+
+def _is_background(client: ClientId) -> bool:
+    return client[:1] == (BACKGROUND_ACCOUNT,)
 
 
 def _count_by_level(clients: Iterable[ClientId]) -> Counter[ClientId]:
@@ -51,6 +57,9 @@ class ClientRotation:
         for level in () if served is None else self._turns.keys() & _list_levels(served):
             self._turns[level] = next(self._next_turn)
 
+    def __contains__(self, client: ClientId) -> bool:
+        return client in self._turns
+
     def rank(self, client: ClientId) -> tuple[int, int]:
         """Return a client's sort key: the turn of its account, and its own."""
         return self._turns[client[:1]], self._turns[client]
@@ -60,6 +69,7 @@ class FairQueue(Generic[T]):
     """Tasks that wait for a seat, and those that hold one.
 
     A free seat goes to the client that holds the fewest, and in turns among equals. A client's tasks keep their order.
+    Background tasks come last.
     """
 
     def __init__(self) -> None:
@@ -82,16 +92,29 @@ class FairQueue(Generic[T]):
         """Return the newest waiting task of the client that has the most."""
         return select_excess(self._waiting)
 
-    def seat_next(self) -> T:
-        """Give a seat to a waiting task, until `remove`, and return its value."""
+    def can_seat(self, n_free: int, n_spare: int = 0) -> bool:
+        """Return whether the next task may start, so that a client without a seat need not wait for one.
+
+        A background task leaves the last free seat to such a client, who may also use `n_spare` seats beyond the limit.
+        """
+        client = self._waiting[self._select_next()]
+        if _is_background(client):
+            return n_free > (1 if self._seated else 0)
+        return n_free > (0 if client in self._seated.values() else -n_spare)
+
+    def _select_next(self) -> str:
         n_seats = _count_by_level(self._seated.values())
 
-        def rank(task_id: str) -> list[tuple[int, int]]:
+        def rank(task_id: str) -> tuple[bool, list[tuple[int, int]]]:
             client = self._waiting[task_id]
-            turns = self._rotation.rank(client)
-            return [(n_seats[level], turn) for level, turn in zip(_list_levels(client), turns, strict=True)]
+            levels = zip(_list_levels(client), self._rotation.rank(client), strict=True)
+            return _is_background(client), [(n_seats[level], turn) for level, turn in levels]
 
-        task_id = min(self._waiting, key=rank)
+        return min(self._waiting, key=rank)
+
+    def seat_next(self) -> T:
+        """Give a seat to a waiting task, until `remove`, and return its value."""
+        task_id = self._select_next()
         self._seated[task_id] = self._waiting.pop(task_id)
         self._update_rotation(self._seated[task_id])
         return self._values.pop(task_id)

@@ -140,7 +140,7 @@ class RunnerLoop:
         A request can join the running batch; other commands wait until the batch is empty.
         """
         while self._worker is not None and self._worker.n_running:
-            if self._worker.has_capacity and self._inbox.has_request():
+            if self._worker.can_admit():
                 break
             self._limit_cache()
             self._worker.step()

@@ -118,12 +118,15 @@ class Inbox:
         with self._lock:
             return self._skipped.popleft() if self._skipped else self._waiting.seat_next()
 
-    def has_request(self) -> bool:
-        """Return whether the next entry is a request, or cannot delay one, without blocking."""
+    def has_request(self, n_free_seats: int, n_spare_seats: int) -> bool:
+        """Return whether the next entry is a request that gets a seat, or cannot delay one, without blocking."""
         if self._peeked is None:
             with suppress(queue.Empty):
                 self._peeked = self._entries.get_nowait()
-        return isinstance(self._peeked, _RequestSlot | SkippedTask | LimitCache)
+        if not isinstance(self._peeked, _RequestSlot):
+            return isinstance(self._peeked, SkippedTask | LimitCache)
+        with self._lock:
+            return bool(self._skipped) or self._waiting.can_seat(n_free_seats, n_spare_seats)
 
     def is_idle(self) -> bool:
         return not self._cancel_flags
@@ -291,9 +294,10 @@ class Worker:
     def n_running(self) -> int:
         return len(self._digests)
 
-    @property
-    def has_capacity(self) -> bool:
-        return self.n_running < self._engine.max_concurrent_requests
+    def can_admit(self) -> bool:
+        """Return whether the inbox's next entry can be handled while tasks are running."""
+        n_free_seats = self._engine.max_concurrent_requests - self.n_running
+        return self._inbox.has_request(n_free_seats, getattr(self._engine, "spare_seats", 0))
 
     def add_request(self, command: Generate) -> None:
         """Start a task. On a nonzero rank, block until it finishes.

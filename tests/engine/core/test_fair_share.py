@@ -2,7 +2,7 @@
 
 import random
 
-from exo_cli.engine.core.fair_share import FairQueue, select_excess
+from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, FairQueue, select_excess
 
 A, B, C = ("a", "1"), ("b", "1"), ("c", "1")
 
@@ -60,3 +60,26 @@ def test_excess_is_the_newest_item_of_the_largest_holder():
     assert select_excess({"a1": A, "a2": A, "b1": B, "b2": B}) == "b2"
     assert select_excess({"a1": A, "a2": A, "colleague": ("a", "2"), "b1": B}) == "a2"
     assert select_excess({"own1": (), "own2": (), "a1": A}) == "own2"
+
+
+def test_background_tasks_come_last_and_leave_a_seat_free():
+    queue = FairQueue[str]()
+    for task_id in ("b1", "b2"):
+        queue.add(task_id, (BACKGROUND_ACCOUNT, "job"), task_id)
+    assert queue.can_seat(n_free=1), "an engine with one seat must still run the job"
+    assert queue.seat_next() == "b1"
+    assert (queue.can_seat(n_free=2), queue.can_seat(n_free=1, n_spare=1)) == (True, False)
+    for task_id in ("c1", "c2", "c3"):
+        queue.add(task_id, ("account", "user"), task_id)
+    assert queue.can_seat(n_free=1)
+    assert [queue.seat_next() for _ in range(4)] == ["c1", "c2", "c3", "b2"]
+
+
+def test_only_a_client_without_a_seat_gets_the_spare_one():
+    queue = FairQueue[str]()
+    for task_id in ("a1", "a2"):
+        queue.add(task_id, ("account", "a"), task_id)
+    queue.seat_next()
+    assert not queue.can_seat(n_free=0, n_spare=1)
+    queue.add("b1", ("account", "b"), "b1")
+    assert [queue.can_seat(0, 1), queue.can_seat(0, 0), queue.can_seat(-1, 1)] == [True, False, False]

@@ -81,9 +81,9 @@ class LlamaCppEngine:
 
     @property
     def max_concurrent_requests(self) -> int:
-        """The number of running requests, plus one if the KV cache has room to spare."""
+        """The number of slots, or of running requests if they have reserved the whole KV cache."""
         reserved_tokens, count = sum(request.reserved_tokens for request in self._running.values()), len(self._running)
-        return count + (count < self._plan.n_slots and reserved_tokens < self._plan.cache_tokens)
+        return self._plan.n_slots if reserved_tokens < self._plan.cache_tokens else count
 
     @property
     def cache_bytes(self) -> int:

@@ -56,7 +56,7 @@ class MlxEngine:
         self._follower: FollowerRank | None = None
         self._scheduler: Scheduler | None = None
         self._spare_bytes: Sequence[int] = ()
-        self.max_concurrent_requests = 1
+        self.max_concurrent_requests, self.spare_seats = 1, 0
         self._forget_tasks()
 
     def _forget_tasks(self) -> None:
@@ -155,7 +155,7 @@ class MlxEngine:
         if cancelled():
             raise OperationCancelledError("warm-up")
         if can_batch(model_runner, leader.supports_batching):
-            self.max_concurrent_requests = MAX_CONCURRENT_REQUESTS
+            self.max_concurrent_requests, self.spare_seats = MAX_CONCURRENT_REQUESTS, 1
         check_kv_range()
         self._scheduler = Scheduler(model_runner, leader.tokenizer, leader.scheduler_config)
         self._scheduler.set_spare_bytes(self._spare_bytes)

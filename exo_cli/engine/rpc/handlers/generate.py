@@ -16,7 +16,7 @@ from exo_cli.engine.core.cache_misses import PreviousTurn
 from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, ProgressChunk, PromptChunk, TokenLogprob
 from exo_cli.engine.core.conversations import Turn
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
-from exo_cli.engine.core.fair_share import ClientId
+from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, ClientId
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.image_input import describe_omission, replace_images
 from exo_cli.engine.core.images import ImageProgress
@@ -352,7 +352,8 @@ def _client_name(params: rpc.RoutingParams) -> str:
 def _derive_client_id(params: rpc.RoutingParams, salt: bytes) -> ClientId:
     """Return digests of the account and the user, from which a peer cannot recover or guess either."""
     levels = (_client_name(params), params.get("account_id")), params.get("user_id")
-    return tuple(hmac.digest(salt, ascii(level).encode(), "sha256")[:8].hex() for level in levels)
+    account, user = (hmac.digest(salt, ascii(level).encode(), "sha256")[:8].hex() for level in levels)
+    return (BACKGROUND_ACCOUNT, account + user) if params.get("background") else (account, user)
 
 
 def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:

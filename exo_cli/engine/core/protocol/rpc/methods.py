@@ -356,13 +356,15 @@ class RoutingParams(Timeouts, total=False):
     `placement` has the options for such a placement. Its `context_tokens` is also the minimum for any instance. With
     `context_is_minimum` in it, a new instance gets the default context if that is larger, or else room to grow.
     An instance is shared equally among accounts (`client` and `account_id`), and each account's share among the values
-    of `user_id`. The two IDs are never logged, and leave the node only as digests.
+    of `user_id`. The two IDs are never logged, and leave the node only as digests. A `background` request gets a
+    seat only when no other request waits, and never the last one.
     """
 
     model: str | None
     client: str | None
     account_id: str | None
     user_id: str | None
+    background: bool
     report_progress: bool | None
     place: bool
     placement: JsonObject

@@ -81,12 +81,13 @@ def select_prefill_batch(
 
     Clients take turns, and so do the requests of each. A new request waits if another request will finish computing
     their shared prefix sooner than it could in every other turn, or if a client with fewer running requests is
-    waiting for memory.
+    waiting for memory. No prompt is delayed by sharing its pass with those of a client that holds more seats.
     """
     prefilling = [other for other in prefill_queue if other.cache_id]
     running = [*prefilling, *decoding]
     n_running, max_running = Counter(other.client_id for other in running), len(running)
-    turns.update(request.client_id for request in prefill_queue)
+    turns.update([request.client_id for request in prefill_queue])
+    n_seats = Counter(other.client_id for other in (*prefill_queue, *decoding))
     for request in sorted(prefill_queue, key=lambda request: turns.rank(request.client_id)):
         prefill_queue.remove(request)
         prefill_queue.append(request)
@@ -99,7 +100,11 @@ def select_prefill_batch(
             continue
         if cache_manager.can_admit(request, running):
             cache_manager.restore_from_disk(request)
-            others = [other for other in prefill_queue if n_running[other.client_id] <= max_running]
+            others = [
+                other
+                for other in prefill_queue
+                if n_running[other.client_id] <= max_running and n_seats[other.client_id] <= n_seats[request.client_id]
+            ]
             return _extend_prefill_batch(request, others, running, cache_manager, chunk_tokens)
         max_running = n_running[request.client_id]
     return []

@@ -3,7 +3,7 @@
 Only rank 0 decides, so its clock is the only one that matters. The caller measures the times.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from exo_cli.engine.core.fair_share import DECODE_SECONDS_PER_PREFILL_SECOND, ClientId, ClientRotation
 
@@ -62,9 +62,9 @@ class PrefillTurns:
         self._client: ClientId | None = None
         self._n_tokens = 0
 
-    def update(self, clients: Iterable[ClientId]) -> None:
-        """Set the clients that have prompts. Those that arrived during a turn come before its client's next one."""
-        is_over = self._n_tokens >= self._turn_tokens
+    def update(self, clients: Collection[ClientId]) -> None:
+        """Set the clients that have prompts. A newcomer ends the current turn, and comes before its client's next."""
+        is_over = self._n_tokens >= self._turn_tokens or any(client not in self._rotation for client in clients)
         self._rotation.update(clients, self._client if is_over else None)
         if is_over:
             self._n_tokens = 0
