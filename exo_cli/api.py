@@ -7,13 +7,14 @@ error exported here, exo reports it like any built-in command's.
 
 import os
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol, cast
 
 import typer
 
 from exo_cli import __version__
+from exo_cli.config import chat_options
 from exo_cli.config.settings import option_source
 from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.client.endpoint import RESPONSE_TIMEOUT_SECONDS, Endpoint, local_endpoint
@@ -39,6 +40,7 @@ from exo_cli.engine.core.lib.units import format_elapsed, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
+from exo_cli.engine.system.files import lock_target, open_atomic, write_error
 from exo_cli.engine.system.installation import install_command
 from exo_cli.engine.system.paths import Paths, find_paths
 from exo_cli.ui import views
@@ -60,8 +62,8 @@ __all__ = [
     "Console", "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format",
     "HeadersOption", "Hint", "Host", "InfeasibleError", "InternalError", "JsonObject", "Kind", "NotFoundError",
     "OutputOption", "Paths", "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError",
-    "catalog_name", "decode_vector", "format_hint_inline", "install_command", "normalize_model_name", "quote", "rpc",
-    "split_inputs",
+    "catalog_name", "chat_options", "decode_vector", "format_hint_inline", "install_command", "lock_target",
+    "normalize_model_name", "open_atomic", "quote", "rpc", "split_inputs", "write_error",
 ]  # fmt: skip
 
 _NODE_START_TIMEOUT_SECONDS = 60.0
@@ -459,3 +461,18 @@ def decode_text_file(content: bytes, path: Path) -> str:
     from exo_cli.config.input_files import decode_input
 
     return decode_input(content, str(path))
+
+
+def read_lines(file: str) -> Iterator[tuple[int, str]]:
+    """Yield the number and text of each line of a user's file, or of stdin for `-`. Raises ExoError."""
+    from exo_cli.config.input_files import iter_lines
+    from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
+
+    return iter_lines(file, "", MAX_REQUEST_BYTES, keeps_blank=True)
+
+
+def parse_json_line(text: str, file: str, line: int) -> object:
+    """Parse a line of a user's JSONL file. Raises BadDataError with the position and the likely mistake."""
+    from exo_cli.config.input_files import parse_json
+
+    return parse_json(text, file, f"head -n {line} FILE", first_line=line)

@@ -120,7 +120,7 @@ class Generation:
         return []
 
     async def _stream_choice(self, choice: int, send: "trio.MemorySendChannel[GenerationEvent]") -> None:
-        request = self.request.method(client=CLIENT_NAME, **self.request.choices[choice])
+        request = self.request.method(**{"client": CLIENT_NAME, **self.request.choices[choice]})
         async with self._node.stream(request) as events:
             async for event in events:
                 self._heard_at = trio.current_time()

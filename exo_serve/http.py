@@ -8,12 +8,15 @@ import json
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import trio
-from starlette.requests import ClientDisconnect, Request
-from starlette.types import Message, Receive, Scope, Send
 
 from exo_cli.api import UsageError
+
+if TYPE_CHECKING:  # `exo batch` uses the serializers, which import this module, without the serve extra.
+    from starlette.requests import Request
+    from starlette.types import Message, Receive, Scope, Send
 
 # The node accepts RPC lines of up to 16 MiB, and ASCII-escaped JSON can triple the size of a text.
 MAX_BODY_BYTES = 16 << 20
@@ -31,7 +34,7 @@ class Exchange:
     Tasks started in `nursery` are canceled when the handler returns and must not raise.
     """
 
-    def __init__(self, request: Request, send: Send, nursery: trio.Nursery) -> None:
+    def __init__(self, request: "Request", send: "Send", nursery: trio.Nursery) -> None:
         self.request, self.nursery = request, nursery
         self.headers = dict[str, str]()
         """Headers added to any response, including errors."""
@@ -48,6 +51,8 @@ class Exchange:
         Raises:
             UsageError: with code `too_large`, `too_slow` or `bad_body` (the body does not match its headers).
         """
+        from starlette.requests import ClientDisconnect
+
         if self._content_length > MAX_BODY_BYTES:
             raise _body_too_large_error()
         data = bytearray()
@@ -123,7 +128,9 @@ class Endpoint:
 
     handler: Callable[[Exchange], Awaitable[None]]
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def __call__(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
+        from starlette.requests import Request
+
         async with trio.open_nursery() as nursery:
             with suppress(ClientDisconnectedError):
                 await self.handler(Exchange(Request(scope, receive), send, nursery))

@@ -46,7 +46,7 @@ def test_every_command_module_is_registered():
     targets = {entry.target.partition(":")[0] for entry in COMMANDS}
     files = {f"exo_cli.commands.{path.stem}" for path in (ROOT / "exo_cli/commands").glob("[!_]*.py")}
     packages = {f"exo_cli.commands.{path.parent.name}" for path in (ROOT / "exo_cli/commands").glob("*/__init__.py")}
-    assert targets == (files | packages | {"exo_serve.launch"}) - {"exo_cli.commands.ollama"}
+    assert targets == (files | packages | {"exo_serve.batch", "exo_serve.launch"}) - {"exo_cli.commands.ollama"}
     assert all(importlib.util.find_spec(target) for target in targets)
     assert len({entry.name for entry in COMMANDS}) == len(COMMANDS)
     assert all(entry.summary and not entry.summary.endswith(".") and len(entry.summary) <= 64 for entry in COMMANDS)

@@ -25,6 +25,7 @@ COMMANDS = (
     CommandEntry("models", "Find, download and manage models", "exo_cli.commands.models:app"),
     CommandEntry("chat", "Chat with a model", "exo_cli.commands.chat:app"),
     CommandEntry("launch", "Run a coding agent with a model on the cluster", "exo_serve.launch:app"),
+    CommandEntry("batch", "Run a file of prompts on all replicas of a model", "exo_serve.batch:app"),
     CommandEntry("embed", "Compute text embeddings", "exo_cli.commands.embed:app"),
     CommandEntry("image", "Generate or edit images", "exo_cli.commands.image:app"),
     CommandEntry("bench", "Measure the throughput and latency of a placed model", "exo_cli.commands.bench:app"),

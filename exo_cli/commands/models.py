@@ -21,7 +21,7 @@ from exo_cli.api import (
     normalize_model_name,
 )
 from exo_cli.cmdutil.option_flags import parse_option_flags, with_option_flags
-from exo_cli.cmdutil.system_prompt import read_system_prompt
+from exo_cli.config.chat_options import read_system_prompt
 from exo_cli.config.input_files import load_json
 from exo_cli.engine.client.placement import require_option_support
 from exo_cli.engine.core.hints import quote

@@ -54,7 +54,9 @@ def decode_input(content: bytes, file: str, option: str = "", max_bytes: int = l
         raise _encoding_error(error, file, option, error.line) from None
 
 
-def iter_lines(file: str, option: str, max_line_bytes: int = limits.MAX_FILE_BYTES) -> Iterator[tuple[int, str]]:
+def iter_lines(
+    file: str, option: str, max_line_bytes: int = limits.MAX_FILE_BYTES, *, keeps_blank: bool = False
+) -> Iterator[tuple[int, str]]:
     """Yield the number and text of each non-blank line as it arrives. Raises like `read_text`, but per line."""
     with (
         _open_input(file, option) as stream,
@@ -72,7 +74,7 @@ def iter_lines(file: str, option: str, max_line_bytes: int = limits.MAX_FILE_BYT
                 text = decode_text(content, "utf-8")
             except TextError as error:
                 raise _encoding_error(error, file, option, number) from None
-            if text.strip():
+            if keeps_blank or text.strip():
                 yield number, text
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 COMMAND_GROUPS = {
     "": {
-        "Run models": "chat launch embed image serve",
+        "Run models": "chat launch batch embed image serve",
         "Manage models": "place delete models apply diff",
         "Manage the cluster": "node cluster",
         "Monitor": "status top runners tasks bench",
@@ -41,6 +41,13 @@ OPTION_GROUPS = {
         "Response options": "--max-tokens --stop --format --json-schema --tools --top-logprobs --raw --stats",
         "Reasoning options": "--think --reasoning-effort --hide-thinking",
         "Sampling options": f"{_SAMPLING} --seed",
+    },
+    "batch": {
+        "File options": "--out --input-format --template --template-file --system --system-file",
+        "Model options": "--model --spread --place --start",
+        "Response options": "--max-tokens --stop --format --json-schema --tools --think --reasoning-effort",
+        "Sampling options": f"{_SAMPLING} --seed",
+        "Embedding options": "--embed --prompt-name --dimensions",
     },
     "embed": {
         "Model options": "--model --place --start",

@@ -82,7 +82,7 @@ TESTED_ELSEWHERE = {
     "node service uninstall": "test_node_service", "node start": "test_node_start", "replay": "test_replay",
     "node restart": "test_node_restart",
     "serve": "test_serve", "bench": "test_bench", "embed": "test_embed", "image": "test_diffusion",
-    "launch": "test_launch",
+    "launch": "test_launch", "batch": "test_batch",
 }  # fmt: skip
 RPC_ERRORS = (
     NotFoundError(f"{HOSTILE_NAME} not found", "exo runners"),

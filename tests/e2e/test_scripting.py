@@ -66,7 +66,7 @@ def test_deploy_replace_apply_and_drain_examples_succeed(desk, run_example):
 def test_batch_example_answers_every_prompt(run_example, tmp_path):
     run_example(*extract_examples("Run a batch of prompts"))
     questions, lines = ((tmp_path / name).read_text().splitlines() for name in ("questions.txt", "answers.jsonl"))
-    assert {row["prompt"]: row["answer"] for row in map(json.loads, lines)} == {text: text for text in questions}
+    assert [row["output"] for row in map(json.loads, lines)] == questions
 
 
 @pytest.mark.system

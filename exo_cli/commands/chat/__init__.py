@@ -6,20 +6,17 @@ The response streams to stdout; everything else goes to stderr. If no node is ru
 
 import os
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated
 
 import typer
 
-from exo_cli.api import AnswerFormat, EndpointOption, Host, normalize_model_name, parse_keep_alive
-from exo_cli.cmdutil.system_prompt import read_system_prompt
+from exo_cli.api import AnswerFormat, EndpointOption, Host, chat_options, normalize_model_name, parse_keep_alive
 from exo_cli.commands.chat.images import find_image_paths, read_image
 from exo_cli.commands.chat.last_chat import load_last_chat, save_last_chat
 from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
     PROMPT_TOO_LONG,
-    build_request_options,
-    build_sampling_params,
     read_attachments,
     read_prompt_file,
     read_stdin_text,
@@ -56,8 +53,6 @@ ImageFile = Annotated[
     list[str] | None,
     typer.Option(metavar="FILE", help="Add a PNG, JPEG, WebP or GIF image to the prompt (- for stdin); repeatable."),
 ]
-System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
-SystemFile = Annotated[str | None, typer.Option(metavar="FILE", help="Read the system prompt from FILE (- for stdin).")]
 Continue = Annotated[
     bool,
     typer.Option("--continue", "-c", help="Continue the last interactive conversation, by default with its model."),
@@ -70,107 +65,7 @@ KeepAlive = Annotated[
         show_default="the instance's, else the node's",
     ),
 ]
-ResponseFormat = Annotated[
-    Literal["json"] | None, typer.Option("--format", help="Constrain the response to a JSON object.")
-]
-ReasoningEffort = Annotated[
-    Literal["low", "medium", "high"] | None,
-    typer.Option(help="Reasoning effort, for models that have such levels.", show_default="the model's"),
-]
 HideThinking = Annotated[bool, typer.Option("--hide-thinking", help="Do not print the reasoning to stderr.")]
-MaxTokens = Annotated[
-    int | None,
-    typer.Option(
-        min=1,
-        metavar="N",
-        help="Maximum number of tokens to generate, including reasoning.",
-        show_default="the remaining context",
-    ),
-]
-Temperature = Annotated[
-    float | None,
-    typer.Option(
-        min=0,
-        max=10,
-        metavar="T",
-        help="Sampling temperature; 0 is greedy decoding.",
-        show_default="the model's, else 0.7",
-    ),
-]
-TopP = Annotated[
-    float | None,
-    typer.Option(
-        min=0.001,
-        max=1,
-        metavar="P",
-        help="Nucleus sampling threshold; 1 disables it.",
-        show_default="the model's, else 1.0",
-    ),
-]
-TopK = Annotated[
-    int | None,
-    typer.Option(
-        min=0,
-        metavar="N",
-        help="Sample from the N most likely tokens; 0 disables it.",
-        show_default="the model's, else 0",
-    ),
-]
-MinP = Annotated[
-    float | None,
-    typer.Option(
-        min=0,
-        max=1,
-        metavar="P",
-        help="Minimum probability relative to the most likely token; 0 disables it.",
-        show_default="the model's, else 0.0",
-    ),
-]
-RepetitionPenalty = Annotated[
-    float | None,
-    typer.Option(
-        min=0.01,
-        max=10,
-        metavar="P",
-        help="Values above 1 penalize recent prompt and response tokens.",
-        show_default="the model's, else 1.0",
-    ),
-]
-RepetitionContext = Annotated[
-    int | None,
-    typer.Option(
-        min=1, metavar="N", help="Number of recent tokens that the repetition penalty covers.", show_default="64"
-    ),
-]
-PresencePenalty = Annotated[
-    float | None,
-    typer.Option(
-        min=-2,
-        max=2,
-        metavar="P",
-        help="Penalize tokens that already appear in the response.",
-        show_default="the model's, else 0.0",
-    ),
-]
-FrequencyPenalty = Annotated[
-    float | None,
-    typer.Option(
-        min=-2,
-        max=2,
-        metavar="P",
-        help="Penalize tokens by how often they appear in the response.",
-        show_default="the model's, else 0.0",
-    ),
-]
-LogitBias = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="TOKEN=B", help="Add B (-100 to 100) to a token's logit; repeatable. --top-logprobs shows token IDs."
-    ),
-]
-JsonSchema = Annotated[
-    str | None, typer.Option(metavar="FILE", help="Constrain the response to the JSON schema in FILE (- for stdin).")
-]
 TopLogprobs = Annotated[
     int | None,
     typer.Option(
@@ -179,27 +74,6 @@ TopLogprobs = Annotated[
         metavar="N",
         help="Include each token's logprob and the top N candidates; requires -o json or jsonl.",
     ),
-]
-Seed = Annotated[
-    int | None,
-    typer.Option(
-        min=0, max=2**32 - 1, metavar="N", help="Random seed for reproducible sampling.", show_default="random"
-    ),
-]
-Stop = Annotated[
-    list[str] | None, typer.Option(metavar="TEXT", help="Stop sequence, excluded from the response; repeatable.")
-]
-Think = Annotated[
-    bool | None,
-    typer.Option(
-        "--think/--no-think",
-        help="Enable reasoning, if the model supports it. Reasoning goes to stderr.",
-        show_default="the model's",
-    ),
-]
-Tools = Annotated[
-    str | None,
-    typer.Option(metavar="FILE", help="JSON file of tool definitions (- for stdin). Tool calls print as JSON."),
 ]
 Timeout = Annotated[
     float | None,
@@ -231,23 +105,23 @@ def chat(
     model: Model = None,
     file: File = None,
     image: ImageFile = None,
-    system: System = None,
-    max_tokens: MaxTokens = None,
-    temperature: Temperature = None,
-    top_p: TopP = None,
-    top_k: TopK = None,
-    min_p: MinP = None,
-    repetition_penalty: RepetitionPenalty = None,
-    repetition_context: RepetitionContext = None,
-    presence_penalty: PresencePenalty = None,
-    frequency_penalty: FrequencyPenalty = None,
-    logit_bias: LogitBias = None,
-    json_schema: JsonSchema = None,
+    system: chat_options.System = None,
+    max_tokens: chat_options.MaxTokens = None,
+    temperature: chat_options.Temperature = None,
+    top_p: chat_options.TopP = None,
+    top_k: chat_options.TopK = None,
+    min_p: chat_options.MinP = None,
+    repetition_penalty: chat_options.RepetitionPenalty = None,
+    repetition_context: chat_options.RepetitionContext = None,
+    presence_penalty: chat_options.PresencePenalty = None,
+    frequency_penalty: chat_options.FrequencyPenalty = None,
+    logit_bias: chat_options.LogitBias = None,
+    json_schema: chat_options.JsonSchema = None,
     top_logprobs: TopLogprobs = None,
-    seed: Seed = None,
-    stop: Stop = None,
-    think: Think = None,
-    tools: Tools = None,
+    seed: chat_options.Seed = None,
+    stop: chat_options.Stop = None,
+    think: chat_options.Think = None,
+    tools: chat_options.Tools = None,
     timeout: Timeout = None,
     read_stdin: Stdin = True,
     start: Start = True,
@@ -257,11 +131,11 @@ def chat(
     output: Output = AnswerFormat.TEXT,
     endpoint: EndpointOption = None,
     history: History = True,
-    system_file: SystemFile = None,
+    system_file: chat_options.SystemFile = None,
     resume: Continue = False,
     keep_alive: KeepAlive = None,
-    response_format: ResponseFormat = None,
-    reasoning_effort: ReasoningEffort = None,
+    response_format: chat_options.ResponseFormat = None,
+    reasoning_effort: chat_options.ReasoningEffort = None,
     hide_thinking: HideThinking = False,
 ) -> None:
     """Chat with a model.
@@ -287,18 +161,22 @@ def chat(
         model=requested_model,
         requested_model=requested_model,
         auto_place=place,
-        sampling=build_sampling_params(ctx.params),
+        sampling=chat_options.build_sampling_params(ctx.params),
         stop=stop or [],
         timeout_seconds=timeout,
-        format=_resolve_output_format(host, ctx, output),
+        format=host.resolve_format(output, is_given=is_option_set(ctx, "output")),
         stats=stats,
         raw=raw,
         messages=messages,
         shows_reasoning=not hide_thinking,
         keep_alive_seconds=parse_keep_alive(keep_alive),
-        request_options=build_request_options(_resolve_conflicts(ctx), host.console.info),
+        request_options=chat_options.build_request_options(ctx, host.console.info),
     )
-    if system_prompt := read_system_prompt(ctx):
+    if top_logprobs is not None:
+        if conversation.format == AnswerFormat.TEXT:
+            raise UsageError("--top-logprobs requires -o json or -o jsonl", "exo chat --top-logprobs 3 -o json")
+        conversation.request_options["top_logprobs"] = top_logprobs
+    if system_prompt := chat_options.read_system_prompt(ctx):
         conversation.set_system_prompt(system_prompt)
     if prompt and model is None and is_model_name(name := prompt[0], load_last_model(host)):
         host.console.info(f"warning: sending {name!a} as the prompt; to chat with that model: exo chat -m {name}")
@@ -311,27 +189,6 @@ def chat(
     _run_single_prompt(host, conversation, start, text or "")
     if resume and history:
         save_last_chat(host, conversation)
-
-
-def _resolve_output_format(host: Host, ctx: typer.Context, option_value: AnswerFormat) -> AnswerFormat:
-    """Resolve the output format and store it in `ctx.params`, where other options are validated against it."""
-    output_format = ctx.params["output"] = host.resolve_format(option_value, is_given=is_option_set(ctx, "output"))
-    return output_format
-
-
-def _resolve_conflicts(ctx: typer.Context) -> dict[str, Any]:
-    """Return the options, without the settings that a typed option contradicts. Raise UsageError if both are typed."""
-    options, implicit = dict(ctx.params), implicit_options(ctx)
-    conflicts = {
-        ("response_format", "json_schema"): options["json_schema"] is not None and "--format and --json-schema",
-        ("reasoning_effort", "think"): options["think"] is False and "--reasoning-effort and --no-think",
-    }
-    for (first, second), flags in conflicts.items():
-        if flags and options[first] is not None:
-            if first not in implicit and second not in implicit:
-                raise UsageError(f"{flags} cannot be combined", "exo chat --help")
-            options[first if first in implicit else second] = None
-    return options
 
 
 def _is_stdin_unclaimed(files: Sequence[str | None]) -> bool:

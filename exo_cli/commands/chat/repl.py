@@ -15,16 +15,15 @@ from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError,
 from exo_cli.commands.chat.images import read_image
 from exo_cli.commands.chat.last_chat import format_recap, load_last_chat, save_last_chat
 from exo_cli.commands.chat.request import (
-    JSON_OBJECT_SCHEMA,
     MAX_PROMPT_BYTES,
     OLLAMA_PARAMETERS,
     PROMPT_TOO_LONG,
-    SAMPLING_OPTIONS,
     is_image_name,
     read_attachments,
 )
 from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response
 from exo_cli.commands.chat.transcript import encode_transcript, load_transcript, save_transcript
+from exo_cli.config.chat_options import JSON_OBJECT_SCHEMA, SAMPLING_OPTIONS
 from exo_cli.engine.client import Client
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject

@@ -76,7 +76,7 @@ def create_once(target: Path, create: Callable[[Path], None]) -> Path:
     if target.exists():
         return target
     target.parent.mkdir(parents=True, exist_ok=True)
-    with _lock_target(target, "w", fcntl.LOCK_EX):
+    with lock_target(target, "w", fcntl.LOCK_EX):
         if target.exists():
             return target
         _remove_staging_dirs(target)
@@ -91,12 +91,12 @@ def create_once(target: Path, create: Callable[[Path], None]) -> Path:
 
 def clean_up_partial(target: Path) -> None:
     """Remove the leftovers of a killed `create_once`, unless another process is building `target` now."""
-    with suppress(OSError), _lock_target(target, "r", fcntl.LOCK_EX | fcntl.LOCK_NB):
+    with suppress(OSError), lock_target(target, "r", fcntl.LOCK_EX | fcntl.LOCK_NB):
         _remove_staging_dirs(target)
 
 
 @contextmanager
-def _lock_target(target: Path, mode: str, flock_flags: int) -> Iterator[None]:
+def lock_target(target: Path, mode: str, flock_flags: int) -> Iterator[None]:
     """Lock `target` with a lock file that is deleted on release.
 
     A waiter may acquire a file that was just unlinked, which excludes no one. It then retries with the current file.

@@ -1,0 +1,261 @@
+"""The options of commands that generate text, and their conversion to the parameters of a chat request.
+
+A command names its parameters as `exo chat` does, since the functions read them from its context.
+"""
+
+import json
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, Literal, cast
+
+import typer
+
+from exo_cli.config.settings import implicit_options
+from exo_cli.engine.core.errors import BadDataError, UsageError
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.lib.units import parse_logit_bias
+from exo_cli.engine.system.text import replace_invalid_utf8
+
+System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
+SystemFile = Annotated[str | None, typer.Option(metavar="FILE", help="Read the system prompt from FILE (- for stdin).")]
+ResponseFormat = Annotated[
+    Literal["json"] | None, typer.Option("--format", help="Constrain the response to a JSON object.")
+]
+ReasoningEffort = Annotated[
+    Literal["low", "medium", "high"] | None,
+    typer.Option(help="Reasoning effort, for models that have such levels.", show_default="the model's"),
+]
+MaxTokens = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        metavar="N",
+        help="Maximum number of tokens to generate, including reasoning.",
+        show_default="the remaining context",
+    ),
+]
+Temperature = Annotated[
+    float | None,
+    typer.Option(
+        min=0,
+        max=10,
+        metavar="T",
+        help="Sampling temperature; 0 is greedy decoding.",
+        show_default="the model's, else 0.7",
+    ),
+]
+TopP = Annotated[
+    float | None,
+    typer.Option(
+        min=0.001,
+        max=1,
+        metavar="P",
+        help="Nucleus sampling threshold; 1 disables it.",
+        show_default="the model's, else 1.0",
+    ),
+]
+TopK = Annotated[
+    int | None,
+    typer.Option(
+        min=0,
+        metavar="N",
+        help="Sample from the N most likely tokens; 0 disables it.",
+        show_default="the model's, else 0",
+    ),
+]
+MinP = Annotated[
+    float | None,
+    typer.Option(
+        min=0,
+        max=1,
+        metavar="P",
+        help="Minimum probability relative to the most likely token; 0 disables it.",
+        show_default="the model's, else 0.0",
+    ),
+]
+RepetitionPenalty = Annotated[
+    float | None,
+    typer.Option(
+        min=0.01,
+        max=10,
+        metavar="P",
+        help="Values above 1 penalize recent prompt and response tokens.",
+        show_default="the model's, else 1.0",
+    ),
+]
+RepetitionContext = Annotated[
+    int | None,
+    typer.Option(
+        min=1, metavar="N", help="Number of recent tokens that the repetition penalty covers.", show_default="64"
+    ),
+]
+PresencePenalty = Annotated[
+    float | None,
+    typer.Option(
+        min=-2,
+        max=2,
+        metavar="P",
+        help="Penalize tokens that already appear in the response.",
+        show_default="the model's, else 0.0",
+    ),
+]
+FrequencyPenalty = Annotated[
+    float | None,
+    typer.Option(
+        min=-2,
+        max=2,
+        metavar="P",
+        help="Penalize tokens by how often they appear in the response.",
+        show_default="the model's, else 0.0",
+    ),
+]
+LogitBias = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="TOKEN=B", help="Add B (-100 to 100) to a token's logit; repeatable. --top-logprobs shows token IDs."
+    ),
+]
+JsonSchema = Annotated[
+    str | None, typer.Option(metavar="FILE", help="Constrain the response to the JSON schema in FILE (- for stdin).")
+]
+Seed = Annotated[
+    int | None,
+    typer.Option(
+        min=0, max=2**32 - 1, metavar="N", help="Random seed for reproducible sampling.", show_default="random"
+    ),
+]
+Stop = Annotated[
+    list[str] | None, typer.Option(metavar="TEXT", help="Stop sequence, excluded from the response; repeatable.")
+]
+Think = Annotated[
+    bool | None,
+    typer.Option(
+        "--think/--no-think",
+        help="Enable reasoning, if the model supports it. Reasoning goes to stderr.",
+        show_default="the model's",
+    ),
+]
+Tools = Annotated[
+    str | None,
+    typer.Option(metavar="FILE", help="JSON file of tool definitions (- for stdin). Tool calls print as JSON."),
+]
+
+_TOOLS_HINT = """echo '[{"name": "weather", "parameters": {"type": "object"}}]' | exo chat --tools - PROMPT"""
+_TOOL_FIELDS = ("name", "description", "parameters")
+_TOOL_KEY_ALIASES = {"input_schema": "parameters", "inputSchema": "parameters"}
+
+
+def load_tools(file: str, warn: Callable[[str], None]) -> list[JsonObject]:
+    """Load one tool definition or a list of them, in OpenAI, Anthropic or MCP format.
+
+    Raises:
+        NotFoundError: the file does not exist.
+        BadDataError: the file is unreadable or is not a set of tool definitions.
+    """
+    from exo_cli.config.input_files import format_unknown_keys, load_json
+
+    document = load_json(file, "--tools", _TOOLS_HINT)
+    if isinstance(document, dict):
+        document = document.get("tools", document)
+    tools = [
+        {_TOOL_KEY_ALIASES.get(key, key): value for key, value in _unwrap_tool(entry).items()}
+        for entry in (document if isinstance(document, list) else [document])
+    ]
+    if not tools or not all(isinstance(tool.get("name"), str) for tool in tools):
+        raise BadDataError(f"--tools: {file} does not contain valid tool definitions: each needs a name", _TOOLS_HINT)
+    for warning in format_unknown_keys(
+        file, [key for tool in tools for key in tool], (*_TOOL_FIELDS, "strict", "type")
+    ):
+        warn(warning)
+    return [
+        {name: tool[name] for name in _TOOL_FIELDS if tool.get(name) is not None}
+        | ({"strict": True} if tool.get("strict") is True else {})
+        for tool in tools
+    ]
+
+
+def _unwrap_tool(entry: object) -> JsonObject:
+    match entry:
+        case {"function": dict() as function}:
+            return cast("JsonObject", function)
+        case dict():
+            return cast("JsonObject", entry)
+        case _:
+            return {}
+
+
+SAMPLING_OPTIONS = (
+    "temperature", "top_p", "top_k", "min_p", "repetition_penalty", "repetition_context", "presence_penalty",
+    "frequency_penalty", "max_tokens", "seed",
+)  # fmt: skip
+JSON_OBJECT_SCHEMA = '{"type": "object"}'
+
+
+def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:
+    """Return the sampling parameters that are set in the command's options."""
+    return {name: options[name] for name in SAMPLING_OPTIONS if options[name] is not None}
+
+
+def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> JsonObject:
+    """Build the remaining per-request parameters: reasoning, tools, logit bias and JSON schema.
+
+    Raises:
+        ExoError: an option is invalid or its file cannot be read.
+    """
+    from exo_cli.config.input_files import load_json
+
+    options = _resolve_conflicts(ctx)
+    params: JsonObject = {}
+    if "" in (options["stop"] or ()):
+        raise UsageError("--stop: stop sequence must not be empty", 'exo chat --stop "###"')
+    if options["think"] is not None:
+        params["think"] = options["think"]
+    if (effort := options["reasoning_effort"]) is not None:
+        params = {"think": True, **params, "reasoning_effort": effort}
+    if options["response_format"] is not None:
+        params["json_schema"] = JSON_OBJECT_SCHEMA
+    if options["tools"] is not None:
+        params["tools"] = load_tools(options["tools"], warn)
+    if options["logit_bias"]:
+        params["logit_bias"] = [_parse_logit_bias_option(bias) for bias in options["logit_bias"]]
+    if (file := options["json_schema"]) is not None:
+        schema = load_json(file, "--json-schema", """echo '{"type": "object"}' | exo chat --json-schema - PROMPT""")
+        params["json_schema"] = json.dumps(schema, ensure_ascii=False)
+    return params
+
+
+def _parse_logit_bias_option(text: str) -> tuple[int, float]:
+    if (bias := parse_logit_bias(text)) is None:
+        raise UsageError(f"--logit-bias: expected TOKEN=B, got {text!a}", "exo chat --logit-bias 198=-100")
+    return bias
+
+
+def _resolve_conflicts(ctx: typer.Context) -> dict[str, Any]:
+    """Return the options, without the settings that a typed option contradicts. Raise UsageError if both are typed."""
+    options, implicit = dict(ctx.params), implicit_options(ctx)
+    conflicts = {
+        ("response_format", "json_schema"): options["json_schema"] is not None and "--format and --json-schema",
+        ("reasoning_effort", "think"): options["think"] is False and "--reasoning-effort and --no-think",
+    }
+    for (first, second), flags in conflicts.items():
+        if flags and options[first] is not None:
+            if first not in implicit and second not in implicit:
+                raise UsageError(f"{flags} cannot be combined", f"{ctx.command_path} --help")
+            options[first if first in implicit else second] = None
+    return options
+
+
+def read_system_prompt(ctx: typer.Context) -> str | None:
+    """Return the system prompt, if any. An option on the command line overrides a setting of the other.
+
+    Raises:
+        ExoError: both options are given, or the file is unreadable or is not text.
+    """
+    from exo_cli.config.input_files import read_text
+
+    text, file, implicit = ctx.params["system"], ctx.params["system_file"], implicit_options(ctx)
+    if text is not None and "system" not in implicit:
+        if "system_file" not in implicit:
+            raise UsageError("--system cannot be used with --system-file", f"{ctx.command_path} --help")
+    elif file is not None:
+        return read_text(file, "--system-file").strip()
+    return None if text is None else replace_invalid_utf8(text)

@@ -1,0 +1,144 @@
+"""Keep the replicas of a model supplied with rows, and retry those that a fault of the cluster interrupts."""
+
+import math
+import time
+from contextlib import suppress
+
+import trio
+
+from exo_cli.api import ExoError, Host, InternalError, JsonObject, NotFoundError, UnavailableError, rpc
+from exo_serve.apis.embeddings import EmbeddingRequest
+from exo_serve.batch.index import RowIndex
+from exo_serve.batch.journal import Journal
+from exo_serve.batch.replicas import select_matches
+from exo_serve.batch.requests import RowRequest
+from exo_serve.batch.rows import format_position
+from exo_serve.generation import ChoiceDelta, Generation
+
+MAX_REPORTED_ROWS = 10
+MAX_OUTAGE_SECONDS = 300.0
+_DEFAULT_SEATS = 16
+_ROWS_PER_SEAT = 2
+"""One runs and one waits in the runner, so that a free seat is taken in the same step."""
+_MAX_CONCURRENT_ROWS = 192
+"""Each has a socket, and macOS allows 256 open files by default."""
+_POLL_SECONDS, _RETRY_SECONDS = 1.0, 1.0
+_QUIET_SECONDS = 15.0
+_OUTAGE_CODES = frozenset({"instance_deleted", "node_lost", "node_stopping", "not_ready"})
+_CRASH_CODES = frozenset({"group_lost", "runner_failed"})
+_MAX_CRASHES = 2
+"""A crash fails every row in the runner, so one alone does not show which row caused it."""
+
+
+class Dispatcher:
+    """Runs pending rows and appends their records to the journal."""
+
+    def __init__(self, host: Host, file: str, index: RowIndex, journal: Journal, n_pending: int) -> None:
+        self._console, self._node, self._file = host.console, host.async_client(), file
+        self._index, self._journal, self._n_pending = index, journal, n_pending
+        self.n_done, self.n_failed = index.n_rows - n_pending, 0
+        self._window = trio.CapacityLimiter(1)
+        self._started_at, self._finished_at = math.inf, time.monotonic()
+        self._wait_reason, self._warnings = "", set[str]()
+
+    def run(self, model: str, capability: str) -> None:
+        """Run the pending rows of a model. Raises ExoError or OSError if the job cannot go on."""
+        self._started_at, self._finished_at = min(self._started_at, time.monotonic()), time.monotonic()
+        try:
+            trio.run(self._dispatch, model, capability)
+        except BaseExceptionGroup as group:
+            error: BaseException = group
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
+            raise error from None
+        finally:
+            self._console.end_progress()
+
+    async def _dispatch(self, model: str, capability: str) -> None:
+        async with trio.open_nursery() as monitors:
+            monitors.start_soon(self._monitor, model)
+            async with trio.open_nursery() as rows:
+                for line, key, request in self._index.iter_pending(model, capability):
+                    await self._window.acquire_on_behalf_of(key)
+                    rows.start_soon(self._run_row, line, key, request)
+            monitors.cancel_scope.cancel()
+
+    async def _monitor(self, model: str) -> None:
+        """Fit the window to the replicas as they come and go, show progress and sync the journal."""
+        heard_at = time.monotonic()
+        while True:
+            try:
+                instances = select_matches(await self._node.call(rpc.instances(model=model)))
+            except UnavailableError:
+                if time.monotonic() - heard_at > MAX_OUTAGE_SECONDS:
+                    raise
+            else:
+                heard_at = time.monotonic()
+                ready = [item for item in instances if item["status"] == "ready"]
+                n_seats = sum(item.get("max_concurrent_requests", _DEFAULT_SEATS) for item in ready)
+                self._window.total_tokens = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_SEAT * n_seats))
+            self._show_progress()
+            await trio.to_thread.run_sync(self._journal.sync)
+            await trio.sleep(_POLL_SECONDS)
+
+    def _show_progress(self) -> None:
+        now, n_left = time.monotonic(), self._index.n_rows - self.n_done
+        parts = [f"rows: {self.n_done}/{self._index.n_rows}"]
+        if self.n_failed:
+            parts.append(f"{self.n_failed} failed")
+        if n_finished := self._n_pending - n_left:
+            minutes, seconds = divmod(round((now - self._started_at) * n_left / n_finished), 60)
+            parts.append(f"{minutes // 60}:{minutes % 60:02}:{seconds:02} left")
+        if self._wait_reason and now - self._finished_at > _QUIET_SECONDS:
+            parts.append(self._wait_reason)
+        self._console.progress(", ".join(parts))
+
+    async def _run_row(self, line: int, key: str, request: RowRequest) -> None:
+        try:
+            record = await self._retry(key, request)
+        except (InternalError, NotFoundError, UnavailableError):
+            raise  # The next row would fail too.
+        except ExoError as error:
+            record = request.format_failure(key, error)
+            self.n_failed += 1
+            if self.n_failed <= MAX_REPORTED_ROWS:
+                self._console.info(f"warning: {format_position(self._file, line)}: {error.message}")
+        self._index.add_records([(key, self._journal.append(record))])
+        self.n_done += 1
+        self._finished_at, self._wait_reason = time.monotonic(), ""
+        self._window.release_on_behalf_of(key)
+
+    async def _retry(self, key: str, request: RowRequest) -> JsonObject:
+        n_crashes, failed_at = 0, math.inf
+        while True:
+            try:
+                return await self._generate(key, request)
+            except ExoError as error:
+                failed_at, self._wait_reason = min(failed_at, time.monotonic()), error.message
+                if error.code in _CRASH_CODES and n_crashes < _MAX_CRASHES:
+                    n_crashes += 1
+                elif not isinstance(error, UnavailableError) and error.code not in _OUTAGE_CODES:
+                    raise
+                elif time.monotonic() - max(failed_at, self._finished_at) > MAX_OUTAGE_SECONDS:
+                    message = f"no row could run for {MAX_OUTAGE_SECONDS:g} s: {error.message}"
+                    raise UnavailableError(message, *error.hints, code=error.code) from None
+            await trio.sleep(_RETRY_SECONDS)
+
+    async def _generate(self, key: str, request: RowRequest) -> JsonObject:
+        body, deltas = request.parse(), list[ChoiceDelta]()
+        if isinstance(body, EmbeddingRequest):
+            await body.prepare()
+        params: rpc.RoutingParams = {"client": "exo batch", "background": True}
+        generation = Generation(key, self._node, request.to_node_request(body).with_params(params))
+        async with trio.open_nursery() as nursery:
+            generation.start(nursery)
+            with suppress(ExoError):  # Raised again below, where the nursery cannot wrap it in a group.
+                while (events := await generation.receive_events(_QUIET_SECONDS)) is not None:
+                    deltas += (event for event in events if isinstance(event, ChoiceDelta))
+                    self._wait_reason = generation.wait_reason or self._wait_reason
+        await generation.receive_events()
+        for result in generation.results:
+            if (warning := result.item["usage"].get("warning")) and warning not in self._warnings:
+                self._warnings.add(warning)
+                self._console.info(f"warning: {warning}")
+        return request.format_result(key, body, deltas, generation.results)

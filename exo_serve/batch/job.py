@@ -1,0 +1,113 @@
+"""The phases of a batch: check the input, recover the journal, run the pending rows and sort the output."""
+
+import fcntl
+import os
+import sqlite3
+from collections.abc import Iterable
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from exo_cli.api import (
+    BadDataError,
+    BadStateError,
+    ConflictError,
+    FailedError,
+    Hint,
+    Host,
+    UsageError,
+    lock_target,
+    quote,
+    write_error,
+)
+from exo_serve.batch.dispatcher import MAX_REPORTED_ROWS, Dispatcher
+from exo_serve.batch.index import RowIndex
+from exo_serve.batch.journal import Journal
+from exo_serve.batch.replicas import ReplicaOptions, provide_replicas
+from exo_serve.batch.requests import RequestBuilder
+from exo_serve.batch.rows import Row, row_error
+
+
+def run_job(
+    host: Host,
+    file: str,
+    rows: Iterable[Row | BadDataError],
+    builder: RequestBuilder,
+    out: Path,
+    options: ReplicaOptions,
+) -> None:
+    """Bring `out` up to date with `rows`. Raises ExoError, which is BadStateError if only some rows failed."""
+    try:
+        with ExitStack() as stack:
+            index = stack.enter_context(closing(RowIndex()))
+            is_csv = out.suffix.lower() == ".csv"
+            columns = _check_rows(file, rows, builder, index, is_csv=is_csv)
+            path = Path(os.path.realpath(out)) if out.is_file() else out
+            stack.enter_context(lock_target(path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB))
+            journal = stack.enter_context(closing(Journal(path, columns if is_csv else None)))
+            index.add_records(journal.recover())
+            n_failed = _run_pending(host, file, index, journal, options)
+            if orphans := index.list_orphans():
+                host.console.info(
+                    f"moved {len(orphans)} results that match no input row to {journal.set_aside(orphans)}"
+                )
+            journal.rewrite(index.iter_records())
+    except BlockingIOError:
+        raise ConflictError(f"another exo batch is writing {out}", f"wc -l {quote(out)}", code="locked") from None
+    except OSError as error:
+        raise write_error(out, error.strerror or str(error)) from None
+    except sqlite3.OperationalError as error:
+        hint = Hint("df /var/tmp", "or set TMPDIR to a directory with room for twice the input")
+        raise FailedError(f"cannot write the temporary index of the input: {error}", hint) from None
+    if n_failed:
+        hint = Hint(f"cat {quote(out)}", "has each error; the same command runs these rows again")
+        raise BadStateError(f"{n_failed} of {index.n_rows} rows failed", hint, code="rows_failed")
+    host.console.success(f"{out} has all {index.n_rows} rows")
+
+
+def _check_rows(
+    file: str, rows: Iterable[Row | BadDataError], builder: RequestBuilder, index: RowIndex, *, is_csv: bool
+) -> list[str]:
+    """Validate and index every row, and return the names of their fields if `is_csv`. Raises BadDataError."""
+    errors, n_errors, columns = list[BadDataError](), 0, dict[str, None]()
+    for row in rows:
+        error = row if isinstance(row, BadDataError) else _index_row(file, row, builder, index, is_csv=is_csv)
+        if error is not None:
+            n_errors += 1
+            errors = [*errors, error][:MAX_REPORTED_ROWS]
+        elif is_csv and isinstance(row, Row):
+            columns.update(dict.fromkeys(row.fields))
+    if n_errors == 1:
+        raise errors[0]
+    if errors:
+        lines = [f"{n_errors} bad rows; nothing was run", *(error.message for error in errors)]
+        raise BadDataError("\n".join(lines), *errors[0].hints, details=errors[0].details)
+    if not index.n_rows:
+        raise BadDataError("the input has no rows", f"head {quote(file)}")
+    return list(columns)
+
+
+def _index_row(file: str, row: Row, builder: RequestBuilder, index: RowIndex, *, is_csv: bool) -> BadDataError | None:
+    if is_csv and row.prompt is None:
+        raise UsageError("OpenAI batch requests have no CSV output", f"exo batch {quote(file)} --out results.jsonl")
+    model = builder.select_model(row)
+    try:
+        index.add_row(row.line, builder.build(row, model))
+    except UsageError as error:
+        return row_error(file, row.line, error.message)
+    return None
+
+
+def _run_pending(host: Host, file: str, index: RowIndex, journal: Journal, options: ReplicaOptions) -> int:
+    """Run the rows without a result, one model at a time, and return how many failed."""
+    pending = index.count_pending()
+    dispatcher = Dispatcher(host, file, index, journal, n_pending=sum(pending.values()))
+    if dispatcher.n_done:
+        host.console.info(f"{dispatcher.n_done} of {index.n_rows} rows are already done")
+    if pending:
+        # A temporary node runs for as long as this connection is open.
+        with host.connect_or_start("batch", start=options.start) as client:
+            for model, capability in pending:
+                client.reconnect()  # The node may have restarted.
+                with provide_replicas(host, client, model, capability, options):
+                    dispatcher.run(model, capability)
+    return dispatcher.n_failed

@@ -1,0 +1,140 @@
+"""The output file of a batch, as JSONL or CSV. Records are appended as rows finish, and sorted at the end."""
+
+import csv
+import io
+import json
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from exo_cli.api import ConflictError, Hint, JsonObject, open_atomic, quote
+
+KEY_PREFIX = "row_"
+_JSONL_START = f'{{"id": "{KEY_PREFIX}'.encode()
+_RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
+_FORMULA = re.compile(r"(?![-+]\d+(\.\d+)?\Z)(\s*[-+=@]|[\t\r])")
+# A CSV record ends with these cells. Every cell is quoted, so no text can imitate them.
+_CSV_END = re.compile(rf',"(?P<reason>\w+)","(?:[^"]|"")*","(?P<key>{KEY_PREFIX}\w+)"\r\n\Z'.encode())
+
+
+class Extent(NamedTuple):
+    """Where a record is in the file."""
+
+    offset: int
+    size: int
+
+
+class Journal:
+    """An open output file. The caller holds its lock and closes it. Methods raise OSError."""
+
+    def __init__(self, path: Path, input_columns: Sequence[str] | None) -> None:
+        """Open or create the file, as CSV if there are `input_columns`. Raises ConflictError for a foreign file."""
+        self._path, self._columns, self._header = path, input_columns, b""
+        if input_columns is not None:
+            names = [f"input_{name}" if name in _RESULT_COLUMNS else name for name in input_columns]
+            # Without the byte order mark, Excel assumes a legacy encoding.
+            self._header = "\ufeff".encode() + _format_csv([*names, *_RESULT_COLUMNS])
+        is_special = path.exists() and not path.is_file()
+        if is_special or (path.exists() and not self._is_own_file()):
+            raise ConflictError(
+                f"{path} is not an output file of exo batch; not overwriting it",
+                Hint(f"ls -l {quote(path)}", "remove it, or choose another --out"),
+            )
+        self._file = path.open("a+b", buffering=0)
+        self._size = 0
+
+    def _is_own_file(self) -> bool:
+        with self._path.open("rb") as file:
+            first = file.readline(1 << 20)
+        if self._columns is None:
+            return _JSONL_START.startswith(first[: len(_JSONL_START)])
+        return self._header.startswith(first) or first.endswith(_format_csv(_RESULT_COLUMNS))
+
+    def close(self) -> None:
+        self._file.close()
+
+    def recover(self) -> Iterator[tuple[str, Extent]]:
+        """Yield the key and extent of each result, skipping errors and damage. Then cut off a torn last record."""
+        record = bytearray()
+        with self._path.open("rb") as file:
+            n_quotes = 0
+            for line in file:
+                record += line
+                n_quotes += line.count(b'"') if self._columns is not None else 0
+                if n_quotes % 2 == 0 and line.endswith(b"\n"):
+                    if key := self._parse_key(bytes(record)):
+                        yield key, Extent(self._size, len(record))
+                    self._size += len(record)
+                    record.clear()
+        if record.count(KEY_PREFIX.encode()) > 1:  # Damage has unbalanced the quotes, so these are many records.
+            self.set_aside([Extent(self._size, len(record))])
+        if record:
+            self._file.truncate(self._size)
+        if not self._size:
+            self._write(self._header)
+
+    def _parse_key(self, record: bytes) -> str | None:
+        if self._columns is not None:
+            end = _CSV_END.search(record)
+            return end["key"].decode() if end and end["reason"] != b"error" and b"\0" not in record else None
+        try:
+            fields = json.loads(record)
+            return str(fields["id"]) if fields["error"] is None else None
+        except (ValueError, LookupError, TypeError, RecursionError):
+            return None
+
+    def append(self, record: JsonObject) -> Extent:
+        if self._columns is None:
+            return self._write(f"{json.dumps(record, ensure_ascii=False)}\n".encode(errors="backslashreplace"))
+        cells = [record["input"].get(name) for name in self._columns]
+        output, error = record.get("tool_calls") or record["output"], record["error"] and record["error"]["message"]
+        return self._write(_format_csv([*cells, output, record["finish_reason"], error, record["id"]]))
+
+    def _write(self, data: bytes) -> Extent:
+        """Append all of `data` or none of it."""
+        extent, remaining = Extent(self._size, len(data)), memoryview(data)
+        try:
+            while remaining:
+                remaining = remaining[self._file.write(remaining) :]
+        except OSError:
+            self._file.truncate(self._size)
+            raise
+        self._size += len(data)
+        return extent
+
+    def sync(self) -> None:
+        os.fsync(self._file.fileno())
+
+    def _read(self, extent: Extent) -> bytes:
+        return os.pread(self._file.fileno(), extent.size, extent.offset)
+
+    def set_aside(self, extents: Iterable[Extent]) -> Path:
+        """Append records to `FILE.old`, and return that path."""
+        path, mode = self._path.with_name(f"{self._path.name}.old"), self._path.stat().st_mode & 0o777
+        with open(path, "ab", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            file.writelines(map(self._read, extents))
+            file.flush()
+            os.fsync(file.fileno())
+        return path
+
+    def rewrite(self, extents: Iterable[Extent]) -> None:
+        """Replace the file with these records, atomically. Raises FailedError."""
+        with open_atomic(self._path, replace=True) as file:
+            os.fchmod(file.fileno(), self._path.stat().st_mode & 0o777)
+            file.write(self._header)
+            file.writelines(map(self._read, extents))
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def _format_csv(values: Iterable[object]) -> bytes:
+    """Format one record. Text that a spreadsheet would evaluate as a formula gets a leading apostrophe."""
+    cells = list[str]()
+    for value in values:
+        text = value if isinstance(value, str) else "" if value is None else json.dumps(value, ensure_ascii=False)
+        cells.append(f"'{text}" if _FORMULA.match(text) else text)
+    buffer = io.StringIO()
+    csv.writer(buffer, quoting=csv.QUOTE_ALL).writerow(cells)
+    return buffer.getvalue().replace("\0", "\ufffd").encode(errors="replace")

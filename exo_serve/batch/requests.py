@@ -1,0 +1,153 @@
+"""Turn a row into a node request and its outcome into a record, with the request models of `exo serve`."""
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple, cast
+
+from exo_cli.api import BadStateError, ExoError, JsonObject, catalog_name, normalize_model_name
+from exo_serve.apis.embeddings import EmbeddingRequest, merge_results
+from exo_serve.apis.openai import ChatRequest, ChatSerializer, CompletionRequest, CompletionSerializer
+from exo_serve.batch.rows import Row
+from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
+from exo_serve.validation import drop_none, field_error, parse_body
+
+CHAT_URL, EMBEDDING_URL = "/v1/chat/completions", "/v1/embeddings"
+Body = ChatRequest | CompletionRequest | EmbeddingRequest
+_BODY_TYPES: Mapping[str, type[Body]] = {
+    CHAT_URL: ChatRequest,
+    "/v1/completions": CompletionRequest,
+    EMBEDDING_URL: EmbeddingRequest,
+}
+
+
+class RowRequest(NamedTuple):
+    """Everything that determines a row's record.
+
+    Attributes:
+        defaults: The node parameters from the command's options, for what `body` leaves open.
+        custom_id: Set for an OpenAI batch request, whose record has that API's format.
+        fields: The input of any other row.
+    """
+
+    url: str
+    body: JsonObject
+    defaults: JsonObject
+    custom_id: str | None
+    fields: JsonObject | None
+
+    @property
+    def sort_key(self) -> str:
+        """A text that follows the order of the prompt, so that sorting makes shared prefixes adjacent."""
+        return json.dumps([self.body.get(name) for name in ("tools", "messages", "prompt")])
+
+    def parse(self) -> Body:
+        """Validate the body. Raises UsageError."""
+        return parse_body(json.dumps(self.body).encode(), _BODY_TYPES[self.url])
+
+    def to_node_request(self, body: Body) -> NodeRequest:
+        """Raises UsageError."""
+        request = body.to_node_request(body.model)
+        choices = [self._apply_defaults(choice) for choice in request.choices]
+        for index, choice in enumerate(choices):
+            if "seed" in self.defaults.get("sampling", ()) and self.body.get("seed") is None:
+                choice["sampling"]["seed"] = (choice["sampling"]["seed"] + index) % 2**32
+        return NodeRequest(request.method, choices)
+
+    def _apply_defaults(self, choice: Mapping[str, Any]) -> JsonObject:
+        params = self.defaults | {name: value for name, value in choice.items() if value != []}
+        if "sampling" in choice:
+            sampling = self.defaults["sampling"] | choice["sampling"]
+            if self.body.get("max_tokens") is None and self.body.get("max_completion_tokens") is None:
+                sampling |= drop_none(max_tokens=self.defaults["sampling"].get("max_tokens"))  # Not the API's default.
+            params["sampling"] = sampling
+        return params
+
+    def format_result(self, key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:
+        """Build the record of a finished row. Raises BadStateError if a prompt's answer is unusable."""
+        response = _build_response(key, body, deltas, ends)
+        if self.custom_id is not None:
+            envelope = {"status_code": 200, "request_id": key, "body": response}
+            return {"id": key, "custom_id": self.custom_id, "response": envelope, "error": None}
+        if isinstance(body, EmbeddingRequest):
+            # Nine digits identify a float32; the json module would print 17.
+            vector = [float(f"{value:.9g}") for value in response["data"][0]["embedding"]]
+            result = {"output": vector, "finish_reason": "length" if "truncated" in response else "stop"}
+        else:
+            result = self._format_answer(response)
+        return {"id": key, "input": self.fields, **result, "error": None}
+
+    def _format_answer(self, response: JsonObject) -> JsonObject:
+        message, reason = response["choices"][0]["message"], response["choices"][0]["finish_reason"]
+        if reason == "length" and (not message["content"] or {"json_schema", "tools"} & self.defaults.keys()):
+            raise BadStateError("the token limit or the context cut off the answer", code="truncated")
+        details = drop_none(reasoning=message.get("reasoning_content"), tool_calls=message.get("tool_calls"))
+        return {"output": message["content"], **details, "finish_reason": reason, "usage": response["usage"]}
+
+    def format_failure(self, key: str, error: ExoError) -> JsonObject:
+        failure = {"code": error.code, "message": error.message}
+        if self.custom_id is not None:
+            return {"id": key, "custom_id": self.custom_id, "response": None, "error": failure}
+        return {"id": key, "input": self.fields, "output": None, "finish_reason": "error", "error": failure}
+
+
+def _build_response(key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:
+    """Build the API's response, without the time and the cache hits, which differ between runs."""
+    if isinstance(body, EmbeddingRequest):
+        merged = merge_results(key, ends, 0)
+        return body.build_response(merged) | drop_none(truncated=merged.truncated or None)
+    serializer = ChatSerializer(key, body) if isinstance(body, ChatRequest) else CompletionSerializer(key, body)
+    response = serializer.build_response(deltas, ends)
+    del response["usage"]["prompt_tokens_details"]
+    return response | {"created": 0}
+
+
+@dataclass(frozen=True, slots=True)
+class RequestBuilder:
+    """The command's options that affect the results."""
+
+    model: str | None
+    find_default_model: Callable[[], str]
+    embeds: bool
+    system: str | None
+    chat_defaults: JsonObject
+    embedding_defaults: JsonObject
+
+    def select_model(self, row: Row) -> str:
+        """Return the model under its shortest name, so that another spelling does not change a row."""
+        requested = row.fields["body"].get("model") if row.prompt is None else None
+        if self.model is None and requested and isinstance(requested, str):
+            return catalog_name(normalize_model_name(requested))
+        return catalog_name(self.model or self.find_default_model())
+
+    def build(self, row: Row, model: str) -> RowRequest:
+        """Build and validate a row's request. Raises UsageError."""
+        url, body, custom_id = EMBEDDING_URL if self.embeds else CHAT_URL, {}, None
+        if row.prompt is None:
+            url, body, custom_id = row.fields.get("url", url), row.fields["body"], row.fields.get("custom_id")
+            if not isinstance(custom_id, str):
+                raise field_error("custom_id", "a string is required")
+            if not isinstance(url, str) or url not in _BODY_TYPES:
+                raise field_error("url", f"expected one of {', '.join(_BODY_TYPES)}")
+        elif self.embeds:
+            body = {"input": row.prompt}
+        else:
+            body = {"messages": [{"role": "user", "content": row.prompt}]}
+        body = {**body, "model": model, **self._add_system_prompt(body)}
+        body.pop("stream", None)
+        defaults = self.embedding_defaults if url == EMBEDDING_URL else self.chat_defaults
+        request = RowRequest(url, body, defaults, custom_id, None if row.prompt is None else row.fields)
+        request.to_node_request(request.parse())
+        return request
+
+    def _add_system_prompt(self, body: JsonObject) -> JsonObject:
+        match body.get("messages"):
+            case [{"role": "user"}, *_] as messages if self.system:
+                return {"messages": [{"role": "system", "content": self.system}, *cast("list[object]", messages)]}
+            case _:
+                return {}
+
+
+def get_capability(request: RowRequest) -> str:
+    """Return what an instance must support to serve a request."""
+    return "embedding" if request.url == EMBEDDING_URL else "completion"

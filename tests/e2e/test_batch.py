@@ -1,0 +1,138 @@
+"""`exo batch` on a real node whose model echoes the prompt."""
+
+import csv
+import json
+import signal
+
+import pytest
+from openai.types import Completion
+from openai.types.chat import ChatCompletion
+
+from tests.e2e.cluster import wait_until
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def requests_file(homes_root):
+    return homes_root / "batch-requests.jsonl"
+
+
+@pytest.fixture(scope="module")
+def home(new_home, script, requests_file):
+    home = new_home()
+    home.start(engine=script("seats 4", f"record {requests_file}", "echo"))
+    home.exo("place", "echo").ok()
+    return home
+
+
+@pytest.fixture
+def take_requests(requests_file):
+    """Return a function that returns the requests that the engine has received since its last call."""
+
+    def take():
+        requests = read_jsonl(requests_file)
+        requests_file.write_text("")
+        return requests
+
+    requests_file.write_text("")
+    return take
+
+
+def read_jsonl(path):
+    return [json.loads(line) for line in path.read_bytes().splitlines()]
+
+
+def list_prompts(requests):
+    return [request["messages"][-1]["content"] for request in requests]
+
+
+def test_second_run_does_only_missing_and_changed_rows(home, take_requests, tmp_path):
+    out = tmp_path / "out.jsonl"
+    home.exo("batch", "-", "--out", out, stdin="b secret\na\nb secret\nc\n").ok()
+    assert list_prompts(take_requests())[0] == "a", "rows run in the order of their prompts"
+    finished = out.read_bytes()
+    assert [record["output"] for record in read_jsonl(out)] == ["b secret", "a", "b secret", "c"]
+
+    out.write_bytes(finished[:-10])
+    home.exo("batch", "-", "--out", out, "-m", "echo", stdin="b secret\na\nb secret\nc\n").ok()
+    assert (list_prompts(take_requests()), out.read_bytes()) == (["c"], finished)
+
+    home.exo("batch", "-", "--out", out, stdin="new\nb secret\na!\nb secret\nc\n").ok()
+    assert sorted(list_prompts(take_requests())) == ["a!", "new"]
+    assert [record["output"] for record in read_jsonl(out)] == ["new", "b secret", "a!", "b secret", "c"]
+    assert [record["output"] for record in read_jsonl(tmp_path / "out.jsonl.old")] == ["a"]
+    assert not home.find_files_containing(b"b secret")
+
+
+def test_openai_requests_get_openai_results_and_options_are_defaults(home, take_requests, tmp_path):
+    messages = [{"role": "user", "content": "hello"}]
+    rows = [
+        {"custom_id": "a", "url": "/v1/chat/completions", "body": {"model": "gpt", "messages": messages, "seed": 1}},
+        {"custom_id": "b", "url": "/v1/completions", "body": {"model": "gpt", "prompt": "once", "n": 2}},
+    ]
+    options = ("-m", "echo", "--seed", 7, "--max-tokens", 99, "--system", "Be brief.")
+    home.exo("batch", "-", "--out", tmp_path / "o", *options, stdin="\n".join(map(json.dumps, rows))).ok()
+    chat, completion = read_jsonl(tmp_path / "o")
+    assert (chat["custom_id"], chat["response"]["status_code"], chat["error"]) == ("a", 200, None)
+    assert ChatCompletion.model_validate(chat["response"]["body"]).choices[0].message.content == "hello"
+    assert [choice.text for choice in Completion.model_validate(completion["response"]["body"]).choices] == ["once"] * 2
+    sent = {(r["messages"][0]["content"], r["sampling"]["seed"], r["sampling"]["max_tokens"]) for r in take_requests()}
+    assert sent == {("Be brief.", 1, 99), ("once", 7, 99), ("once", 8, 99)}
+
+
+def test_failed_rows_are_recorded_and_run_again(home, take_requests, tmp_path):
+    argv = ("batch", "-", "--out", tmp_path / "out.csv", "--format", "json", "--max-tokens", 3)
+    for expected in (["=1+1", "far too many words here"], ["far too many words here"]):
+        home.exo(*argv, stdin="far too many words here\n=1+1\n").failed(7, "<stdin>:1: ", "1 of 2 rows failed")
+        assert sorted(list_prompts(take_requests())) == expected
+        with (tmp_path / "out.csv").open(encoding="utf-8-sig", newline="") as file:
+            rows = [(row["output"], row["finish_reason"]) for row in csv.DictReader(file)]
+        assert rows == [("", "error"), ("'=1+1", "stop")]
+
+
+def test_bad_rows_and_foreign_files_stop_the_job_before_it_starts(home, take_requests, tmp_path):
+    out = tmp_path / "out.jsonl"
+    rows = '{"prompt": "a"}\n\n{"prompt": }\n{"text": "b"}\n{"custom_id": "c", "body": {"messages": []}}\n'
+    result = home.exo("batch", "-", "--out", out, stdin=rows)
+    result.failed(12, "3 bad rows", "<stdin>:3:12: invalid JSON", "<stdin>:4: no value", "<stdin>:5: messages")
+    assert not out.exists()
+    out.write_text("my notes")
+    home.exo("batch", "-", "--out", out, stdin="a").failed(11, "not an output file")
+    assert (out.read_text(), take_requests()) == ("my notes", [])
+
+
+def test_job_yields_a_seat_excludes_a_second_copy_and_stops_on_ctrl_c(home, script, tmp_path):
+    instance_id = home.place("slow", script("seats 3", "request 3:", "echo", "always:", "block"))
+    argv = ("batch", "-", "--out", tmp_path / "out.jsonl", "-m", "slow")
+    job = home.spawn(*argv, stdin="row\n" * 40)
+    wait_until(lambda: len(home.call("tasks")["items"]) > 3, "queued rows")
+    assert home.exo("chat", "-m", "slow", "hello").ok().out == "hello\n"
+    home.exo(*argv, stdin="row\n").failed(11, "another exo batch")
+    job.process.send_signal(signal.SIGINT)
+    assert "run the same command to continue" in job.wait().err
+    wait_until(lambda: not home.call("tasks")["items"], "the rows to be cancelled")
+    home.delete(instance_id)
+
+
+@pytest.mark.accept
+def test_spread_uses_another_node_for_the_length_of_the_job(home, new_home, script, tmp_path):
+    engine = script("seats 2", "sleep 0.2", "echo")
+    other = new_home()
+    other_id = other.start(peer=home)["node_id"]
+    instance_id = home.place("wide", engine, nodes=[home.show()["node_id"]])
+    job = home.spawn("batch", "-", "--out", tmp_path / "out.jsonl", "-m", "wide", "--spread", stdin="row\n" * 10_000)
+
+    def list_replicas():
+        return {
+            item["instance_id"]: item["nodes"] for item in home.call("instances")["items"] if item["model"] == "wide"
+        }
+
+    def list_busy_nodes():
+        busy_ids = {task["instance_id"] for task in home.call("tasks")["items"]}
+        return [nodes for key, nodes in list_replicas().items() if key in busy_ids]
+
+    wait_until(lambda: [other_id] in list_busy_nodes(), "rows on the other node")
+    job.process.send_signal(signal.SIGINT)
+    job.wait()
+    wait_until(lambda: list(list_replicas()) == [instance_id], "the added replica to be unloaded")
