@@ -50,13 +50,13 @@ SETUPS = (
 
 
 @contextmanager
-def create_cpu_quota(share: float) -> Iterator[Path]:
+def create_cpu_quota(share: float, name: str = "") -> Iterator[Path]:
     """Create a child cgroup that may use `share` of one core, and yield its process list."""
     entries = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
     paths = {controller: path for _, controllers, path in entries for controller in controllers.split(",")}
     is_v1, quota = "cpu" in paths, round(share * QUOTA_PERIOD_MICROSECONDS)
     parent = f"/sys/fs/cgroup/cpu{paths['cpu']}" if is_v1 else f"/sys/fs/cgroup{paths['']}"
-    group = Path(parent, f"exo-bench-{os.getpid()}")
+    group = Path(parent, f"exo-bench-{os.getpid()}{name}")
     group.mkdir()
     try:
         if is_v1:

@@ -870,7 +870,7 @@ TABLE: "dict[str, Any]" = {
       '--headers': ('Print table headers', None),
       '--no-headers': ('Print table headers', None),
       '--endpoint': ('Node to connect to: HOST:PORT or unix:/PATH', ''),
-      '--fields': ("Fields to show in table and jsonl output; 'help' lists them", ['model', 'name', 'total_bytes', 'needed_bytes', 'usable_bytes', 'n_nodes', 'context_tokens', 'tokens_per_second', 'why_not', 'released', 'purposes', 'purpose', 'local', 'options', 'command', 'caveat', 'with_node_like', 'help']),
+      '--fields': ("Fields to show in table and jsonl output; 'help' lists them", ['model', 'name', 'total_bytes', 'needed_bytes', 'usable_bytes', 'n_nodes', 'context_tokens', 'tokens_per_second', 'why_not', 'released', 'purposes', 'speed_source', 'purpose', 'local', 'options', 'command', 'caveat', 'with_node_like', 'help']),
       '--color': ('When to use color', ('auto', 'always', 'never')),
       '--verbose': ('Show the underlying cause of errors', None),
       '-v': ('Show the underlying cause of errors', None),

@@ -6,7 +6,7 @@ from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role
-from exo_cli.ui.views import Column, Kind, field_formatter, size_formatter
+from exo_cli.ui.views import SPEED_SOURCE, Column, Kind, field_formatter, size_formatter
 
 PURPOSE_LABELS = {"chat": "Chat", "agent": "Coding agent", "vision": "Vision", "embedding": "Embeddings"}
 RECOMMENDATION = Kind(
@@ -19,6 +19,7 @@ RECOMMENDATION = Kind(
         Column("SIZE", size_formatter("total_bytes")),
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("TOKENS/S", field_formatter("tokens_per_second")),
+        SPEED_SOURCE,
         Column("NODES", field_formatter("n_nodes")),
         Column("WITH NODE LIKE", field_formatter("with_node_like")),
         Column("REPOSITORY", field_formatter("model"), wide=True, elastic=True),
@@ -28,12 +29,13 @@ RECOMMENDATION = Kind(
 
 
 def describe_recommendation(item: rpc.Recommendation) -> str:
-    """Format the size, context and speed, as in `5.5 GiB, 32k context, ~20 tokens/s`."""
+    """Format the size, context and speed, as in `5.5 GiB, 32k context, ~20 tokens/s observed`."""
     tokens, speed = item["context_tokens"], item["tokens_per_second"]
+    rate = f"~{speed:.0f} tokens/s" if speed and speed >= 1 else "under 1 token/s"
     parts = [
         "downloaded" if item["local"] else format_bytes(item["total_bytes"]),
         f"{f'{tokens // 1024}k' if tokens >= 1024 else tokens} context",
-        f"~{speed:.0f} tokens/s" if speed and speed >= 1 else "under 1 token/s" if speed else "",
+        f"{rate} {item.get('speed_source') or 'estimated'}" if speed else "",
         f"{item['n_nodes']} nodes" if item["n_nodes"] > 1 else "",
     ]
     return ", ".join(filter(None, parts))

@@ -161,6 +161,11 @@ RESERVATIONS = Column(
 )
 
 
+SPEED_SOURCE = Column(
+    "SPEED", field_formatter("speed_source"), role=Role.OPTIONAL, terminal_only=True, hides_if_empty=True
+)
+
+
 def _format_prediction(item: rpc.PlanOption) -> str:
     rate = item.get("tokens_per_second")
     if not rate:
@@ -329,6 +334,7 @@ PLACEMENT_OPTION = RenamedKind(
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("REQUIRED", size_formatter("needed_bytes"), role=Role.OPTIONAL),
         Column("TOKENS/S", _format_prediction, terminal_only=True),
+        SPEED_SOURCE,
         Column("LINKS", _format_links, role=Role.OPTIONAL, terminal_only=True, hides_if_empty=True),
         Column("BLOCKER", field_formatter("why_not"), elastic=True, label="VERDICT", role=Role.MESSAGE),
     ),
@@ -444,9 +450,10 @@ def format_dry_run(item: rpc.Instance, revision: object) -> str:
     status = f"already placed as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
     summary = f"{format_placement(item)}, {format_bytes(item.get('needed_bytes'))} of memory"
     if item.get("tokens_per_second"):
-        strategy = f" ({format_cell(item.get('strategy'))})" if len(item.get("nodes") or ()) > 1 else ""
-        summary += f", about {item['tokens_per_second']:g} tokens/s{strategy}"
-        summary += " by estimate" if item.get("speed_source") == "estimated" else ""
+        strategy = item.get("strategy") if len(item.get("nodes") or ()) > 1 else None
+        notes = ", ".join(format_cell(note) for note in (strategy, item.get("speed_source")) if note)
+        summary += f", about {item['tokens_per_second']:g} tokens/s"
+        summary += f" ({notes})" if notes else ""
     if item.get("links"):
         summary += f", over {_format_links(item)}"
     return f"{summary}; {status} (revision {revision})"
@@ -580,6 +587,7 @@ MODEL_FIT = Kind(
         Column("NODES", field_formatter("n_nodes")),
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("TOKENS/S", field_formatter("tokens_per_second")),
+        SPEED_SOURCE,
         Column("RELEASED", field_formatter("released"), role=Role.OPTIONAL, terminal_only=True),
         Column("PURPOSES", field_formatter("purposes"), role=Role.OPTIONAL, terminal_only=True),
         Column("BLOCKER", field_formatter("why_not"), elastic=True, role=Role.MESSAGE),

@@ -16,7 +16,7 @@ def test_auto_measures_a_peer_and_predicts_its_rate(new_home, tmp_path):
     second.start(peer=first, name="b")
     first.exo("wait", "node/b").ok()
     dry_run = ("place", model, "--nodes", "b", "--dry-run")
-    assert "tokens/s by estimate;" in first.exo(*dry_run).ok().err
-    wait_until(lambda: "tokens/s;" in first.exo(*dry_run, "--strategy", "auto").ok().err, "a speed", 150)
+    assert "estimated);" in first.exo(*dry_run).ok().err
+    wait_until(lambda: "measured);" in first.exo(*dry_run, "--strategy", "auto").ok().err, "a speed", 150)
     assert "true" in first.exo(*dry_run, "--all", "-o", "value=.is_auto").ok().out
     assert [(home.paths.cache / "speed.json").exists() for home in (first, second)] == [False, True]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.consensus.effects import (
     AddressChanged,
     AppendFailed,
@@ -41,7 +42,8 @@ from exo_cli.engine.core.protocol.messages import (
     decode_envelope,
 )
 from exo_cli.engine.core.scheduler.reconciler import EndTask
-from exo_cli.engine.core.tasks import GenerationTask, TaskStatus
+from exo_cli.engine.core.tasks import GenerationTask, RequestTiming, TaskStatus
+from exo_cli.engine.dataplane.timing import add_speed_sample
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request
 from tests.sim.disk import Disk
 from tests.sim.executor import SimExecutor
@@ -82,6 +84,7 @@ class SimNode:
         self.deleted_placements: set[str] = set()
         self.incarnation, self.is_alive, self.is_frozen = 0, False, False
         self.has_moved = False
+        self.token_seconds = 0.01
         self.host_faults: set[ConditionKind] = set()
         self.disk = Disk(self)
         self.data_queues: dict[str, list[tuple[int, Input]]] = {}
@@ -326,6 +329,10 @@ class SimNode:
             return
         self.task_outcomes.setdefault(task_id, status)
         finished_task = admission.task.model_copy(update={"task_status": status, "tokens": 3})
+        if admission.is_owner and status == TaskStatus.COMPLETE:
+            timing = RequestTiming(decode_seconds=32 * self.token_seconds)
+            timing = add_speed_sample(self.replica.state, admission.task.instance_id, timing, Usage(tokens=33))
+            finished_task = finished_task.model_copy(update={"timing": timing})
         self.deliver(TaskEnded(finished_task))
         if admission.is_owner and status != TaskStatus.COMPLETE:
             for name in self.world.nodes:

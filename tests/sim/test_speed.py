@@ -4,11 +4,11 @@ import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.models.tensor_split import TensorUnits
-from exo_cli.engine.core.protocol.commands import CordonNode
+from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance
 from exo_cli.engine.core.topology import NodeSpeed
 from tests.sim.links import Links
 from tests.sim.test_placements import Cluster
-from tests.support.builders import make_card
+from tests.support.builders import make_card, make_task
 
 pytestmark = pytest.mark.long
 
@@ -77,3 +77,19 @@ def test_auto_placement_stays_automatic_after_a_drain():
     cluster.nodes[1].kill()
     cluster.run(25)
     assert layouts(cluster.nodes[0]) == [("pipeline", {"n0"})]
+
+
+def test_observed_speeds_decide_a_placement_after_the_master_restarts():
+    cluster = start(1, 1)
+    cluster.nodes[0].token_seconds = 3 * cluster.nodes[1].token_seconds
+    for node in cluster.nodes:
+        instance_id = cluster.place(nodes=(node.name,))
+        for index in range(3):
+            node.open_chat(make_task(f"{node.name}-{index}", instance_id))
+            cluster.run(10)
+        cluster.submit(DeleteInstance(instance_id=instance_id))
+    cluster.nodes[0].kill()
+    cluster.nodes[0].start()
+    cluster.run(15)
+    cluster.place()
+    assert [instance.node_ids for instance in cluster.settle()] == [("n1",)]

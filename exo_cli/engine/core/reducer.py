@@ -43,6 +43,7 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.observed_speeds import add_sample, drop_expired
 from exo_cli.engine.core.runners import (
     SERVING,
     RunnerConnected,
@@ -162,6 +163,8 @@ def apply(state: State, record: Record) -> None:
     """Apply a record to the state in place."""
     state.index, state.term = record.index, record.term
     event = record.event
+    if state.speeds and record.at is not None:
+        state.speeds = drop_expired(state.speeds, record.at)
     _EVENT_HANDLERS[type(event)](state, event, record.index, record.at)
     if record.by.command_id is not None:
         _record_outcome(state, record.by.command_id, record)
@@ -318,6 +321,8 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
     if type(task) in GENERATION_TYPES:
         updates |= {name: value for name in _TASK_RESULT_FIELDS if (value := getattr(event, name)) is not None}
     state.tasks[event.task_id] = copy_with(task, updates)
+    if event.timing is not None and event.timing.speed is not None and at is not None:
+        state.speeds = add_sample(state.speeds, event.timing.speed, at)
     if state.failures and event.task_status is TaskStatus.COMPLETE:
         _clear_failures_after_request(state, task.instance_id)
 

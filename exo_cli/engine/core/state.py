@@ -19,6 +19,7 @@ from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.observed_speeds import ObservedSpeed
 from exo_cli.engine.core.runners import SERVING, RunnerStatus
 from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.core.topology import Edge, NodeFacts
@@ -148,7 +149,7 @@ class State:
     transfer. `is_strict` means that the cluster requires a quorum to make progress.
 
     `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`. `conditions`
-    may name nodes that are no longer members; see `core.health`.
+    and `speeds` may name nodes that are no longer members; see `core.health` and `core.observed_speeds`.
     """
 
     index: int = -1
@@ -173,11 +174,13 @@ class State:
     pending_placements: dict[str, PendingPlacement] = field(default_factory=dict[str, PendingPlacement])
     ended_placements: dict[str, DeleteReason] = field(default_factory=dict[str, DeleteReason])
     conditions: tuple[Condition, ...] = ()
+    speeds: tuple[ObservedSpeed, ...] = ()
 
     def copy(self) -> "State":
         """Return an independent copy of the state that shares only immutable values."""
         clone = State(self.index, self.term, self.cluster_id, self.master, self.voters)
         clone.successor, clone.is_strict, clone.conditions = self.successor, self.is_strict, self.conditions
+        clone.speeds = self.speeds
         for name in _DICT_FIELDS:
             setattr(clone, name, dict(cast("dict[str, object]", getattr(self, name))))
         clone.downloads = {node: dict(models) for node, models in self.downloads.items()}
@@ -282,7 +285,7 @@ _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "ending
 # Excluded from the hash while empty, so that older logs keep their hashes.
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
 # Omitted while empty, so that format 1 snapshots are reproduced exactly.
-_DUMPED_IF_SET = frozenset({"pending_placements", "ended_placements", "conditions"})
+_DUMPED_IF_SET = frozenset({"pending_placements", "ended_placements", "conditions", "speeds"})
 
 
 def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:

@@ -18,6 +18,7 @@ from exo_cli.engine.core.images import ImageData, ImageSize, InputImage
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.models.capabilities import Capability
+from exo_cli.engine.core.observed_speeds import SpeedSample
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tools import ToolCall, ToolParams
 
@@ -66,6 +67,7 @@ class RequestTiming(FrozenModel):
         decode_seconds: From the first token to the last.
         cached_tokens: The part of `prompt_tokens` that came from the prefix cache.
         cache_miss: Why more of it did not, although its conversation had been prefilled before.
+        speed: How it compared with the prediction, if it ran alone and for long enough.
     """
 
     load_seconds: float = omitted_if_unset(0.0)
@@ -75,6 +77,7 @@ class RequestTiming(FrozenModel):
     prompt_tokens: int = omitted_if_unset(0)
     cached_tokens: int = omitted_if_unset(0)
     cache_miss: CacheMiss | None = omitted_if_unset(None)
+    speed: SpeedSample | None = omitted_if_unset(None)
 
 
 def _is_none(value: object) -> bool:

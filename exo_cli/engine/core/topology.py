@@ -110,6 +110,7 @@ class NodeFacts(FrozenModel):
         build: A hash of the source that it runs, which can change while `version` does not.
         is_client: Whether it only sends requests. It then has no backends and does not vote.
         llama_rpc: Whether it can hold a part of a model on the llamacpp engine.
+        threads: The CPU threads of a runner that is alone. Null before protocol 6.
     """
 
     name: str = Field(max_length=128)
@@ -146,6 +147,7 @@ class NodeFacts(FrozenModel):
     build: str | None = Field(default=None, max_length=64, exclude_if=lambda value: value is None)
     is_client: bool = omitted_if_unset(False)
     llama_rpc: LlamaRpcFacts | None = omitted_if_unset(None)
+    threads: int | None = Field(default=None, ge=1, exclude_if=lambda value: value is None)
 
     @property
     def all_addresses(self) -> tuple[str, ...]:

@@ -28,10 +28,17 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.state import State, is_serving
-from exo_cli.engine.core.tasks import GENERATION_TYPES_BY_KIND, GenerationParams, GenerationTask, Migration, TaskStatus
+from exo_cli.engine.core.tasks import (
+    GENERATION_TYPES_BY_KIND,
+    ChatParams,
+    GenerationParams,
+    GenerationTask,
+    Migration,
+    TaskStatus,
+)
 from exo_cli.engine.dataplane.forwarding import PeerRequester, RemoteRequests
 from exo_cli.engine.dataplane.streams import Stream, StreamRegistry, coalesce_frames, collect_frames
-from exo_cli.engine.dataplane.timing import measure_request
+from exo_cli.engine.dataplane.timing import add_speed_sample, measure_request
 from exo_cli.engine.runner.protocol import Done, Step, StepImage, StepText
 
 _STATUS_BY_FINISH_REASON: dict[FinishReason, TaskStatus] = {
@@ -69,6 +76,7 @@ class RequestManager:
         self._tasks: dict[str, GenerationTask] = {}
         self._admitted_streams: dict[str, Stream] = {}  # The registry drops a stream when its client leaves.
         self._abandoned: set[str] = set()
+        self._lone_task_id: str | None = None  # The task that has had this node to itself since its admission.
         self._admitted_ids = deque[str](maxlen=_MAX_REMEMBERED_TASKS)
         self.on_abort: Callable[[GenerationTask], None] = lambda _task: None
         self._node_id, self._submit_input, self._send_request, self._state = node_id, submit_input, send_request, state
@@ -106,6 +114,7 @@ class RequestManager:
         task = kind(
             task_id=task_id, instance_id=instance_id, client=client, sampling=params.sampling, migration=migration
         )
+        self._lone_task_id = None if self._tasks else task_id
         self.params[task_id], self._tasks[task_id], self._admitted_streams[task_id] = params, task, stream
         try:
             await self._submit_input(TaskAdmitted(task, is_owner=True))
@@ -119,7 +128,7 @@ class RequestManager:
     async def admit_as_worker(self, admit: AdmitTask) -> None:
         self._admitted_ids.append(admit.task_id)
         task = GENERATION_TYPES_BY_KIND[admit.kind](task_id=admit.task_id, instance_id=admit.instance_id)
-        self._tasks[admit.task_id] = task
+        self._tasks[admit.task_id], self._lone_task_id = task, None
         await self._submit_input(TaskAdmitted(task, is_owner=False))
 
     async def notify_worker_ranks(
@@ -197,7 +206,7 @@ class RequestManager:
         await self._finish_task(Done(task_id=end.task_id, reason=reason, error=end.error, code=end.code), end.error)
 
     async def _finish_task(self, done: Done, logged_error: str | None) -> None:
-        task, _ = self._tasks.pop(done.task_id, None), self.params.pop(done.task_id, None)
+        task, params = self._tasks.pop(done.task_id, None), self.params.pop(done.task_id, None)
         if done.task_id in self._abandoned:
             self._abandoned.remove(done.task_id)
             done, logged_error = done.model_copy(update={"reason": "error"}), _READER_LOST
@@ -210,6 +219,8 @@ class RequestManager:
             return
         is_deleted = done.code == "instance_deleted" and not self._state().was_deleted_automatically(task.instance_id)
         status = TaskStatus.CANCELLED if is_deleted else _STATUS_BY_FINISH_REASON[done.reason]
+        if timing and status is TaskStatus.COMPLETE and self._is_typical(task, params):
+            timing = add_speed_sample(self._state(), task.instance_id, timing, usage)
         finished_task = task.model_copy(
             update={
                 "task_status": status,
@@ -224,6 +235,12 @@ class RequestManager:
             }
         )
         await self._submit_input(TaskEnded(finished_task))
+
+    def _is_typical(self, task: GenerationTask, params: GenerationParams | None) -> bool:
+        """Return whether a task ran alone, and did only the work that the speed model predicts."""
+        if task.task_id != self._lone_task_id or task.migration or not isinstance(params, ChatParams):
+            return False
+        return not params.images and not params.count_only and params.prompt_logprobs is None
 
     @property
     def running(self) -> list[tuple[GenerationTask, Stream]]:

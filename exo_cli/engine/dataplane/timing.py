@@ -1,6 +1,10 @@
 """The division of a request's time into phases, on the node that admitted it."""
 
 from exo_cli.engine.core.cache_misses import CacheMiss, classify_miss
+from exo_cli.engine.core.chunks import Usage
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.instance_speed import sample_speed
+from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import RequestTiming
 from exo_cli.engine.dataplane.streams import Stream
 from exo_cli.engine.runner.protocol import Done
@@ -30,6 +34,12 @@ def measure_request(stream: Stream, done: Done, now: float) -> RequestTiming:
         cached_tokens=prompt.cached_tokens,
         cache_miss=_find_miss(stream, done),
     )
+
+
+def add_speed_sample(state: State, instance_id: str, timing: RequestTiming, usage: Usage) -> RequestTiming:
+    """Return the timing with what it says about the speed of the instance's processors."""
+    instance = state.instances.get(instance_id)
+    return copy_with(timing, {"speed": sample_speed(state, instance, timing, usage)}) if instance else timing
 
 
 def _find_miss(stream: Stream, done: Done) -> CacheMiss | None:

@@ -191,6 +191,7 @@ class Recommender:
             "n_nodes": len(plan.shards),
             "context_tokens": plan.context_tokens,
             "tokens_per_second": plan.tokens_per_second,
+            "speed_source": plan.speed_source if plan.tokens_per_second else None,
             "options": limit,
             "command": command,
             "caveat": _find_agent_caveat(plan) if purpose == "agent" else None,

@@ -30,6 +30,7 @@ from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.rdma import JACCL_BACKEND
 from exo_cli.engine.core.topology import NodeFacts, address_host
+from exo_cli.engine.system.cpu_threads import default_thread_count
 from exo_cli.engine.system.device_inventory import discover_devices
 from exo_cli.engine.system.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
 from exo_cli.engine.system.files import atomic_write
@@ -132,6 +133,7 @@ def probe_node(
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
         backends=backends,
         cores=usable_cpu_count(),
+        threads=options.threads or default_thread_count(),
         platform=f"{sys.platform}-{platform.machine()}"[:64],
         engines=capabilities.engines,
         plugin_capabilities=discover_plugin_capabilities(capabilities.engines),

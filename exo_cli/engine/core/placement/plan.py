@@ -14,7 +14,7 @@ from exo_cli.engine.core.placement.disk import downloaded_fraction, has_full_dis
 from exo_cli.engine.core.placement.engines import is_offloaded
 from exo_cli.engine.core.placement.ledger import Budget, Claim, Ledger
 from exo_cli.engine.core.placement.replicas import ReplicaCounter, Sharing
-from exo_cli.engine.core.placement.speed import SpeedModel
+from exo_cli.engine.core.placement.speed import SpeedModel, SpeedSource
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
@@ -159,6 +159,17 @@ class Plan:
     def expected_seconds(self) -> float:
         """The time per token by which plans are compared. With `--strategy auto`, it includes speculation."""
         return self.problem.speed.speculative_seconds(self.shards) if self.problem.is_auto else self.token_seconds
+
+    @cached_property
+    def unobserved_seconds(self) -> float:
+        """What `expected_seconds` would be if no request had ever finished."""
+        speed = self.problem.speed.with_basis(None)
+        return speed.speculative_seconds(self.shards) if self.problem.is_auto else speed.step_seconds(self.shards)
+
+    @cached_property
+    def speed_source(self) -> SpeedSource:
+        """What the predicted times rest on."""
+        return self.problem.speed.find_source(self.shards)
 
     @property
     def tokens_per_second(self) -> float | None:

@@ -6,11 +6,11 @@ from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.ledger import RAM, Ledger
 from exo_cli.engine.core.placement.memory import shard_bytes
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.speed import Rank, SpeedModel
-from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import shorten_node_name
 
@@ -214,19 +214,15 @@ def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Sh
 
 def explain_speed(state: State, instance: Instance) -> dict[str, object]:
     """Return the predicted decode rate and the links of a planned or placed instance, as JSON values."""
-    command = PlaceInstance(model_card=instance.model_card, engine=instance.engine)
-    command = command.model_copy(update={"transport": instance.transport})
-    return describe_speed(SpeedModel(state, command, Ledger(state)), instance.shards)
+    return describe_speed(create_speed_model(state, instance), instance.shards)
 
 
 def describe_speed(model: SpeedModel, ranks: Sequence[Rank]) -> dict[str, object]:
-    """Return the rate of some ranks, whether it rests on measurements or on estimates, and their measured links."""
-    rate, source = model.tokens_per_second(ranks), None
-    if rate is not None:
-        source = "measured" if model.is_measured(ranks) else "estimated"
+    """Return the rate of some ranks, what it rests on, and their measured links."""
+    rate = model.tokens_per_second(ranks)
     edges = model.list_edges([rank.node_id for rank in ranks])
     return {
         "tokens_per_second": rate,
-        "speed_source": source,
+        "speed_source": None if rate is None else model.find_source(ranks),
         "links": [edge.model_dump(mode="json") for edge in edges],
     }

@@ -21,6 +21,8 @@ AUTO_TOLERANCE = 1.05
 _FASTER_LINK_RATIO = 4
 """Separates a cable from Wi-Fi, and is well above the measurement error."""
 _MAX_GPU_SLOWDOWN, _MIN_GPU_RATIO = 2, 0.9
+_MAX_SHARED_ERROR = 2
+"""A prediction may be optimistic by this factor for reasons that hold on any hardware."""
 _MIN_USEFUL_TOKENS = 2048
 
 
@@ -99,16 +101,36 @@ def _measure_change(candidate: Candidate) -> tuple[float, bool]:
     return plan.download_fraction, not is_same
 
 
+def _create_timer(candidates: Sequence[Candidate]) -> Callable[[Candidate], float]:
+    """Return the function by which these candidates' times per token are compared.
+
+    A plan that has run must not lose to one that has not, only because predictions are optimistic for both. The
+    others are therefore assumed to share the smallest error that was observed, within a limit.
+    """
+    plans = (candidate.plan for candidate in candidates if candidate.plan.problem.speed.has_observations)
+    errors = [plan.expected_seconds / plan.unobserved_seconds for plan in plans if plan.speed_source == "observed"]
+    shared_error = min([*errors, _MAX_SHARED_ERROR])
+
+    def time(candidate: Candidate) -> float:
+        plan = candidate.plan
+        if not errors or plan.speed_source == "observed":
+            return plan.expected_seconds
+        return max(plan.expected_seconds, shared_error * plan.unobserved_seconds)
+
+    return time
+
+
 def _select_relying_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the plans that rely on GPUs, unless each of them is slower than one on fewer nodes that does not."""
     on_gpus = [candidate for candidate in candidates if candidate.plan.relies_on_gpus]
-    others = [candidate.plan for candidate in candidates if not candidate.plan.relies_on_gpus]
+    others = [candidate for candidate in candidates if not candidate.plan.relies_on_gpus]
+    time = _create_timer(candidates)
 
-    def is_worthwhile(plan: Plan) -> bool:
-        smaller = (other for other in others if len(other.shards) < len(plan.shards))
-        return all(plan.expected_seconds < other.expected_seconds for other in smaller)
+    def is_worthwhile(candidate: Candidate) -> bool:
+        smaller = (other for other in others if len(other.plan.shards) < len(candidate.plan.shards))
+        return all(time(candidate) < time(other) for other in smaller)
 
-    return on_gpus if any(is_worthwhile(candidate.plan) for candidate in on_gpus) else list(candidates)
+    return on_gpus if any(map(is_worthwhile, on_gpus)) else list(candidates)
 
 
 def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
@@ -123,16 +145,13 @@ def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
 def _select_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the plans that are wholly on GPUs, unless all of them are far slower than one that is not.
 
-    The speed model covers only decoding, and prefill suffers more from any part that is left to a CPU.
+    Plans are compared by decode time, and prefill suffers more from any part that is left to a CPU.
     """
     whole = [candidate for candidate in candidates if candidate.plan.gpu_fraction == 1]
-    if whole and _find_best_seconds(whole) <= _MAX_GPU_SLOWDOWN * _find_best_seconds(candidates):
+    time = _create_timer(candidates)
+    if whole and min(map(time, whole)) <= _MAX_GPU_SLOWDOWN * min(map(time, candidates)):
         return whole
     return list(candidates)
-
-
-def _find_best_seconds(candidates: Sequence[Candidate]) -> float:
-    return min(candidate.plan.expected_seconds for candidate in candidates)
 
 
 def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
@@ -141,9 +160,9 @@ def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
     Unless the strategy is `auto`, plans on the same hardware count as equally fast. What tells them apart is mostly
     the size of their formats, which the catalog only estimates.
     """
-    is_auto = candidates[0].plan.problem.is_auto
-    limit_seconds = (AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO) * _find_best_seconds(candidates)
-    fast = [candidate for candidate in candidates if candidate.plan.expected_seconds <= limit_seconds]
+    is_auto, time = candidates[0].plan.problem.is_auto, _create_timer(candidates)
+    limit_seconds = (AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO) * min(map(time, candidates))
+    fast = [candidate for candidate in candidates if time(candidate) <= limit_seconds]
     if is_auto:
         return fast
     hardware = {_identify_hardware(candidate.plan) for candidate in fast}

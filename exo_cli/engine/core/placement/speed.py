@@ -1,31 +1,38 @@
-"""The speed model: the decode time of one request on any engine, from memory bandwidth and links.
+"""The speed model: the prefill and decode time of one request on any engine, from memory bandwidth and links.
 
 A token reads every active weight once (Pope et al., "Efficiently Scaling Transformer Inference", 2022), and a message
 costs latency plus size over bandwidth. Pipeline stages and hops add up. Tensor-parallel ranks wait for the slowest rank
-and link. Attention over a long context and other load are ignored.
+and link. Other load is ignored.
+
+A processor's rate is observed in finished requests, else measured on synthetic weights, else estimated.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from copy import copy
 from functools import cached_property
 from itertools import accumulate
 from operator import truediv
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol, Self
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device, DeviceReservation, OffloadPlan
 from exo_cli.engine.core.links import best_links
+from exo_cli.engine.core.observed_speeds import ModelClass, ObservedSpeed, Processor, SpeedBasis
 from exo_cli.engine.core.placement.connectivity import ring_hops
-from exo_cli.engine.core.placement.engines import engine_profile, has_gpu, is_offloaded
+from exo_cli.engine.core.placement.engines import engine_name, engine_profile, has_gpu, is_offloaded
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.placement.memory import bits_per_weight
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
+SpeedSource = Literal["observed", "measured", "estimated"]
+
 MIN_SPEED_RATIO = 1.25
 """Speeds that differ by less than this are within the error of a measurement."""
 _MIN_ESTIMATED_RATIO = 2.5
 """The same for the speed of nodes that have not been measured."""
+_SMALL_MODEL_BYTES = 1 << 30
 
 # Assumed for memory that no node has timed: two channels of DDR4, a base Apple chip and a mid-range card.
 _RAM_BYTES_PER_SECOND, _METAL_BYTES_PER_SECOND, _CARD_BYTES_PER_SECOND = 30e9, 100e9, 250e9
@@ -37,6 +44,10 @@ _CPU_TOKEN_SECONDS, _GPU_TOKEN_SECONDS = 2e-3, 1e-3
 _CPU_LAYER_SECONDS, _GPU_LAYER_SECONDS = 1e-4, 5e-5
 _HOP_SECONDS = 1e-3
 _DIRECT_STEP_SECONDS, _MLX_RING_STEP_SECONDS = 5e-5, 3e-4
+
+# How many times faster than decode a processor is assumed to prefill. A card also computes the weights in RAM.
+_CPU_PREFILL_GAIN, _SHARED_GPU_PREFILL_GAIN, _CARD_PREFILL_GAIN = 5, 10, 25
+_MIN_PREFILL_SECONDS, _SHORT_CONTEXT_TOKENS = 1e-6, 256
 
 # Assumptions about speculation. A coding agent copies about a third of its output, in runs of a few full windows.
 _COPIED_FRACTION, _WINDOW_POSITIONS, _WINDOWS_PER_COPY = 1 / 3, 8, 4
@@ -72,10 +83,18 @@ class Rank(Protocol):
 
 
 class Rate(NamedTuple):
-    """How fast a processor reads a model's weights, and whether the node has timed its kernels."""
+    """How fast a processor reads a model's weights. `overhead` multiplies its fixed costs."""
 
     bytes_per_second: float
-    is_measured: bool = False
+    source: SpeedSource = "estimated"
+    overhead: float = 1.0
+
+
+class _Layer(NamedTuple):
+    """The cache that a layer reads per position of the context, up to `window` positions. Values count as 16 bits."""
+
+    kv_bytes: int
+    window: int | None = None
 
 
 class _Reads(NamedTuple):
@@ -105,49 +124,139 @@ class SpeedModel:
         self._state, self._command, self._ledger = state, command, ledger
         self._card = card = command.model_card
         self._is_offloaded = is_offloaded(command.engine, card)
-        self._rates = dict[tuple[str, bool], Rate]()
+        self._mlx_rates = dict[tuple[str, bool], Rate]()
         # `_active_bytes[n]` is what a token reads in the first n layers, and `_expert_bytes[i]` of layer i's experts.
         if self._is_offloaded and (layout := card.gguf_layout):
             self._expert_bytes = [layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
             sizes = [layer.dense_bytes + layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
-            self._head_bytes = float(layout.output_bytes)
+            self._head_bytes, self._has_experts = float(layout.output_bytes), layout.has_experts
         else:
             sizes = [spec.active_bytes for spec in card.layout.layers] if card.layout else []
             self._head_bytes = card.vocab_size * card.hidden_size * bits_per_weight(card) / 8
+            self._has_experts = card.layout is not None and any(spec.inactive_bytes for spec in card.layout.specs)
         self._active_bytes = [*accumulate(sizes or [card.layer_bytes] * card.n_layers, initial=0)]
+        self._observed = [each for each in state.speeds if each.basis.model_class == self._model_class]
+        self._known_rates = dict[tuple[str, str | None], Rate]()
+        for each in self._observed:
+            processor, *others = each.basis.processors
+            if not others and (slowdown := each.decode.value) and self._is_current(processor):
+                rate = Rate(each.basis.bytes_per_second[0] / slowdown, "observed", slowdown)
+                self._known_rates[processor.node_id, processor.device_id] = rate
+
+    # Observations
+
+    @cached_property
+    def _model_class(self) -> ModelClass:
+        return ModelClass(
+            engine=engine_name(self._command.engine),
+            bits=self._card.bits,
+            has_experts=self._has_experts,
+            is_small=self._active_bytes[-1] < _SMALL_MODEL_BYTES,
+        )
+
+    def _identify(self, node_id: str, device: Device | None) -> Processor:
+        if device is None:
+            return Processor(node_id=node_id, threads=self._state.nodes[node_id].facts.threads)
+        return Processor(node_id=node_id, device_id=device.device_id, backend=device.backend)
+
+    def _find_device(self, processor: Processor) -> Device | None:
+        devices = self._state.nodes[processor.node_id].facts.devices
+        return next((device for device in devices if device.device_id == processor.device_id), None)
+
+    def _is_current(self, processor: Processor) -> bool:
+        """Return whether a processor is in the cluster, and would run with the same backend or threads."""
+        if processor.node_id not in self._state.nodes:
+            return False
+        return processor == self._identify(processor.node_id, self._find_device(processor))
+
+    def _list_processors(self, ranks: Sequence[Rank]) -> tuple[Processor, ...]:
+        """Return the processors that read any weights, whatever the order of the ranks."""
+        processors = list[Processor]()
+        for index, rank in enumerate(ranks):
+            devices = self._list_devices(rank)
+            processors += (self._identify(rank.node_id, device) for device in devices)
+            if not devices or self._count_reads(rank, has_head=index == 0).cpu_bytes:
+                processors.append(self._identify(rank.node_id, None))
+        return tuple(sorted(processors, key=lambda processor: processor.node_id))
+
+    def _find_observed(self, ranks: Sequence[Rank]) -> ObservedSpeed | None:
+        """Return what requests have shown on exactly the processors of these ranks."""
+        if not self._observed:
+            return None
+        subject = self._list_processors(ranks), self._is_sliced(ranks)
+        matches = (each for each in self._observed if (each.basis.processors, each.basis.is_tensor_parallel) == subject)
+        return next(matches, None)
+
+    @property
+    def has_observations(self) -> bool:
+        """Whether requests to this class of model have been timed anywhere."""
+        return bool(self._observed)
+
+    def find_basis(self, ranks: Sequence[Rank]) -> SpeedBasis:
+        """Return the basis of the earlier samples on these ranks, or else a new one with the current rates."""
+        if observed := self._find_observed(ranks):
+            return observed.basis
+        processors, rates = self._list_processors(ranks), list[Rate]()
+        for processor in processors:
+            device = self._find_device(processor)
+            rates.append(self.gpu_rate(processor.node_id, device) if device else self.cpu_rate(processor.node_id))
+        return SpeedBasis(
+            model_class=self._model_class,
+            processors=processors,
+            is_tensor_parallel=self._is_sliced(ranks),
+            bytes_per_second=tuple(max(1, round(rate.bytes_per_second)) for rate in rates),
+        )
+
+    def with_basis(self, basis: SpeedBasis | None) -> Self:
+        """Return the model that knows of no request, with the rates of a basis."""
+        model = copy(self)
+        model._observed, model._known_rates = [], {}
+        if basis is not None:
+            for processor, bytes_per_second in zip(basis.processors, basis.bytes_per_second, strict=True):
+                model._known_rates[processor.node_id, processor.device_id] = Rate(bytes_per_second)
+        return model
 
     # Processors
 
     def cpu_rate(self, node_id: str) -> Rate:
         """Return the rate of a node's CPU."""
+        if known := self._known_rates.get((node_id, None)):
+            return known
         if has_gpu(self._state.nodes[node_id].facts):
             return Rate(_RAM_BYTES_PER_SECOND)
         return self._get_mlx_rate(node_id, on_gpu=False)
 
     def gpu_rate(self, node_id: str, device: Device) -> Rate:
         """Return the rate of one of a node's GPUs."""
+        if known := self._known_rates.get((node_id, device.device_id)):
+            return known
         if device.runs_mlx:
             return self._get_mlx_rate(node_id, on_gpu=True)
         if device.backend == "metal":
             return Rate(_METAL_BYTES_PER_SECOND)
         if device.shares_ram:
-            return Rate(self.cpu_rate(node_id).bytes_per_second)
+            return self.cpu_rate(node_id)._replace(source="estimated")
         return Rate(_CARD_BYTES_PER_SECOND)
 
     def best_rate(self, node_id: str) -> Rate:
         """Return the rate of the fastest processor that the command's engine can use on a node."""
+        devices = self._state.nodes[node_id].facts.devices
         if self._is_offloaded:
-            devices = (device for device in self._state.nodes[node_id].facts.devices if device.llamacpp_name)
-            return max([self.cpu_rate(node_id), *(self.gpu_rate(node_id, device) for device in devices)])
-        return self._get_mlx_rate(node_id, on_gpu=True) if self._runs_on_gpu(node_id) else self.cpu_rate(node_id)
+            return max(
+                [self.cpu_rate(node_id), *(self.gpu_rate(node_id, each) for each in devices if each.llamacpp_name)]
+            )
+        if not self._runs_on_gpu(node_id):
+            return self.cpu_rate(node_id)
+        device = next((device for device in devices if device.runs_mlx), None)
+        return self.gpu_rate(node_id, device) if device else self._get_mlx_rate(node_id, on_gpu=True)
 
-    def list_distinct_speeds(self, node_ids: Iterable[str]) -> list[float] | None:
+    def list_distinct_speeds(self, node_ids: Sequence[str]) -> list[float] | None:
         """Return each node's best rate, or None if they differ by less than their error or only some are measured."""
         rates = [self.best_rate(node_id) for node_id in node_ids]
         speeds = [rate.bytes_per_second for rate in rates]
-        if len({rate.is_measured for rate in rates}) > 1:
-            return None
-        min_ratio = MIN_SPEED_RATIO if rates[0].is_measured else _MIN_ESTIMATED_RATIO
+        if len(sources := {rate.source for rate in rates}) > 1:
+            return self.with_basis(None).list_distinct_speeds(node_ids) if "observed" in sources else None
+        min_ratio = _MIN_ESTIMATED_RATIO if "estimated" in sources else MIN_SPEED_RATIO
         return speeds if max(speeds) >= min_ratio * min(speeds) else None
 
     def _runs_on_gpu(self, node_id: str) -> bool:
@@ -155,15 +264,15 @@ class SpeedModel:
         return bool(engine_profile(self._command.engine).backends) and has_gpu(self._state.nodes[node_id].facts)
 
     def _get_mlx_rate(self, node_id: str, *, on_gpu: bool) -> Rate:
-        if (node_id, on_gpu) not in self._rates:
-            self._rates[node_id, on_gpu] = self._find_mlx_rate(node_id, on_gpu=on_gpu)
-        return self._rates[node_id, on_gpu]
+        if (node_id, on_gpu) not in self._mlx_rates:
+            self._mlx_rates[node_id, on_gpu] = self._find_mlx_rate(node_id, on_gpu=on_gpu)
+        return self._mlx_rates[node_id, on_gpu]
 
     def _find_mlx_rate(self, node_id: str, *, on_gpu: bool) -> Rate:
         """Return the rate of the processor that MLX uses: measured, else from its memory bandwidth, else assumed."""
         facts, bits = self._state.nodes[node_id].facts, bits_per_weight(self._card)
         if measured := weights_per_second(facts, self._card):
-            return Rate(measured * bits / 8, is_measured=True)
+            return Rate(measured * bits / 8, "measured")
         if on_gpu:
             assumed = _METAL_BYTES_PER_SECOND if "mlx_metal" in facts.backends else _CARD_BYTES_PER_SECOND
             return Rate(facts.bytes_per_second or assumed)
@@ -189,26 +298,64 @@ class SpeedModel:
         gpu_bytes -= sum(self._expert_bytes[layer] for layer in rank.offload.cpu_expert_layers)
         return _Reads(gpu_bytes, total_bytes - gpu_bytes, n_gpu_layers)
 
+    def _list_devices(self, rank: Rank) -> list[Device]:
+        used_ids = {reservation.device_id for reservation in rank.devices}
+        return [device for device in self._state.nodes[rank.node_id].facts.devices if device.device_id in used_ids]
+
     def _find_gpu_rate(self, rank: Rank) -> Rate:
         """Return the rate of the slowest GPU that a rank uses."""
-        used_ids = {reservation.device_id for reservation in rank.devices}
-        devices = (device for device in self._state.nodes[rank.node_id].facts.devices if device.device_id in used_ids)
-        return min((self.gpu_rate(rank.node_id, device) for device in devices), default=self.best_rate(rank.node_id))
+        rates = [self.gpu_rate(rank.node_id, device) for device in self._list_devices(rank)]
+        return min(rates) if rates else self.best_rate(rank.node_id)
 
-    def stage_seconds(self, rank: Rank, *, has_head: bool = False, n_positions: int = 1) -> float:
+    def _find_main_rate(self, rank: Rank) -> Rate:
+        """Return the rate of the processor that holds most of a rank's cache."""
+        n_gpu_layers = self._count_reads(rank, has_head=False).n_gpu_layers
+        return self._find_gpu_rate(rank) if 2 * n_gpu_layers > len(rank.layers) else self.cpu_rate(rank.node_id)
+
+    def stage_seconds(self, rank: Rank, *, has_head: bool = False, n_positions: float = 1) -> float:
         """Return the time that a rank computes for one step of whole layers."""
-        reads = self._count_reads(rank, has_head=has_head)
+        reads, cpu = self._count_reads(rank, has_head=has_head), self.cpu_rate(rank.node_id)
+        seconds = reads.cpu_bytes / cpu.bytes_per_second
+        launch_seconds = (len(rank.layers) - reads.n_gpu_layers) * _CPU_LAYER_SECONDS * cpu.overhead
+        if reads.gpu_bytes:
+            gpu = self._find_gpu_rate(rank)
+            seconds += reads.gpu_bytes / gpu.bytes_per_second
+            launch_seconds += reads.n_gpu_layers * _GPU_LAYER_SECONDS * gpu.overhead
+        return seconds * self._find_position_factor(n_positions) + launch_seconds
+
+    def _find_position_factor(self, n_positions: float) -> float:
+        return 1 + (n_positions - 1) * (_MOE_POSITION_COST if self._has_experts else _DENSE_POSITION_COST)
+
+    @cached_property
+    def _layers(self) -> list[_Layer]:
+        card = self._card
+        if self._is_offloaded and card.gguf_layout:
+            return [_Layer(2 * each.kv_size, each.window) for each in card.gguf_layout.layers]
+        if card.layout is None:
+            return [_Layer(card.kv_bytes(1, 1, 2))] * card.n_layers
+        return [
+            _Layer(2 * each.n_kv_heads * each.kv_size, each.window) if each else _Layer(0)
+            for each in (spec.attention for spec in card.layout.layers)
+        ]
+
+    def _read_cache_seconds(self, rank: Rank, context_tokens: int) -> float:
+        layers = (self._layers[index] for index in rank.layers)
+        size_bytes = sum(layer.kv_bytes * min(context_tokens, layer.window or context_tokens) for layer in layers)
+        return size_bytes / self._find_main_rate(rank).bytes_per_second
+
+    def _prefill_stage_seconds(self, rank: Rank, context_tokens: int) -> float:
+        """Return a rank's time per prompt token. A product costs the same with a weight as with a cached value."""
+        reads = self._count_reads(rank, has_head=False)
         seconds = reads.cpu_bytes / self.cpu_rate(rank.node_id).bytes_per_second
+        gain = _CPU_PREFILL_GAIN
         if reads.gpu_bytes:
             seconds += reads.gpu_bytes / self._find_gpu_rate(rank).bytes_per_second
-        n_cpu_layers = len(rank.layers) - reads.n_gpu_layers
-        launch_seconds = reads.n_gpu_layers * _GPU_LAYER_SECONDS + n_cpu_layers * _CPU_LAYER_SECONDS
-        return seconds * self._find_slowdown(n_positions) + launch_seconds
-
-    def _find_slowdown(self, n_positions: int) -> float:
-        layout = self._card.layout
-        has_experts = n_positions > 1 and layout is not None and any(spec.inactive_bytes for spec in layout.specs)
-        return 1 + (n_positions - 1) * (_MOE_POSITION_COST if has_experts else _DENSE_POSITION_COST)
+            has_card = any(not device.shares_ram for device in self._list_devices(rank))
+            gain = _CARD_PREFILL_GAIN if has_card else _SHARED_GPU_PREFILL_GAIN
+        uses_per_value = self._card.n_heads / self._card.n_kv_heads
+        weight_ratio = bits_per_weight(self._card) / 16
+        seconds += self._read_cache_seconds(rank, context_tokens) * uses_per_value * weight_ratio
+        return max(seconds / gain, _MIN_PREFILL_SECONDS)
 
     # Links
 
@@ -246,10 +393,12 @@ class SpeedModel:
         return best
 
     def _transfer_seconds(self, source: str, sink: str, n_states: float) -> float:
-        """Return the time to send hidden states, which are float32 unless MLX computes them on a GPU."""
         link = self.link(source, sink)
-        size_bytes = n_states * self._card.hidden_size * (2 if self._runs_on_gpu(source) else 4)
-        return link.rtt_seconds / 2 + size_bytes / link.bytes_per_second
+        return link.rtt_seconds / 2 + n_states * self._count_state_bytes(source) / link.bytes_per_second
+
+    def _count_state_bytes(self, node_id: str) -> int:
+        """Return the size of a hidden state, which is float32 unless MLX computes it on a GPU."""
+        return self._card.hidden_size * (2 if self._runs_on_gpu(node_id) else 4)
 
     # Instances
 
@@ -259,15 +408,22 @@ class SpeedModel:
         gpu_bytes = sum(each.gpu_bytes for each in reads)
         return gpu_bytes / max(1, gpu_bytes + sum(each.cpu_bytes for each in reads))
 
-    def is_measured(self, ranks: Sequence[Rank]) -> bool:
-        """Return whether every processor that these ranks use has been timed."""
+    def find_source(self, ranks: Sequence[Rank]) -> SpeedSource:
+        """Return the weakest evidence that the decode time of these ranks rests on."""
+        if (observed := self._find_observed(ranks)) and observed.decode.value:
+            return "observed"
         for index, rank in enumerate(ranks):
             reads = self._count_reads(rank, has_head=index == 0)
-            if reads.gpu_bytes and not self._find_gpu_rate(rank).is_measured:
-                return False
-            if reads.cpu_bytes and not self.cpu_rate(rank.node_id).is_measured:
-                return False
-        return True
+            if reads.gpu_bytes and self._find_gpu_rate(rank).source == "estimated":
+                return "estimated"
+            if reads.cpu_bytes and self.cpu_rate(rank.node_id).source == "estimated":
+                return "estimated"
+        return "measured"
+
+    def find_prefill_source(self, ranks: Sequence[Rank]) -> SpeedSource:
+        """Return the same for the prefill time, which no node measures by itself."""
+        observed = self._find_observed(ranks)
+        return "observed" if observed and observed.prefill.value else "estimated"
 
     def tokens_per_second(self, ranks: Sequence[Rank]) -> float | None:
         """Return the rate to show to users, or None for an engine, transport or plan that the model does not cover."""
@@ -277,8 +433,31 @@ class SpeedModel:
             return None
         return float(f"{1 / self.step_seconds(ranks):.3g}")
 
-    def step_seconds(self, ranks: Sequence[Rank], n_positions: int = 1) -> float:
+    def prefill_seconds(self, ranks: Sequence[Rank], context_tokens: int = _SHORT_CONTEXT_TOKENS) -> float:
+        """Return the time per token of a long prompt. The ranks work at once, except with llama.cpp."""
+        observed = self._find_observed(ranks)
+        if observed and (slowdown := observed.prefill.value or observed.decode.value):
+            return slowdown * self.with_basis(observed.basis).prefill_seconds(ranks, context_tokens)
+        stages = [self._prefill_stage_seconds(rank, context_tokens) for rank in ranks]
+        hops = self.list_hops([rank.node_id for rank in ranks])
+        transfers = [
+            self._count_state_bytes(source) / self.link(source, sink).bytes_per_second for source, sink in hops
+        ]
+        if self._is_offloaded:
+            return sum(stages) + sum(transfers)
+        if self._is_sliced(ranks):
+            return max(stages) / len(ranks) + 2 * self._card.n_layers * max(transfers)
+        return max(stages + transfers)
+
+    def attention_seconds(self, ranks: Sequence[Rank], context_tokens: int) -> float:
+        """Return what reading the cache adds to a step. Predictions leave it out, and so must samples."""
+        seconds = [self._read_cache_seconds(rank, context_tokens) for rank in ranks]
+        return max(seconds) / len(ranks) if self._is_sliced(ranks) else sum(seconds)
+
+    def step_seconds(self, ranks: Sequence[Rank], n_positions: float = 1) -> float:
         """Return the time of one forward pass over `n_positions` tokens."""
+        if (observed := self._find_observed(ranks)) and observed.decode.value:
+            return observed.decode.value * self.with_basis(observed.basis).step_seconds(ranks, n_positions)
         hops = self.list_hops([rank.node_id for rank in ranks])
         hop_seconds = [_HOP_SECONDS + self._transfer_seconds(*hop, n_positions) for hop in hops]
         seconds = _GPU_TOKEN_SECONDS if ranks[0].devices or self._runs_on_gpu(ranks[0].node_id) else _CPU_TOKEN_SECONDS
@@ -290,6 +469,8 @@ class SpeedModel:
 
     def speculative_seconds(self, ranks: Sequence[Rank]) -> float:
         """Return the mean time per token with the placement's speculation, which pays each latency less often."""
+        if (observed := self._find_observed(ranks)) and observed.decode.value:
+            return observed.decode.value * self.with_basis(observed.basis).speculative_seconds(ranks)
         plain, draft = self.step_seconds(ranks), self._command.draft or "lookup"
         if draft == "none" or self._command.engine != "mlx":
             return plain
@@ -311,7 +492,7 @@ class SpeedModel:
         layout = self._card.layout
         return layout.count_block_bytes() if layout else (0, 0, self._active_bytes[-1])
 
-    def _sliced_seconds(self, ranks: Sequence[Rank], n_positions: int) -> float:
+    def _sliced_seconds(self, ranks: Sequence[Rank], n_positions: float) -> float:
         """Each block ends in an all-reduce, so it takes as long as on the rank that is slowest at its part."""
         node_ids = [rank.node_id for rank in ranks]
         rates = [self.best_rate(node_id).bytes_per_second for node_id in node_ids]
@@ -323,9 +504,9 @@ class SpeedModel:
         on_gpu = self._runs_on_gpu(node_ids[0])
         layer_seconds = _GPU_LAYER_SECONDS if on_gpu else _CPU_LAYER_SECONDS
         layer_seconds += 2 * self._all_reduce_seconds(node_ids, n_positions, on_gpu=on_gpu)
-        return seconds * self._find_slowdown(n_positions) + self._card.n_layers * layer_seconds
+        return seconds * self._find_position_factor(n_positions) + self._card.n_layers * layer_seconds
 
-    def _all_reduce_seconds(self, node_ids: Sequence[str], n_positions: int, *, on_gpu: bool) -> float:
+    def _all_reduce_seconds(self, node_ids: Sequence[str], n_positions: float, *, on_gpu: bool) -> float:
         """CPU ranks pass whole vectors in N - 1 steps. MLX's ring passes 1/N of one in twice as many."""
         n, hops = len(node_ids), ring_hops(node_ids)
         if on_gpu:

@@ -115,7 +115,7 @@ def _fit_item(entry: CatalogEntry, outcome: Outcome) -> rpc.ModelFit:
     item: rpc.ModelFit = {
         "model": entry.repository, "name": entry.name, "total_bytes": entry.card.storage_bytes, "needed_bytes": None,
         "usable_bytes": None, "n_nodes": None, "context_tokens": None, "tokens_per_second": None, "why_not": None,
-        "released": entry.released, "purposes": list(entry.purposes),
+        "released": entry.released, "purposes": list(entry.purposes), "speed_source": None,
     }  # fmt: skip
     if error := outcome.error:
         return {**item, "why_not": error.message}
@@ -131,6 +131,7 @@ def _fit_item(entry: CatalogEntry, outcome: Outcome) -> rpc.ModelFit:
         "n_nodes": len(plan.shards),
         "context_tokens": plan.context_tokens,
         "tokens_per_second": plan.tokens_per_second,
+        "speed_source": plan.speed_source if plan.tokens_per_second else None,
         "why_not": f"needs {format_bytes(shortfall)} more memory" if shortfall else None,
     }
 

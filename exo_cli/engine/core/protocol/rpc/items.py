@@ -474,8 +474,8 @@ class PlanOption(TypedDict):
 
     The first item with a strategy and node count is the best one in the chosen format. `is_chosen` marks the plan that
     a new instance would get, and `lost_because` says of another that fits why it is not. `tokens_per_second` is the
-    predicted decode rate of one request, whose `speed_source` is `measured` or `estimated`. `is_auto` marks the choice
-    of `--strategy auto`.
+    predicted decode rate of one request, whose `speed_source` is `observed`, `measured` or `estimated`. `is_auto` marks
+    the choice of `--strategy auto`.
     """
 
     model: str
@@ -592,6 +592,7 @@ class ModelFit(CatalogFacts):
     context_tokens: int | None
     tokens_per_second: float | None
     why_not: str | None
+    speed_source: NotRequired[str | None]
 
 
 class Recommendation(TypedDict):
@@ -613,6 +614,7 @@ class Recommendation(TypedDict):
     command: str
     caveat: str | None
     with_node_like: str | None
+    speed_source: NotRequired[str | None]
 
 
 class ModelInfo(Residency, total=False):

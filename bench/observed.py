@@ -1,0 +1,114 @@
+"""Predicted against real rates after ten requests, on two nodes whose CPU quotas are three to one, on both engines.
+
+This needs Linux and a cgroup with a CPU controller. The model is SmolLM2-135M, kept in MODEL_CACHE.
+"""
+
+import os
+import random
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from bench.measure import Measurement
+from bench.speed import create_cpu_quota, supports_cpu_quota
+from exo_cli.engine.core.placement.instance_speed import predict_rates
+from exo_cli.engine.core.state import load
+from tests.e2e.cluster import Home, Item, wait_until
+from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.models.model_cache import ModelCache
+
+QUOTAS = {"slow": 0.3, "fast": 0.9}
+MAX_ERROR_PERCENT, N_REQUESTS, N_CHECKS = 20.0, 10, 3
+_WORDS = ["river", "stone", "market", "winter", "letter", "garden", "engine", "yellow", "seven", "doctor"]
+
+
+def send_request(home: Home, instance_id: str) -> tuple[float, float]:
+    """Return the prefill and decode rates of a request with a new prompt."""
+    messages = [
+        {"role": "user", "content": f"Write a story with these words: {' '.join(random.choices(_WORDS, k=130))}"}
+    ]
+    end_of_turn = [[2, -100]]
+    reply = home.call(
+        "chat",
+        model=instance_id,
+        messages=messages,
+        sampling={"max_tokens": 20},
+        logit_bias=end_of_turn,
+        deadline_seconds=120,
+    )
+    usage = reply["item"]["usage"]
+    prefill_seconds = usage["first_token_seconds"]
+    n_prefilled = usage["prompt_tokens"] - usage["cached_tokens"]
+    return n_prefilled / prefill_seconds, (usage["tokens"] - 1) / (usage["seconds"] - prefill_seconds)
+
+
+def plan(home: Home, model: Path, engine: str, *options: str) -> Item:
+    return home.exo("place", model, "--engine", engine, "--new", "--dry-run", "-o", "json", *options).ok().item
+
+
+def compare_rates(home: Home, model: Path, engine: str, node: str) -> Iterator[Measurement]:
+    label, before = f"{engine}, {node}", plan(home, model, engine, "--nodes", node)["tokens_per_second"]
+    instance_id = home.exo("place", model, "--engine", engine, "--nodes", node, "-o", "json").ok().item["instance_id"]
+    for _ in range(N_REQUESTS):
+        send_request(home, instance_id)
+    wait_until(lambda: not home.call("state")["item"]["tasks"], "the last request to be logged")
+    state = load(home.call("state")["item"])
+    rates = predict_rates(state, state.instances[instance_id])
+    shown = plan(home, model, engine, "--nodes", node)
+    assert (shown["speed_source"], rates.prefill_source) == ("observed", "observed")
+    prefill, decode = map(
+        statistics.median, zip(*(send_request(home, instance_id) for _ in range(N_CHECKS)), strict=True)
+    )
+    for phase, predicted, rate, bar in (
+        ("decode at first", before, decode, None),
+        ("decode", shown["tokens_per_second"], decode, MAX_ERROR_PERCENT),
+        ("prefill", rates.prefill_tokens_per_second, prefill, MAX_ERROR_PERCENT),
+    ):
+        name = f"{label}, {phase}: {predicted:.3g} for {rate:.3g}"
+        yield Measurement(name, 100 * abs(predicted / rate - 1), bar, at_least=False, unit="% off")
+
+
+def disturb(home: Home, model: Path, engine: str, fast_group: Path) -> Iterator[Measurement]:
+    """Slow down one request to the fast node with busy processes in its cgroup."""
+    [instance_id] = [
+        each["instance_id"] for each in home.call("instances")["items"] if each["nodes"] == [home.show()["node_id"]]
+    ]
+    rate = send_request(home, instance_id)[1]
+    before = plan(home, model, engine)
+    with ExitStack() as stack:
+        for _ in range(3):
+            neighbor = stack.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
+            stack.callback(neighbor.kill)
+            fast_group.write_text(str(neighbor.pid))
+        slow_rate = send_request(home, instance_id)[1]
+    home.clear()
+    after = plan(home, model, engine)
+    assert after["nodes"] == [home.show()["node_id"]]
+    yield Measurement(f"{engine}, slowdown beside a busy neighbor", rate / slow_rate, 1.5)
+    change = 100 * abs(after["tokens_per_second"] / before["tokens_per_second"] - 1)
+    yield Measurement(f"{engine}, change of the plan's speed", change, 0, at_least=False, unit="%")
+
+
+def run(engines: tuple[str, ...] = ("llamacpp", "mlx")) -> Iterator[Measurement]:
+    if sys.platform != "linux" or not supports_cpu_quota():
+        print("observed: not run, because this process cannot create a cgroup with a CPU quota")
+        return
+    cache = ModelCache(Path(os.environ.get("MODEL_CACHE", "build/test-models")).expanduser().resolve())
+    models = {"llamacpp": cache.gguf("135m", "Q4_K_M"), "mlx": cache.checkpoint("135m")}
+    with ExitStack() as stack:
+        root, homes = Path(stack.enter_context(tempfile.TemporaryDirectory())), dict[str, Home]()
+        groups = {name: stack.enter_context(create_cpu_quota(share, name)) for name, share in QUOTAS.items()}
+        for name, group in groups.items():
+            home = stack.enter_context(closing(Home(root / name, root / f"{name}-scratch")))
+            home.environment |= require_llama_server_env()
+            home.start("--threads", 1, name=name, peer=homes.get("slow"))
+            group.write_text(str(home.pid))
+            homes[name] = home
+        for engine in engines:
+            for node in QUOTAS:
+                yield from compare_rates(homes["fast"], models[engine], engine, node)
+            yield from disturb(homes["fast"], models[engine], engine, groups["fast"])

@@ -1,0 +1,126 @@
+"""The speeds that finished requests have shown, per kind of model and set of processors.
+
+The node that admitted a request logs how much slower it was than the speed model's prediction. The reducer only
+collects those ratios, so a change of the model never changes the state that an older log produces.
+"""
+
+from datetime import datetime, timedelta
+from statistics import median_low
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+
+from exo_cli.engine.core.devices import Backend, DeviceId
+from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+
+MAX_AGE = timedelta(days=14)
+MAX_ENTRIES = 64
+_MIN_SAMPLES, _MIN_SLOWER_SAMPLES = 3, 5
+"""Other load only ever slows a request down, so it takes more requests to lower a speed than to raise it."""
+_TOLERANCE = 1.1
+
+Slowdown = Annotated[float, Field(ge=1e-6, le=1e6)]
+"""The time that a phase took, divided by the predicted time."""
+
+
+class Processor(FrozenModel):
+    """A node's GPU with its backend, or else its CPU with the number of threads."""
+
+    node_id: Identifier
+    device_id: DeviceId | None = omitted_if_unset(None)
+    backend: Backend | None = omitted_if_unset(None)
+    threads: int | None = omitted_if_unset(None)
+
+
+class ModelClass(FrozenModel):
+    """What models must share for the speed of one to predict that of another.
+
+    Attributes:
+        is_small: Whether a token reads so few weights that fixed costs dominate.
+    """
+
+    engine: str
+    bits: int | None = omitted_if_unset(None)
+    has_experts: bool = omitted_if_unset(False)
+    is_small: bool = omitted_if_unset(False)
+
+
+class SpeedBasis(FrozenModel):
+    """What ran where, and the rate of each processor that the prediction assumed."""
+
+    model_class: ModelClass
+    processors: tuple[Processor, ...] = Field(min_length=1)
+    is_tensor_parallel: bool = omitted_if_unset(False)
+    bytes_per_second: tuple[Annotated[int, Field(ge=1, lt=1 << 60)], ...]
+
+    @model_validator(mode="after")
+    def _check_rates(self) -> Self:
+        if len(self.bytes_per_second) != len(self.processors):
+            raise ValueError("there must be one rate per processor")
+        return self
+
+    def has_same_subject(self, other: Self) -> bool:
+        """Return whether both describe the same class of model on the same processors, whatever their rates."""
+        return (
+            self.processors == other.processors
+            and self.model_class == other.model_class
+            and self.is_tensor_parallel == other.is_tensor_parallel
+        )
+
+
+class SpeedSample(FrozenModel):
+    """The slowdown of each phase of one request that was long enough to time."""
+
+    basis: SpeedBasis
+    prefill: Slowdown | None = omitted_if_unset(None)
+    decode: Slowdown | None = omitted_if_unset(None)
+
+
+class SlowdownEstimate(FrozenModel):
+    """The slowdown of one phase, once there are enough samples, and the latest of those."""
+
+    value: Slowdown | None = None
+    samples: tuple[Slowdown, ...] = ()
+
+    def add(self, sample: float | None) -> "SlowdownEstimate":
+        """Return the estimate after a sample. Only several in a row move it, so that noise never changes a plan."""
+        if sample is None:
+            return self
+        value, samples = self.value, (*self.samples, sample)[-_MIN_SLOWER_SAMPLES:]
+        latest = samples[-_MIN_SAMPLES:]
+        if value is None:
+            value = median_low(latest) if len(latest) == _MIN_SAMPLES else None
+        elif max(latest) < value / _TOLERANCE:
+            value = median_low(latest)
+        elif min(samples) > value * _TOLERANCE:
+            value = median_low(samples)
+        return SlowdownEstimate(value=value, samples=samples)
+
+
+class ObservedSpeed(FrozenModel):
+    """What the requests with one basis have shown. `last_at` is the time of the latest."""
+
+    basis: SpeedBasis
+    prefill: SlowdownEstimate = SlowdownEstimate()
+    decode: SlowdownEstimate = SlowdownEstimate()
+    last_at: datetime
+
+
+def add_sample(speeds: tuple[ObservedSpeed, ...], sample: SpeedSample, at: datetime) -> tuple[ObservedSpeed, ...]:
+    """Return `speeds`, least recently updated first, with one more sample."""
+    others, entry = list[ObservedSpeed](), ObservedSpeed(basis=sample.basis, last_at=at)
+    for each in speeds:
+        if not each.basis.has_same_subject(sample.basis):
+            others.append(each)
+        elif each.basis.bytes_per_second == sample.basis.bytes_per_second:
+            entry = each
+    prefill, decode = entry.prefill.add(sample.prefill), entry.decode.add(sample.decode)
+    return (*others, ObservedSpeed(basis=sample.basis, prefill=prefill, decode=decode, last_at=at))[-MAX_ENTRIES:]
+
+
+def drop_expired(speeds: tuple[ObservedSpeed, ...], now: datetime) -> tuple[ObservedSpeed, ...]:
+    """Return `speeds` without those that no request has confirmed for `MAX_AGE`."""
+    while speeds and now - speeds[0].last_at > MAX_AGE:
+        speeds = speeds[1:]
+    return speeds

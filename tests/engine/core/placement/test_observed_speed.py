@@ -1,0 +1,149 @@
+"""Predictions and plans after finished requests."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from exo_cli.engine.core.chunks import Usage
+from exo_cli.engine.core.events import By, NodeUncordoned, Record, TaskCreated, TaskDeleted, TaskStatusUpdated
+from exo_cli.engine.core.observed_speeds import MAX_AGE, SlowdownEstimate
+from exo_cli.engine.core.placement import plan_placement
+from exo_cli.engine.core.placement.instance_speed import predict_rates, sample_speed
+from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.replay.redaction import Redactor
+from exo_cli.engine.core.state import load
+from exo_cli.engine.core.tasks import RequestTiming, TaskStatus, TextGeneration
+from exo_cli.engine.core.topology import NodeSpeed
+from exo_cli.engine.store.catalogue import load_catalog
+from tests.support.builders import make_place_command
+from tests.support.households import make_household, make_pc
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+CARD = load_catalog()["qwen3-8b"].card
+
+
+def make_pair():
+    return make_household(make_pc("a", 32, threads=8), make_pc("b", 32, threads=8))
+
+
+def plan(state, card=CARD, **options):
+    return plan_placement(state, make_place_command(card, context_tokens=4096, **options))
+
+
+def place(state, *nodes):
+    return plan(state, nodes=nodes, min_nodes=len(nodes)).to_instance("-".join(nodes))
+
+
+def log(state, event, at=START):
+    record = Record(index=state.index + 1, term=state.term, at=at, by=By(node="a"), event=event)
+    apply(state, Record.model_validate_json(record.model_dump_json()))
+
+
+def finish(state, instance, decode_rate, prefill_rate=100, *, prompt_tokens=512, times=1, **usage):
+    """Log requests of 33 tokens that ran at these rates."""
+    for _ in range(times):
+        timing = RequestTiming(
+            prefill_seconds=prompt_tokens / prefill_rate, decode_seconds=32 / decode_rate, prompt_tokens=prompt_tokens
+        )
+        speed = sample_speed(state, instance, timing, Usage(tokens=33, **usage))
+        timing = timing.model_copy(update={"speed": speed})
+        log(state, TaskCreated(task_id="t", task=TextGeneration(task_id="t", instance_id=instance.instance_id)))
+        log(state, TaskStatusUpdated(task_id="t", task_status=TaskStatus.COMPLETE, timing=timing))
+        log(state, TaskDeleted(task_id="t"))
+
+
+@pytest.mark.parametrize("nodes", [("a",), ("a", "b")])
+@pytest.mark.parametrize("rate", [0.5, 400])
+def test_three_requests_set_both_rates(nodes, rate):
+    state = make_pair()
+    instance = place(state, *nodes)
+    finish(state, instance, rate, 7 * rate, times=2)
+    assert predict_rates(state, instance)[2:] == ("estimated", "estimated")
+    finish(state, instance, rate, 7 * rate)
+    expected = pytest.approx(7 * rate, rel=0.03), pytest.approx(rate, rel=0.03), "observed", "observed"
+    assert predict_rates(state, instance) == expected
+    assert predict_rates(state, place(state, "b")).decode_source == "estimated"
+    del state.nodes["a"]
+    assert predict_rates(state, instance) is None
+
+
+@pytest.mark.parametrize(
+    ("samples", "value"),
+    [
+        ([9, 1, 1], 1),
+        ([1, 1, 1, 9, 9, 9, 9, 1, 9], 1),
+        ([1, 1, 1, 3, 2, 9, 4, 5], 4),
+        ([1, 1, 1, 0.1, 0.1, 1, 0.1], 1),
+        ([1, 1, 1, 0.5, 0.1, 0.6], 0.5),
+        ([1, 1, 1, *[1.09] * 9], 1),
+    ],
+)
+def test_only_a_lasting_change_moves_an_estimate(samples, value):
+    estimate = SlowdownEstimate()
+    for sample in samples:
+        estimate = estimate.add(sample)
+    assert estimate.value == value
+
+
+def test_plans_follow_observed_speeds_but_not_one_slow_request():
+    state = make_pair()
+    slow, fast = place(state, "a"), place(state, "b")
+    finish(state, slow, 1, times=3)
+    finish(state, fast, 3, times=3)
+    split = plan(state, min_nodes=2)
+    assert {shard.node_id: len(shard.layers) for shard in split.shards} == {"a": 9, "b": 27}
+    assert (plan(state).node_ids, split.speed_source) == (("b",), "measured")
+    finish(state, fast, 0.01)
+    assert (plan(state).node_ids, plan(state, min_nodes=2).shards) == (("b",), split.shards)
+
+
+@pytest.mark.parametrize(("slowdown", "node_id"), [(1.8, "a"), (3, "b")])
+def test_untried_node_wins_only_if_the_tried_one_is_far_slower_than_predicted(slowdown, node_id):
+    state = make_pair()
+    finish(state, place(state, "a"), plan(state).tokens_per_second / slowdown, times=3)
+    assert plan(state).node_ids == (node_id,)
+
+
+def test_observation_applies_to_similar_models_with_the_same_threads():
+    state, catalog = make_pair(), load_catalog()
+    finish(state, place(state, "a"), 10, times=3)
+    larger = plan(state, catalog["qwen3-14b"].card, nodes=("a",))
+    assert (larger.speed_source, larger.tokens_per_second) == ("observed", pytest.approx(5.5, rel=0.1))
+    for name in ("qwen3-30b-a3b", "smollm2"):
+        assert plan(state, catalog[name].card, nodes=("a",)).speed_source == "estimated"
+    state.nodes["a"] = state.nodes["a"].model_copy(update={"facts": make_pc("a", 32, threads=2)})
+    assert plan(state, nodes=("a",)).speed_source == "estimated"
+
+
+def test_observation_outranks_a_later_measurement_until_it_expires():
+    state = make_pair()
+    instance = place(state, "a")
+    finish(state, instance, 10, times=3)
+    before = predict_rates(state, instance)
+    facts = make_pc("a", 32, threads=8, speed=NodeSpeed(float16=10**9, int8=10**9, int4=10**9))
+    state.nodes["a"] = state.nodes["a"].model_copy(update={"facts": facts})
+    log(state, NodeUncordoned(node_id="a"), START + MAX_AGE)
+    assert predict_rates(state, instance) == before
+    log(state, NodeUncordoned(node_id="a"), START + MAX_AGE + timedelta(seconds=1))
+    assert (predict_rates(state, instance).decode_source, "speeds" in state.dump()) == ("measured", False)
+
+
+def test_long_context_is_not_blamed_on_the_processor():
+    state = make_pair()
+    instance = place(state, "a")
+    finish(state, instance, 5, prompt_tokens=30_000, times=3)  # The cache is as large as the weights.
+    assert predict_rates(state, instance).decode_tokens_per_second == pytest.approx(10, rel=0.1)
+
+
+def test_short_prompts_and_many_drafts_teach_nothing():
+    state = make_pair()
+    finish(state, place(state, "a"), 50, prompt_tokens=20, draft_tokens=24, accepted_draft_tokens=16)
+    assert state.speeds == ()
+
+
+def test_speeds_survive_snapshots_and_redaction():
+    state = make_pair()
+    finish(state, place(state, "a", "b"), 10, times=3)
+    assert load(state.dump()).speeds == state.copy().speeds == state.speeds
+    redacted = Redactor().redact_state(state)
+    assert {processor.node_id for processor in redacted.speeds[0].basis.processors} == redacted.nodes.keys()
