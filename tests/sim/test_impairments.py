@@ -12,6 +12,7 @@ from exo_cli.engine.core.consensus.lag_monitor import LagMonitor
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.health import ConditionKind
+from exo_cli.engine.core.scheduler import partition_merge
 from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.sim.impairments import IMPAIRMENTS
 from tests.sim.lasting_faults import LastingFaults, list_conditions
@@ -151,6 +152,55 @@ def outbid_every_follower(patch):
     patch.setattr(Election, "_follows_unheard_rival", lambda *_: False)
 
 
+def node_that_yields_to_a_master_it_cannot_reach_does_not_elect_itself_again():
+    cluster = start(3)
+    cluster.inject([("n0", "no_outbound")])
+    cluster.nodes[1].freeze(12)  # n2 takes over alone, so n0 outbids it. Then n2 gains a follower, and n0 yields.
+    cluster.run(18)
+    assert [node.replica.is_master for node in cluster.nodes] == [False, False, True]
+    n_terms = len(logged_types(cluster, "TermStarted"))
+    cluster.run(8)
+    assert len(logged_types(cluster, "TermStarted")) == n_terms
+    cluster.recover()
+
+
+def campaign_against_any_rival(patch):
+    patch.setattr(Election, "_would_lose_to_rival", lambda *_: False)
+
+
+def sides_that_each_kept_one_placement_serving_both_rejoin():
+    cluster = start(4)
+    master, host, *sides = cluster.nodes
+    cluster.place("other", nodes=("n1", "n2", "n3"))
+    cluster.run(2)
+    placement_id = [*master.replica.state.instances][-1]
+    cluster.inject([(name, "no_inbound") for name in cluster.world.nodes])
+    host.kill()  # Both sides replace its instance with their own.
+    cluster.run(18)
+    cluster.end_faults()
+    # The sides take turns: each is suspended from the moment its offer is logged until the other's is.
+    members, deadline = master.replica.state.nodes, cluster.world.now + 20
+    for side in sides:
+        side.is_frozen = True
+    for side in sides * 2:
+        offer = master.replica.state.pending_placements.get(placement_id)
+        side.freeze(0)
+        while side.name not in members and master.replica.state.pending_placements.get(placement_id) == offer:
+            assert cluster.world.now < deadline
+            cluster.world.run(cluster.world.now + 0.01)
+        side.is_frozen = side.name not in members
+    cluster.run(1)
+    assert logged_types(cluster, "PlacementRestored") == ["PlacementRestored"]
+    for side in sides:
+        side.freeze(0)
+    host.start()
+    cluster.recover()
+
+
+def displace_rejoining_instances(patch):
+    patch.setattr(partition_merge, "_is_rejoining", lambda *_: False)
+
+
 def strict_master_that_nobody_can_replace_keeps_its_role():
     cluster = start(2, is_strict=True)
     cluster.inject([("n0", "read_only_disk")])
@@ -189,6 +239,8 @@ MUTATIONS = {
     lagging_node_stays_reported_when_it_or_the_master_restarts: ignore_the_lag_of_removed_nodes,
     master_removes_a_member_that_cannot_hear_it_and_took_over: ignore_the_lag_of_rivals,
     master_that_hears_only_the_follower_of_a_rival_does_not_outbid_it_forever: outbid_every_follower,
+    node_that_yields_to_a_master_it_cannot_reach_does_not_elect_itself_again: campaign_against_any_rival,
+    sides_that_each_kept_one_placement_serving_both_rejoin: displace_rejoining_instances,
     strict_master_that_nobody_can_replace_keeps_its_role: resign_whenever_the_disk_fails,
     lone_node_logs_a_hung_disk_afterwards_and_stays_a_member: forget_unlogged_conditions,
     strict_cluster_keeps_a_disabled_voter_that_it_needs: remove_any_disabled_voter,

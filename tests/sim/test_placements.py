@@ -124,7 +124,7 @@ def never_retry_blocked_placements(patch):
 
 
 def keep_instances_of_both_sides(patch):
-    def diff(local, snapshot, is_running):
+    def diff(local, snapshot, **_):
         known = snapshot.instances.keys() | snapshot.past_instances.keys()
         missing = tuple(instance for key, instance in local.instances.items() if key not in known)
         return MergePlacements(restored=missing) if missing else None
@@ -136,7 +136,7 @@ def keep_instances_of_both_sides(patch):
 
 
 def discard_changes_of_the_losing_side(patch):
-    patch.setattr(handlers, "diff_placements", lambda local, snapshot, is_running: None)
+    patch.setattr(handlers, "diff_placements", lambda local, snapshot, **_: None)
 
 
 def keep_runners_of_replaced_instances(patch):

@@ -108,16 +108,36 @@ class Election:
         is_needed = self.is_expected_master or (self.has_masterless_peer and elapsed > LOST_SECONDS)
         if context.node_id not in state.nodes or (state.is_sole_member(context.node_id) and not is_needed):
             return  # not a member yet, or leaving its single-node cluster
-        if self._identity.is_suspected_duplicate:
-            return
+        if not self._identity.is_suspected_duplicate:
+            self._seek_leadership(now, elapsed, effects)
+
+    def _seek_leadership(self, now: Now, elapsed: float, effects: Effects) -> None:
+        """Campaign or start an epoch, if that is due after `elapsed` seconds without a master."""
+        context, state = self._context, self._context.state
         can_campaign = self._current_campaign is None or now.seconds > self._current_campaign.deadline
         if state.successor == context.node_id and context.follower.link.phase == "following":
             if can_campaign:
                 self._campaign(now, effects, pre_vote=True)
+        elif self._would_lose_to_rival(now.seconds):
+            return
         elif elapsed > self._takeover_timeout_seconds(now.seconds) and self._should_take_over(now.seconds):
             self._start_epoch(now, effects, "a majority of voters is unreachable")
         elif context.node_id in state.voters and elapsed > self._election_timeout_seconds() and can_campaign:
             self._campaign(now, effects, pre_vote=True)
+
+    def _would_lose_to_rival(self, now: float) -> bool:
+        """Return whether this node hears a master of an earlier epoch to which it would yield as soon as it led.
+
+        It cannot follow that master until the master has heard it and moved to a higher epoch. Over a one-way link that
+        never happens, and every election would append a term and end at the rival's next heartbeat.
+        """
+        members, epoch = self._context.membership, term_epoch(self.term)
+        rivals = [key for key, peer in members.peers.items() if peer.follower_count and term_epoch(peer.term) < epoch]
+        if not rivals or self._context.protocol_version < 6:
+            return False
+        live = {key: peer for key, peer in members.peers.items() if members.is_alive(key, now)}
+        own_count = 1 + sum(term_epoch(peer.term) == epoch for peer in live.values())
+        return any(live[key].follower_count >= own_count for key in rivals if key in live)
 
     def _is_unfit_to_lead(self, now: float) -> bool:
         """Return whether this node cannot write or send its log, and another member could become master instead."""

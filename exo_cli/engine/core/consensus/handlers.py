@@ -244,7 +244,10 @@ class PeerMessageHandler:
         if context.state.cluster_id != snapshot.cluster_id:
             return False
         is_running = context.is_member and context.protocol_version >= 4
-        if not (command := diff_placements(context.state, snapshot, is_running=is_running)):
+        command = diff_placements(
+            context.state, snapshot, is_running=is_running, yields_to_rejoining=context.protocol_version >= 6
+        )
+        if command is None:
             return False
         command_id = derive_id("merge", context.node_id, str(snapshot.term), str(snapshot.index))
         submission = Submission(command_id=command_id, by=By(node=context.node_id), command=command)

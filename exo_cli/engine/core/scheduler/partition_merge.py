@@ -7,7 +7,7 @@ still has the changes, so a crash cannot lose them.
 from collections import Counter
 
 from exo_cli.engine.core.desired_state import desired_instances, placement_instances
-from exo_cli.engine.core.events import DeleteReason, Event, PlacementDeleted, PlacementRestored
+from exo_cli.engine.core.events import DeleteReason, Event, PendingReason, PlacementDeleted, PlacementRestored
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
@@ -16,15 +16,20 @@ from exo_cli.engine.core.scheduler.pause import find_pause, pause_events
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State, is_serving
 
 
-def diff_placements(local: State, snapshot: State, *, is_running: bool = False) -> MergePlacements | None:
+def diff_placements(
+    local: State, snapshot: State, *, is_running: bool = False, yields_to_rejoining: bool = True
+) -> MergePlacements | None:
     """Return the user changes in `local` that a snapshot of the same cluster lacks, if any.
 
     Evictions and expiry are not carried over: the other side may have been using the model. `is_running`
-    means that `local` is from this run of the node, so that its runners still exist.
+    means that `local` is from this run of the node, so that its runners still exist. `yields_to_rejoining` is
+    false only for recordings before protocol 6.
     """
     deleted = _find_missing_deletions(local, snapshot)
     missing, duplicates = _find_missing_placements(local, snapshot)
     kept = _find_kept_instances(local, snapshot, missing) if is_running else []
+    if yields_to_rejoining:
+        kept = [instance for instance in kept if not _is_rejoining(snapshot, instance.placement_id)]
     # A `--no-reschedule` placement is never restored, although its instance may be kept.
     restored = tuple(instance for instance in missing if instance not in kept and not _is_pinned(instance))
     if not (deleted or restored or duplicates or kept):
@@ -103,6 +108,15 @@ def _should_keep(local: State, snapshot: State, instance: Instance) -> bool:
         for rival in placement_instances(snapshot, instance.placement_id)
         if is_serving(snapshot, rival)
     )
+
+
+def _is_rejoining(state: State, placement_id: str) -> bool:
+    """Return whether the state waits for an instance that a losing side kept.
+
+    The first such side wins. Otherwise, several would displace each other forever, and none would install a snapshot.
+    """
+    pending = state.pending_placements.get(placement_id)
+    return pending is not None and pending.reason is PendingReason.REJOINING
 
 
 def _is_pinned(instance: Instance) -> bool:
