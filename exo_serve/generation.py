@@ -36,6 +36,11 @@ class NodeRequest:
     method: rpc.Method[..., Any, Any, Any]
     choices: Sequence[Mapping[str, object]]
 
+    @property
+    def is_inference(self) -> bool:
+        """Whether a model answers it, unlike a download or an event stream."""
+        return self.method in (rpc.chat, rpc.embed, rpc.image)
+
     def with_params(self, params: Mapping[str, object]) -> "NodeRequest":
         """Return a copy in which every choice also has `params`."""
         return NodeRequest(self.method, [{**choice, **params} for choice in self.choices])
@@ -85,7 +90,7 @@ class Generation:
     @property
     def wait_reason(self) -> str:
         """Why there is no output, as one line. It is empty if nobody has said yet, or if this is no inference."""
-        if self.request.method not in (rpc.chat, rpc.embed, rpc.image):
+        if not self.request.is_inference:
             return ""
         seconds = trio.current_time() - self._heard_at
         return (
@@ -120,7 +125,8 @@ class Generation:
         return []
 
     async def _stream_choice(self, choice: int, send: "trio.MemorySendChannel[GenerationEvent]") -> None:
-        request = self.request.method(**{"client": CLIENT_NAME, **self.request.choices[choice]})
+        origin = {"client": CLIENT_NAME} if self.request.is_inference else {}
+        request = self.request.method(**{**origin, **self.request.choices[choice]})
         async with self._node.stream(request) as events:
             async for event in events:
                 self._heard_at = trio.current_time()

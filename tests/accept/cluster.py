@@ -128,7 +128,7 @@ def test_time_to_first_token_is_unaffected_by_master_loss(start_cluster, record_
         messages = [{"role": "user", "content": "hello"}]
         with second.client() as client:
             start = time.perf_counter()
-            stream = client.stream("chat", instance_id=instance_id, messages=messages, sampling={"max_tokens": 1})
+            stream = client.stream("chat", model=instance_id, messages=messages, sampling={"max_tokens": 1})
             next(event for event in stream if event["type"] == "chunk" and event["text"])
             elapsed = time.perf_counter() - start
             for _ in stream:

@@ -189,6 +189,7 @@ def test_node_survives_random_chats(client):
     assert 10 < sum(accepted) < 140
 
 
+@pytest.mark.filterwarnings("ignore:.*unknown keyword")
 def test_node_survives_random_control_requests(client, cluster):
     rng, (owner, forwarder) = random.Random(SEED), cluster
     runner, node_id = owner.runners()[0], forwarder.show()["node_id"]

@@ -31,7 +31,7 @@ async def test_event_stream_follows_log_until_server_stops(node, context, api):
         context.stop()
         last = (await client.read_response()).data.decode()
     assert '"code":"stopping"' in last
-    assert fake.requests[0]["params"] == {"client": "exo serve", "follow": True, "after": 6}
+    assert fake.requests[0]["params"] == {"follow": True, "after": 6}
 
 
 @pytest.mark.parametrize(

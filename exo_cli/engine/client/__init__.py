@@ -25,11 +25,12 @@ from exo_cli.engine.client.endpoint import (
     parse_hello,
     unavailable_error,
 )
+from exo_cli.engine.client.keywords import check_request
 from exo_cli.engine.client.wait_subjects import announce_waits
 from exo_cli.engine.core.errors import ExoError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT, to_request
+from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
 from exo_cli.engine.system.waits import waiting_for
 
 
@@ -156,7 +157,7 @@ class Client:
 
         A method name with keyword parameters works too, without type checking.
         """
-        return consume_stream(self._send(to_request(method, params), deadline_seconds), lambda _event: None)
+        return consume_stream(self._send(check_request(method, params), deadline_seconds), lambda _event: None)
 
     @overload
     def stream(
@@ -173,7 +174,7 @@ class Client:
             WaitTimeoutError: the call did not finish within `deadline_seconds`.
         """
         try:
-            return (yield from self._send(to_request(method, params), deadline_seconds))
+            return (yield from self._send(check_request(method, params), deadline_seconds))
         except UnavailableError as error:
             if deadline_seconds is None or error.details.get("reason") != "hung":
                 raise

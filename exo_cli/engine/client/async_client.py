@@ -23,6 +23,7 @@ from exo_cli.engine.client.endpoint import (
     parse_hello,
     unavailable_error,
 )
+from exo_cli.engine.client.keywords import check_request
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT, to_request
 
@@ -88,7 +89,7 @@ class AsyncClient:
     @asynccontextmanager
     async def stream(self, method: Any, /, **params: Any) -> AsyncIterator[AsyncResponseStream[Any, Any]]:
         """Call a streaming method. Leaving the block cancels an unfinished call. Raises UnavailableError."""
-        request, path = to_request(method, params), self.endpoint.socket_path
+        request, path = check_request(method, params), self.endpoint.socket_path
         if path is None:
             with self._stream_in_thread(request) as receive:
                 yield AsyncResponseStream(receive)

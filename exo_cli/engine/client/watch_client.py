@@ -6,10 +6,11 @@ from contextlib import closing
 from typing import Any, NamedTuple, Protocol, cast
 
 from exo_cli.engine.client import Client
+from exo_cli.engine.client.keywords import check_request
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT, to_request
+from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
 
 # These change constantly, so they do not count as modifications.
 _METRIC_FIELDS = frozenset({"memory_available_bytes", "tokens", "tokens_per_second", "age_seconds"})
@@ -104,7 +105,7 @@ class ReconnectingClient:
         Raises:
             UnavailableError: reconnecting timed out.
         """
-        request = to_request(method, params)
+        request = check_request(method, params)
         params = {key: value for key, value in request.params.items() if value is not None}
         deadline = self._clock.monotonic() + params.get("timeout_seconds", 0.0)
         lost_at: float | None = None

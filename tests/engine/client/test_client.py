@@ -38,7 +38,8 @@ def _get_reason(caught: pytest.ExceptionInfo[UnavailableError]) -> object:
 def test_call_returns_result(path: Path) -> None:
     with FakeNode(path, {"status": reply_with({"revision": 3})}) as node, _connect(path) as client:
         assert client.hello["node_id"] == HELLO["node_id"]
-        assert client.call("status", a=1) == {"revision": 3}
+        with pytest.warns(UserWarning, match="unknown keyword 'a'"):
+            assert client.call("status", a=1) == {"revision": 3}
         assert node.requests == [{"id": 1, "method": "status", "params": {"a": 1}}]
 
 

@@ -80,9 +80,9 @@ def test_stream_resumes_from_last_position(path, start_node, method, event, resu
         lambda: None,
         lambda: restarted.append(start_node(**{method: reply_with_events({"n": 2}, outcome={"ok": 1})})),
     )
-    events, warnings, result = follow_stream(path, clock, method, what="x")
+    events, warnings, result = follow_stream(path, clock, method, term=1)
     assert (events, result) == ([event, {"n": 2}], {"ok": 1})
-    assert restarted[0].requests[0]["params"] == {"what": "x", **resume_params}
+    assert restarted[0].requests[0]["params"] == {"term": 1, **resume_params}
     assert clock.pauses == [0.1, 0.2]
     assert len(warnings) == 1
     assert warnings[0].endswith("; reconnecting")

@@ -1,7 +1,7 @@
 """Every RPC method, with its parameters, result and stream events.
 
-A parameter that is null counts as omitted, and unknown parameters are ignored. Nodes, instances and tasks are selected
-by ID, name or a unique prefix.
+A parameter that is null counts as omitted, and a node ignores unknown ones, about which the clients warn. Nodes,
+instances and tasks are selected by ID, name or a unique prefix.
 """
 
 from typing import Any, Generic, Literal, Never, NotRequired, Required, TypedDict, TypeVar
@@ -226,6 +226,7 @@ class PlaceParams(CommandMetadata, total=False):
         retry_hashing: The client repeats the call after a `hashing` error. Otherwise, a local model that is slow to
             hash is placed without a digest.
         capability: Fail unless the instance would serve this kind of request.
+        planned_at: The revision of the saved plan that these parameters apply.
         dry_run: Return the plan instead of applying it; with `all`, list every alternative.
     """
 
@@ -241,6 +242,7 @@ class PlaceParams(CommandMetadata, total=False):
     context_is_minimum: bool
     retry_hashing: bool
     capability: str
+    planned_at: int
     dry_run: bool
     all: bool
 
@@ -314,9 +316,12 @@ class NewModelParams(TypedDict, total=False):
 
 
 class PresetParams(items.BaseModelName, total=False):
-    """A preset of the model or preset `from`. The keys of a preset's settings are accepted too."""
+    """A preset of the model or preset `from`. The placement options of a preset are accepted too."""
 
     name: str
+    sampling: Any
+    logit_bias: Any
+    system: Any
     replace: bool
 
 

@@ -1,0 +1,73 @@
+"""Warnings about keywords that a node would ignore. It must ignore them, to serve clients of later releases."""
+
+import sys
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.request import to_request
+
+_METHODS = {method.name: method for method in vars(rpc).values() if isinstance(method, rpc.Method)}
+_INTERNAL_MODULES = ("exo_cli.api", "exo_cli.compat", "exo_cli.engine.client", "contextlib")
+
+
+def check_request(method: rpc.Request[Any, Any] | str, keywords: JsonObject) -> rpc.Request[Any, Any]:
+    """Return the request for a client's arguments, after a `UserWarning` for each keyword that has no effect."""
+    request = to_request(method, keywords)
+    name = request.method.name
+    if request is method:
+        for key in keywords:
+            _warn(f"{name}: the keyword {key!r} is ignored beside a request object; pass it to the request")
+    for key in _find_unknown_keys(name, request.params):
+        _warn(f"{name}: the unknown keyword {key!r} is ignored{_suggest_parent(name, key)}")
+    return request
+
+
+def _find_unknown_keys(name: str, params: JsonObject) -> Iterator[str]:
+    """Yield the undeclared keys that are not null. A method that this release lacks is left to the node."""
+    if (method := _METHODS.get(name)) is None:
+        return
+    declared = method.params.__annotations__
+    for key, value in params.items():
+        if value is None:
+            continue
+        if key not in declared:
+            if not _is_option(name, key):
+                yield key
+        elif key == "placement" and isinstance(value, dict):
+            unknown = (each for each in value if each != "context_is_minimum" and not _is_option("place", each))
+            yield from (f"placement.{each}" for each in unknown if value[each] is not None)
+        elif key == "create" and isinstance(value, list):
+            for item in (each for each in value if isinstance(each, dict)):
+                yield from (f"create.{each}" for each in _find_unknown_keys("place", item))
+
+
+def _is_option(name: str, key: str) -> bool:
+    """Return whether `key` is a placement option that the method accepts without declaring it."""
+    if name not in {"place", "add_preset"}:
+        return False
+    from exo_cli.engine.core.placement_options import PlacementOptions, PresetOptions, options_of
+
+    return key in options_of(PlacementOptions if name == "place" else PresetOptions)
+
+
+def _suggest_parent(name: str, key: str) -> str:
+    """Return advice for a keyword that belongs in a nested dict, or ""."""
+    from exo_cli.engine.core.sampling import Sampling
+
+    declared = _METHODS[name].params.__annotations__
+    if "sampling" in declared and key in Sampling.model_fields:
+        return f"; pass sampling={{{key!r}: ...}}"
+    if "placement" in declared and _is_option("place", key):
+        return f"; pass placement={{{key!r}: ...}}"
+    return ""
+
+
+def _warn(message: str) -> None:
+    """Warn at the line that called the API. The clients' generators and wrappers put it at varying depths."""
+    frame, level = sys._getframe(), 1  # Importing `inspect` would slow down every command's start.
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(_INTERNAL_MODULES):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, stacklevel=level)
