@@ -245,9 +245,13 @@ def compress_segment(path: Path) -> None:
     """Replace a segment with a zstd-compressed copy. `clean_up_compression` recovers from a crash midway."""
     compressed = path.with_name(path.name + ZSTD_SUFFIX)
     temporary = compressed.with_name(compressed.name + _TMP_SUFFIX)
+    # Records repeat within a short distance. The default window needs 3 MiB, which malloc keeps after each rotation.
+    parameters = zstandard.ZstdCompressionParameters.from_level(
+        3, window_log=16, hash_log=14, chain_log=14, write_checksum=True
+    )
     try:
         with path.open("rb") as source, temporary.open("wb") as file:
-            zstandard.ZstdCompressor(level=3, write_checksum=True).copy_stream(source, file)
+            zstandard.ZstdCompressor(compression_params=parameters).copy_stream(source, file)
             file.flush()
             sync_file(file.fileno())
     except OSError:

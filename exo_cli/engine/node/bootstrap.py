@@ -1,8 +1,10 @@
 """Node startup: open the event log and transport, and restore the replica."""
 
+import ctypes
 import logging
 import resource
 import shutil
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -39,6 +41,7 @@ from exo_cli.engine.system.runner_processes import HOME_ID_ENV, read_home_id
 SOLO_ADDRESS = "127.0.0.1:1"
 _VOTE_FILE = "vote"
 _MAX_OPEN_FILES = 10240  # the per-process maximum on macOS
+_M_ARENA_MAX = -8  # see mallopt(3)
 _LOG = logging.getLogger(__name__)
 
 _MEMORY_SEGMENT_BYTES = 1 << 20
@@ -180,6 +183,12 @@ def _raise_open_file_limit() -> None:
     if soft != resource.RLIM_INFINITY and soft < limit:
         with suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+
+
+def share_malloc_arena() -> None:
+    """Make all later threads use one heap. glibc gives each its own, and memory freed in one is lost to the others."""
+    if sys.platform == "linux" and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
+        mallopt(_M_ARENA_MAX, 1)
 
 
 def next_incarnation(file: Path, logged_incarnation: int) -> int:

@@ -48,6 +48,7 @@ from exo_cli.engine.node.bootstrap import (
     persist_vote,
     runner_command,
     runner_environment,
+    share_malloc_arena,
 )
 from exo_cli.engine.node.conditions import ConditionBoard, run_monitor
 from exo_cli.engine.node.discovery import Discovery
@@ -95,6 +96,7 @@ def run_node(
     """
     for peer in options.peers:
         parse_address_option(peer)
+    share_malloc_arena()
     paths = find_paths()
     with ExitStack() as stack:
         stack.enter_context(HomeLock(paths))
