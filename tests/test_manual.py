@@ -116,6 +116,7 @@ def test_findings_page_lists_every_finding_kind():
     assert set(listed) == {
         *(rule.kind for rule in CONVERGENCE_RULES),
         *PERMANENT_KINDS,
+        "failing_runner",
         "no_progress",
         "diverged",
         "unreported",

@@ -46,6 +46,7 @@ from exo_cli.engine.core.invariants.convergence import (
     explain_ghost_node_facts,
     scan_violations,
 )
+from exo_cli.engine.core.invariants.failure_streaks import FailureStreaks
 from exo_cli.engine.core.invariants.findings import Finding, Findings, Key
 from exo_cli.engine.core.invariants.safety import SAFETY_CHECKS, SafetyViolation
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
@@ -275,12 +276,14 @@ class InvariantChecker:
         self._violations: dict[Key, _Violation] = {}
         self._deadline_queue: deque[_Violation] = deque()
         self._unjoined_nodes: set[str] = set()
+        self._failure_streaks = FailureStreaks(findings)
         self.install_snapshot(state)
 
     def install_snapshot(self, state: State) -> None:
         """Continue from a snapshot, scanning it in full for preexisting violations."""
         self._reverse_index = ReverseIndex(state)
         self._is_clock_set = False
+        self._failure_streaks.install_snapshot(state)
         violation_keys = scan_violations(state)
         for key, violation in list(self._violations.items()):
             if key not in violation_keys:
@@ -313,6 +316,7 @@ class InvariantChecker:
             self._traces.add(key, index)
         if hooks.safety_check is not None and (violation := hooks.safety_check(state, event)) is not None:
             self._report_safety_violation(violation, index)
+        self._failure_streaks.observe(state, event, index, at)
         if type(event) is RunnerStatusUpdated and is_routine_status_update(state, event):
             return NO_AFFECTED_ENTITIES
         ids = [
@@ -353,6 +357,7 @@ class InvariantChecker:
 
     def advance_time(self, state: State, at: datetime) -> None:
         """Advance the clock to `at` and report violations whose deadline has passed."""
+        self._failure_streaks.report_due(at)
         while self._deadline_queue and (deadline := self._deadline_queue[0].deadline) is not None and deadline < at:
             violation = self._deadline_queue.popleft()
             if not violation.reported and self._violations.get(violation.key) is violation:
@@ -360,6 +365,7 @@ class InvariantChecker:
 
     def finish(self, state: State) -> None:
         """Attach traces to active findings at the end of the log. Without timestamps, also report open violations."""
+        self._failure_streaks.report_due()
         for violation in self._violations.values():
             if not (self._timed or violation.reported or violation.resolving) and violation.rule.report_at_end:
                 self._report_violation(state, violation)

@@ -1,0 +1,93 @@
+"""The invariant that no runner stays ready through five consecutive failures of its own."""
+
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+
+from exo_cli.engine.core.diagnostics import Diagnostic
+from exo_cli.engine.core.events import Event, InstanceDeleted, RunnerStatusUpdated, TaskStatusUpdated
+from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.ids import instance_id_from_runner_id
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.invariants.findings import Finding, Findings
+from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.state import State, is_serving
+from exo_cli.engine.core.tasks import TaskStatus
+
+FAILING_RUNNER = "failing_runner"
+MAX_CONSECUTIVE_FAILURES = 5
+STATUS_DELAY = timedelta(seconds=5)
+"""Concurrent requests fail together, and may be logged this long before the status of their runner."""
+
+
+@dataclass(slots=True)
+class _Streak:
+    """The record indexes of an instance's first consecutive failures. The last one sets `deadline`."""
+
+    runner_id: str
+    indexes: list[int] = field(default_factory=list[int])
+    deadline: datetime | None = None
+    is_reported: bool = False
+
+
+class FailureStreaks:
+    """Reports rank 0 of an instance that keeps serving after the failures, until it answers or stops serving."""
+
+    def __init__(self, findings: Findings) -> None:
+        self._findings = findings
+        self._streaks: dict[str, _Streak] = {}
+
+    def observe(self, state: State, event: Event, index: int, at: datetime | None) -> None:
+        """Take note of an event before it is applied to `state`."""
+        if self._streaks and at is not None:
+            self.report_due(at)
+        if type(event) is TaskStatusUpdated and (task := state.tasks.get(event.task_id)) is not None:
+            if event.task_status is TaskStatus.FAILED:
+                self._add_failure(state, task.instance_id, event, index, at)
+            elif self._streaks and event.task_status is TaskStatus.COMPLETE:
+                self._end(task.instance_id, index)
+        elif self._streaks and type(event) is InstanceDeleted:
+            self._end(event.instance_id, index)
+        elif self._streaks and type(event) is RunnerStatusUpdated and event.runner_status.type not in SERVING:
+            self._end(instance_id_from_runner_id(event.runner_id), index)
+
+    def install_snapshot(self, state: State) -> None:
+        """End the streaks of the instances that do not serve in a snapshot."""
+        for instance_id in list(self._streaks):
+            if instance_id not in state.instances or not is_serving(state, state.instances[instance_id]):
+                self._end(instance_id, state.index)
+
+    def report_due(self, at: datetime | None = None) -> None:
+        """Report the full streaks whose deadline is before `at`, or all of them at the end of the log."""
+        for streak in self._streaks.values():
+            if streak.is_reported or len(streak.indexes) < MAX_CONSECUTIVE_FAILURES:
+                continue
+            if at is None or (streak.deadline is not None and streak.deadline < at):
+                streak.is_reported = True
+                cause = (
+                    f"runner {streak.runner_id} stayed ready after it failed {len(streak.indexes)} requests in a row"
+                )
+                diagnostic = Diagnostic(cause, f"exo runners restart {quote(streak.runner_id)}")
+                key = FAILING_RUNNER, streak.runner_id
+                self._findings.add(Finding.from_diagnostic(key, diagnostic, streak.indexes[-1], events=streak.indexes))
+
+    def _add_failure(
+        self, state: State, instance_id: str, event: TaskStatusUpdated, index: int, at: datetime | None
+    ) -> None:
+        instance = state.instances.get(instance_id)
+        if instance is None or not is_serving(state, instance) or not _is_own_failure(state, instance, event):
+            return
+        streak = self._streaks.setdefault(instance_id, _Streak(instance.runner_ids[0]))
+        if len(streak.indexes) < MAX_CONSECUTIVE_FAILURES:
+            streak.indexes.append(index)
+            streak.deadline = at and at + STATUS_DELAY
+
+    def _end(self, instance_id: str, index: int) -> None:
+        if (streak := self._streaks.pop(instance_id, None)) is not None and streak.is_reported:
+            self._findings.resolve((FAILING_RUNNER, streak.runner_id), index, [*streak.indexes, index])
+
+
+def _is_own_failure(state: State, instance: Instance, event: TaskStatusUpdated) -> bool:
+    """Before protocol 6, no runner checked itself or marked a failure, so any unexplained engine error counts."""
+    node = state.nodes.get(instance.node_ids[0])
+    marks_failures = node is not None and (node.facts.protocol or 1) >= 6
+    return event.is_runner_fault or (not marks_failures and event.error_message == "generation_failed")
