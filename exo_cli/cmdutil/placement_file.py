@@ -2,15 +2,19 @@
 
 Each listed model gets exactly the specified replicas; its other instances are deleted. Unlisted models are left alone
 unless pruning is enabled.
+
+Every change carries the placements that its plan assumes, and the master rejects it if they differ. The client then
+plans again, so concurrent runs converge.
 """
 
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, TypeVar, cast
 
 import typer
 
-from exo_cli.api import BadDataError, Client, InfeasibleError, UsageError, normalize_model_name
+from exo_cli.api import BadDataError, Client, ConflictError, InfeasibleError, UsageError, normalize_model_name
 from exo_cli.cmdutil.option_flags import parse_option_text
 from exo_cli.config.input_files import load_toml
 from exo_cli.engine.client.placement import call_place, get_node_protocol, require_option_support
@@ -24,6 +28,8 @@ from exo_cli.ui import views
 
 _HELP_HINT = "exo apply --help"
 _ROLLOUT_PROTOCOL, _ROLLOUT_TIMEOUT_SECONDS = 5, 300
+_MAX_PLANS, _BACKOFF_STEP_SECONDS, _MAX_BACKOFF_SECONDS = 60, 0.05, 1.0
+_T = TypeVar("_T")
 FILE_OPTIONS = {
     option.flag.removeprefix("--"): (param, option)
     for param, option in options_of(PlacementOptions).items()
@@ -68,6 +74,23 @@ class InstanceChange:
     def item(self) -> documents.Change:
         """The JSON representation of this change."""
         return {"instance_id": self.instance_id, "model": self.model, "action": self.action, "why": self.reason}
+
+
+@dataclass(slots=True)
+class ChangeSet:
+    """The `changes` of one plan, and what they assume: the file's `models` have exactly the given placements.
+
+    `placement_ids` is keyed by instance ID. Whoever applies a change updates it.
+    """
+
+    changes: list[InstanceChange]
+    models: list[str]
+    placement_ids: dict[str, str]
+
+    @property
+    def precondition(self) -> JsonObject:
+        """The RPC parameter with which the next change fails if another client has changed those placements."""
+        return {"models": self.models, "placement_ids": list(self.placement_ids.values())}
 
 
 CHANGE = views.Kind(
@@ -133,26 +156,44 @@ def _file_error(message: str) -> BadDataError:
     return BadDataError(f"--file: {message}", _HELP_HINT)
 
 
+def retry_while_stale(attempt: Callable[[], _T]) -> _T:
+    """Call a function that makes a plan until no other client invalidates that plan. Raises ConflictError."""
+    for n_plans in range(1, _MAX_PLANS + 1):
+        try:
+            return attempt()
+        except ConflictError as error:
+            if error.code != "placements_changed":
+                raise
+        # The node that plans may not have the other client's change yet.
+        time.sleep(min(n_plans * _BACKOFF_STEP_SECONDS, _MAX_BACKOFF_SECONDS))
+    raise ConflictError(
+        f"the placements of the file's models changed during each of {_MAX_PLANS} attempts",
+        Hint("exo events", "shows who changes them"),
+        code="placements_changed",
+    )
+
+
 def plan_changes(
     client: Client, specs: Sequence[ModelSpec], *, prune: bool, warn: Callable[[str], None] = lambda _: None
-) -> list[InstanceChange]:
+) -> ChangeSet:
     """Compare the specs with the cluster and return the action for each instance, including unchanged ones.
 
     Raises:
         BadDataError: a spec is invalid or a model is listed twice.
+        ConflictError: the placements changed meanwhile.
         InfeasibleError: the models do not fit together, even after all deletions.
         ExoError: a model is unknown or cannot be loaded.
     """
-    changes = _diff_instances(client, specs, prune=prune)
-    if not schedule_deletions(client, changes):
+    plan = _diff_instances(client, specs, prune=prune)
+    if not schedule_deletions(client, plan.changes, plan.precondition):
         warn("warning: the running node is too old to check that the models fit; nothing is deleted to make room")
-    for creation in changes:
+    for creation in plan.changes:
         for deletion in creation.delete_first:
             deletion.reason = f"{deletion.reason}; deleted first to make room for {creation.model}"
-    return changes
+    return plan
 
 
-def schedule_deletions(client: Client, changes: Sequence[InstanceChange]) -> bool:
+def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precondition: JsonObject) -> bool:
     """Have the node simulate the outstanding creations, and set their `delete_first`. Return False if it cannot.
 
     Raises:
@@ -164,7 +205,9 @@ def schedule_deletions(client: Client, changes: Sequence[InstanceChange]) -> boo
         return True
     if get_node_protocol(client) < _ROLLOUT_PROTOCOL:
         return False
-    request = rpc.plan_rollout(create=[change.to_node_request for change in creations], delete=list(deletions))
+    request = rpc.plan_rollout(
+        create=[change.to_node_request for change in creations], delete=list(deletions), precondition=precondition
+    )
     try:
         steps = client.call(request, deadline_seconds=_ROLLOUT_TIMEOUT_SECONDS)["items"]
     except InfeasibleError as error:
@@ -193,7 +236,7 @@ def _explain_infeasible(
     )
 
 
-def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> list[InstanceChange]:
+def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> ChangeSet:
     # A draining instance and its replacement are one placement, represented by the later one.
     placements = {item.get("placement_id", item["instance_id"]): item for item in client.call(rpc.instances())["items"]}
     all_instances = {item["instance_id"]: item for item in placements.values()}
@@ -221,7 +264,8 @@ def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) 
     if prune:
         unlisted = {key: item for key, item in all_instances.items() if item["model"] not in names}
         changes += [InstanceChange("deleted", item["model"], key, "not in the file") for key, item in unlisted.items()]
-    return changes
+    listed = {item["instance_id"]: key for key, item in placements.items() if item["model"] in names}
+    return ChangeSet(changes, list(names), listed)
 
 
 def _plan_model_changes(

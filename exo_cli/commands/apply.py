@@ -6,15 +6,17 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import Client, EndpointOption, Host, InfeasibleError, NotFoundError, OutputOption
+from exo_cli.api import Client, ConflictError, EndpointOption, Host, InfeasibleError, NotFoundError, OutputOption
 from exo_cli.cmdutil.placement_file import (
     CHANGE,
     FILE_OPTIONS,
+    ChangeSet,
     FileOption,
     InstanceChange,
     PruneOption,
     load_model_specs,
     plan_changes,
+    retry_while_stale,
     schedule_deletions,
 )
 from exo_cli.engine.client.placement import call_place
@@ -26,7 +28,8 @@ from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 _HELP = f"""Apply a placement file to the cluster.
 
-Reports each instance as created, changed, unchanged or deleted. Applying the same file again changes nothing.
+Reports each instance as created, changed, unchanged or deleted. Applying the same file again changes nothing, and
+concurrent runs converge on it.
 
 The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1) and these exo
 place options: {", ".join(FILE_OPTIONS)}.
@@ -55,9 +58,13 @@ def apply(
     """Apply a placement file to the cluster."""
     host, specs = Host.of(ctx), load_model_specs(file)
     with host.connect() as client:
-        changes = plan_changes(client, specs, prune=prune, warn=host.console.info)
-        if not dry_run:
-            ChangeApplier(host, client, changes, timeout, wait=wait).run()
+        applier = ChangeApplier(host, client, timeout, wait=wait)
+
+        def converge() -> list[InstanceChange]:
+            plan = plan_changes(client, specs, prune=prune, warn=host.console.info)
+            return plan.changes if dry_run else applier.run(plan)
+
+        changes = retry_while_stale(converge)
     if dry_run or host.format in MACHINE_FORMATS:
         host.show_list(CHANGE, {"items": [change.item for change in changes]})
 
@@ -65,28 +72,36 @@ def apply(
 class ChangeApplier:
     """Executes planned changes: creations and updates, then the deletions that no creation had to wait for."""
 
-    def __init__(
-        self, host: Host, client: Client, changes: list[InstanceChange], timeout: float | None, *, wait: bool
-    ) -> None:
-        """Prepare the changes. `timeout` limits all waits together; without it, each ends when progress stops."""
-        self._host, self._client, self._wait = host, client, wait
-        self._desired = [change for change in changes if change.action != "deleted"]
-        self._deadline = None if timeout is None else time.monotonic() + timeout
-        self._pending_deletes = [change for change in changes if change.action == "deleted"]
-        self._starting_ids: list[str] = []
+    def __init__(self, host: Host, client: Client, timeout: float | None, *, wait: bool) -> None:
+        """`timeout` limits all waits together, from the first plan on. Without it, each ends when progress stops."""
+        self._host, self._client, self._timeout, self._wait = host, client, timeout, wait
+        self._deadline: float | None = None
+        self._reported: dict[str | None, InstanceChange] = {}
 
-    def run(self) -> None:
-        """Apply all changes. Stop at the first failure, skipping the remaining deletions."""
+    def run(self, plan: ChangeSet) -> list[InstanceChange]:
+        """Apply a plan, and return the changes of this and all earlier ones. The first failure skips the rest."""
+        if self._deadline is None and self._timeout is not None:
+            self._deadline = time.monotonic() + self._timeout
+        self._plan, self._starting_ids = plan, list[str]()
+        self._desired = [change for change in plan.changes if change.action != "deleted"]
+        self._pending_deletes = [change for change in plan.changes if change.action == "deleted"]
         for change in self._desired:
             if change.instance_id is None:
-                change.instance_id = self._place_or_free_memory(change)["instance_id"]
+                item = self._place_or_free_memory(change)
+                change.instance_id = item["instance_id"]
+                plan.placement_ids[change.instance_id] = item.get("placement_id", change.instance_id)
                 self._starting_ids.append(change.instance_id)
             elif change.to_node_request:
                 params: JsonObject = {"instance_id": change.instance_id, **change.to_node_request}
                 self._client.call(rpc.set_keep_alive(**params, **self._host.command_metadata()))
-            self._print_change(change)
+            self._report_change(change)
         self._wait_until_ready([str(change.instance_id) for change in self._desired])
         self._delete(self._pending_deletes)
+        planned_ids = [change.instance_id for change in plan.changes]
+        earlier = [
+            each for key, each in self._reported.items() if key not in planned_ids and each.action != "unchanged"
+        ]
+        return [*earlier, *(self._reported[key] for key in planned_ids)]
 
     def _place_or_free_memory(self, change: InstanceChange) -> rpc.Instance:
         if change.delete_first:
@@ -102,7 +117,7 @@ class ChangeApplier:
         """Delete what a creation needs, once the earlier ones work and the rest still fit. Return whether it did."""
         self._wait_until_ready(self._starting_ids)
         self._starting_ids = []
-        schedule_deletions(self._client, [*self._desired, *self._pending_deletes])
+        schedule_deletions(self._client, [*self._desired, *self._pending_deletes], self._plan.precondition)
         self._delete(change.delete_first)
         return bool(change.delete_first)
 
@@ -111,7 +126,7 @@ class ChangeApplier:
             self._host.wait_until_ready(self._client, {"instance_id": instance_id}, self._remaining_seconds())
 
     def _place(self, change: InstanceChange) -> rpc.Instance:
-        request = rpc.place(**change.to_node_request, **self._host.command_metadata())
+        request = rpc.place(**change.to_node_request, **self._build_metadata())
         item = call_place(self._client, request, self._host.console.info)["item"]
         for line in views.format_hardware_warnings(item):
             self._host.console.info(line)
@@ -119,21 +134,37 @@ class ChangeApplier:
 
     def _delete(self, deletes: list[InstanceChange]) -> None:
         self._pending_deletes = [change for change in self._pending_deletes if change not in deletes]
-        for change in deletes:
-            with suppress(NotFoundError):  # already deleted
-                self._client.call(rpc.delete(instance_id=change.instance_id, **self._host.command_metadata()))
+        submitted = list[InstanceChange]()
+        try:
+            for change in deletes:
+                with suppress(NotFoundError):  # already deleted
+                    self._client.call(rpc.delete(instance_id=change.instance_id, **self._build_metadata()))
+                self._plan.placement_ids.pop(str(change.instance_id), None)
+                submitted.append(change)
+        except ConflictError:
+            self._finish_deletions(submitted)  # The next plan will not list them.
+            raise
+        self._finish_deletions(submitted)
+
+    def _finish_deletions(self, deletes: list[InstanceChange]) -> None:
         for change in deletes:
             if self._wait:
                 with suppress(NotFoundError):
                     self._host.wait_instance(
                         self._client, str(change.instance_id), "deleted", self._remaining_seconds()
                     )
-            self._print_change(change)
+            self._report_change(change)
+
+    def _build_metadata(self) -> JsonObject:
+        return {**self._host.command_metadata(), "precondition": self._plan.precondition}
 
     def _remaining_seconds(self) -> float | None:
         return None if self._deadline is None else max(0.001, self._deadline - time.monotonic())
 
-    def _print_change(self, change: InstanceChange) -> None:
+    def _report_change(self, change: InstanceChange) -> None:
+        if change.action == "unchanged" and change.instance_id in self._reported:
+            return
+        self._reported[change.instance_id] = change
         name = sanitize(str(change.instance_id))
         if self._host.format is Format.NAME:
             self._host.console.data(f"instance/{name}")

@@ -4,9 +4,10 @@ import json
 
 import pytest
 
-from exo_cli.engine.core.errors import InfeasibleError
+from exo_cli.cmdutil import placement_file
+from exo_cli.engine.core.errors import ConflictError, InfeasibleError
 from exo_cli.engine.store.catalogue import load_catalog
-from tests.support.fake_rpc_server import HELLO, reply_with
+from tests.support.fake_rpc_server import HELLO, fail_with, reply_with
 
 
 @pytest.mark.parametrize(
@@ -142,3 +143,15 @@ def test_catalog_name_replaces_its_other_format_unless_that_is_listed(exo, node,
         ("created", entry.gguf),
         ("unchanged" if is_listed else "deleted", entry.repository),
     ]
+
+
+def test_placements_that_keep_changing_exit_11(exo, node, monkeypatch):
+    monkeypatch.setattr(placement_file, "_MAX_PLANS", 2)
+    node(
+        instances=reply_with({"items": []}),
+        place=reply_with({"item": {"model": "a", "fitting": []}}),
+        plan_rollout=fail_with(ConflictError("changed", code="placements_changed")),
+    ).hello = HELLO | {"protocol": 6}
+    outcome = exo("apply", "-f", "-", stdin="[models.a]")
+    assert (outcome.code, outcome.out) == (11, "")
+    assert "changed during each of 2 attempts" in outcome.err

@@ -1,5 +1,7 @@
 """`exo apply` and `exo diff` against a real node."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 MANIFEST = '[models.one]\nkeep-alive = "10m"\n[models."org/two"]\nreplicas = 2\ncontext = 512\n'
@@ -46,3 +48,23 @@ def test_apply_converges_to_manifest_and_is_idempotent(home):
     pruned = parse_actions(home.exo("apply", "--prune", "-f", "-", stdin="[models]").ok())
     assert sorted(pruned) == [("deleted", "one"), ("deleted", "org/two"), ("deleted", "other")]
     assert home.exo("runners", "-o", "json").ok().items == []
+
+
+@pytest.mark.long
+def test_concurrent_runs_from_two_nodes_converge(new_home, script):
+    engine, homes = script("token x"), [new_home(), new_home()]
+    homes[0].start(engine=engine)
+    homes[1].start(engine=engine, peer=homes[0])
+    # Scale up, move one replica, scale down.
+    for text, n_created, n_deleted in (("replicas = 2", 2, 0), ("replicas = 2\nnodes = ['{}']", 1, 1), ("", 0, 1)):
+        manifest = "[models.m]\n" + text.format(homes[1].show()["node_id"])
+
+        def apply(home, manifest=manifest):
+            return home.exo("apply", "-f", "-", "-o", "json", stdin=manifest).ok().items
+
+        with ThreadPoolExecutor(3) as pool:
+            reports = list(pool.map(apply, [*homes, homes[1]]))
+        created = [item["instance_id"] for items in reports for item in items if item["action"] == "created"]
+        deleted = {item["instance_id"] for items in reports for item in items if item["action"] == "deleted"}
+        assert (len(created), len(deleted)) == (n_created, n_deleted)
+        homes[0].exo("diff", "-f", "-", stdin=manifest).ok()

@@ -36,7 +36,7 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
-from exo_cli.engine.core.scheduler.decider import orphan_cleanup_commands, reject_no_quorum
+from exo_cli.engine.core.scheduler.decider import check_precondition, orphan_cleanup_commands, reject_no_quorum
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
 from exo_cli.engine.core.state import with_reachable_nodes
 
@@ -122,7 +122,9 @@ class MasterRole:
             self._postpone_or_reject(command_id, "the master's term has not started", effects)
             return
         command = submission.command
-        decision = self._check_join(command, now, effects) or self._run_decider(command, command_id, now)
+        rejection = self._check_join(command, now, effects)
+        rejection = rejection or check_precondition(context.tentative, submission.precondition)
+        decision = rejection or self._run_decider(command, command_id, now)
         if isinstance(decision, Rejection):
             effects.journal.append(JournalEntry("refused", {"code": decision.code, "reason": decision.reason}))
             self._proposals.resolve(rejected_result(command_id, decision), effects)

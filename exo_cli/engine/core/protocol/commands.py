@@ -223,9 +223,17 @@ Command = Annotated[
 ]
 
 
+class Precondition(FrozenModel):
+    """Holds while `placement_ids` are exactly the placements of `models`. It makes a command a compare-and-swap."""
+
+    models: tuple[str, ...]
+    placement_ids: tuple[Identifier, ...]
+
+
 class Submission(FrozenModel):
     """A command with its origin and its ID, which serves as the idempotency key."""
 
     command_id: Identifier
     by: By
     command: Command
+    precondition: Precondition | None = omitted_if_unset(None)

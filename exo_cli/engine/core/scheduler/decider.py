@@ -7,7 +7,7 @@ invalid transition never becomes an event. A repeated command gets the same resu
 from collections.abc import Collection, Iterator, Sequence
 from typing import assert_never
 
-from exo_cli.engine.core.desired_state import placement_status
+from exo_cli.engine.core.desired_state import desired_instances, placement_status
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
@@ -35,6 +35,7 @@ from exo_cli.engine.core.protocol.commands import (
     MergePlacements,
     MoveInstance,
     PlaceInstance,
+    Precondition,
     PromoteNode,
     ReconcilePlacement,
     ReportDownload,
@@ -61,6 +62,18 @@ def reject_no_quorum(unreachable_voters: list[str]) -> Rejection:
     """Build the rejection that a strict cluster returns until it regains its quorum."""
     reason = f"no quorum (unreachable voters: {', '.join(unreachable_voters)}); this cluster was created with --strict"
     return Rejection("unavailable", reason, "exo node list", ExitCode.UNAVAILABLE)
+
+
+def check_precondition(state: State, precondition: Precondition | None) -> Rejection | None:
+    """Reject a change that was planned for other placements than the state has."""
+    if precondition is None:
+        return None
+    models = set(precondition.models)
+    actual = {each.placement_id for each in desired_instances(state) if each.served_card.model_id in models}
+    if actual == set(precondition.placement_ids):
+        return None
+    reason = "the placements have changed since this change was planned"
+    return Rejection("placements_changed", reason, "exo runners", ExitCode.CONFLICT)
 
 
 def decide_promote(state: State, command: PromoteNode) -> Decision:

@@ -240,7 +240,8 @@ class InstanceHandlers:
         if (error := no_quorum_error(self._node)) is not None:
             raise error
         command_id = params.get("command_id") or random_id("x")
-        result = await self._node.submit(Submission(command_id=command_id, by=origin, command=command))
+        fields = {"command_id": command_id, "by": origin, "precondition": params.get("precondition")}
+        result = await self._node.submit(Submission.model_validate({**fields, "command": command}))
         if result.status == "refused" and result.refusal is not None:
             raise rejection_to_error(result.refusal)
         if result.status == "unknown":

@@ -7,9 +7,11 @@ from typing import cast
 import trio
 
 from exo_cli.engine.core.desired_state import placement_id_of, placement_instances
-from exo_cli.engine.core.errors import InfeasibleError
+from exo_cli.engine.core.errors import InfeasibleError, rejection_to_error
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import Precondition
+from exo_cli.engine.core.scheduler.decider import check_precondition
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, plan_rollout
 from exo_cli.engine.rpc.context import RpcContext
@@ -27,10 +29,14 @@ class RolloutHandlers:
         """Return a step for each of `create`, with those of `delete` that cannot wait until it is ready.
 
         Raises:
+            ConflictError: the precondition does not hold.
             InfeasibleError: one does not fit; `position` in the details is its index in `create`.
         """
         requests = await self._resolve_requests(cast("list[rpc.PlaceParams]", params.get("create", [])))
         state = self._node.state.copy()
+        precondition = Precondition.model_validate(params["precondition"]) if "precondition" in params else None
+        if rejection := check_precondition(state, precondition):
+            raise rejection_to_error(rejection)
         requested = {placement_id_of(state, instance_id): instance_id for instance_id in params.get("delete", [])}
         obsolete = [instance for key in requested for instance in placement_instances(state, key)]
         # Hundreds of replicas take seconds, which must not delay heartbeats.

@@ -60,6 +60,12 @@ class CommandMetadata(TypedDict, total=False):
     user: str | None
 
 
+class Conditional(TypedDict, total=False):
+    """Fail with `placements_changed` unless the `models` of `precondition` have exactly its `placement_ids`."""
+
+    precondition: JsonObject
+
+
 class Timeouts(TypedDict, total=False):
     """A total time limit (0 checks once), or else a limit on the time without progress."""
 
@@ -217,7 +223,7 @@ class InstanceList(ListResult[items.Instance]):
     matches: NotRequired[list[str]]
 
 
-class PlaceParams(CommandMetadata, total=False):
+class PlaceParams(CommandMetadata, Conditional, total=False):
     """A model or preset to place. Every placement option is accepted; those that code sets or reads by name are listed.
 
     Attributes:
@@ -255,7 +261,7 @@ class Placement(Revision, total=False):
     unmeasured_nodes: list[str]
 
 
-class RolloutParams(TypedDict, total=False):
+class RolloutParams(Conditional, total=False):
     """The parameters of `place` for each instance to `create`, in order, and the IDs of those to `delete`."""
 
     create: list[JsonObject]
@@ -268,7 +274,7 @@ class RolloutStep(TypedDict):
     delete_first: list[str]
 
 
-class InstanceParams(CommandMetadata, total=False):
+class InstanceParams(CommandMetadata, Conditional, total=False):
     """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout."""
 
     instance_id: str | None
