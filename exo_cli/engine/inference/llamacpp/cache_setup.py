@@ -35,7 +35,10 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
     is_trimmable = memory.layout.is_trimmable
     copy_speedup = _SPLIT_COPY_SPEEDUP if settings.remote_layers else _COPY_SPEEDUP
     rewinds_alone = backend.saves_expired_cells and any(spec.window for spec in memory.layout.specs)
-    shape = CacheShape(plan.n_slots, plan.cache_tokens, is_trimmable, count_bytes, copy_speedup, rewinds_alone)
+    aborts_on_repeat = backend.aborts_on_repeat and any(spec.state_size for spec in memory.layout.specs)
+    shape = CacheShape(
+        plan.n_slots, plan.cache_tokens, is_trimmable, count_bytes, copy_speedup, rewinds_alone, aborts_on_repeat
+    )
     if not backend.has_slot_files:
         cause = "this llama-server cannot save a slot beside an image projector or a draft model"
         log_note("llama.cpp manages the prefix cache by itself", cause)

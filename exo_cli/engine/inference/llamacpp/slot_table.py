@@ -98,6 +98,7 @@ class CacheShape(NamedTuple):
         count_bytes: Estimates the size of a saved state from its length.
         copy_speedup: About how many tokens are saved or restored in the time that one is prefilled.
         rewinds_alone: Whether the server aborts if it loads its checkpoint while another slot is in use.
+        aborts_on_repeat: Whether the server aborts if a slot or its checkpoint holds exactly the prompt.
     """
 
     n_slots: int
@@ -106,6 +107,7 @@ class CacheShape(NamedTuple):
     count_bytes: Callable[[int], int]
     copy_speedup: int
     rewinds_alone: bool = False
+    aborts_on_repeat: bool = False
 
 
 class SlotTable:
@@ -118,6 +120,7 @@ class SlotTable:
         self.running: dict[int, SlotClaim] = {}
         self.idle: dict[int, PrefixEntry] = {}
         self.saved: list[SavedState] = []
+        self._last_prompt_tokens: dict[int, int] = {}  # By slot. The server may have finished a cancelled prompt.
 
     @property
     def saved_bytes(self) -> int:
@@ -162,9 +165,7 @@ class SlotTable:
 
     def assign(self, claim: SlotClaim) -> Assignment:
         """Give a slot to a claim for which there is room. The caller passes what it then saves to `add`."""
-        may_rewind = not self.shape.rewinds_alone or len(self.running) + len(self.idle) <= 1
-        if not may_rewind:
-            self.idle = {slot: replace(each, checkpoints={len(each.tokens) - 1: 0}) for slot, each in self.idle.items()}
+        may_abort = self._hide_unsafe_prefixes(claim)
         slot, source, cached_tokens = self._choose_source(claim)
         branch = self._find_branch(claim)
         save = dict[int, PrefixEntry]()
@@ -177,10 +178,14 @@ class SlotTable:
         self.running[slot], claim.position = claim, cached_tokens
         self.refresh(claim)
         others, erase = self.clear_idle_slots(sum(self.shape.count_bytes(len(each.tokens)) for each in save.values()))
-        if not may_rewind and not cached_tokens:
+        if may_abort and not cached_tokens:
             erase.append(slot)
         if claim.uses_cache:
             claim.stops = self._plan_stops(claim, branch)
+        if self.shape.aborts_on_repeat and source is None and cached_tokens:
+            end = self._last_prompt_tokens[slot]
+            for position in range(end - _SERVER_CHECKPOINT_TOKENS, end + 1):
+                claim.stops.pop(position, None)
         return Assignment(slot, others | save, erase, source, cached_tokens)
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> tuple[dict[int, PrefixEntry], list[int]] | None:
@@ -193,6 +198,7 @@ class SlotTable:
     def release(self, slot: int) -> None:
         """Keep a finished request's sequence in its slot."""
         claim = self.running.pop(slot)
+        self._last_prompt_tokens[slot] = claim.sent_tokens or min(claim.stops, default=len(claim.tokens))
         tokens, checkpoints = claim.tokens[: claim.position], dict[int, int]()
         if claim.sent_tokens:
             # The last token may not have been decoded.
@@ -240,6 +246,18 @@ class SlotTable:
             state.is_demoted = state not in needed
         others = [state for state in self.saved if state not in needed and state not in passed]
         self.saved = [*retired, *others, *sorted(needed, key=lambda state: -len(state.entry.tokens))]
+
+    def _hide_unsafe_prefixes(self, claim: SlotClaim) -> bool:
+        """Withhold what an idle slot could serve only by aborting the server. Return whether any reuse may do that."""
+        may_rewind = not self.shape.rewinds_alone or len(self.running) + len(self.idle) <= 1
+        for slot, entry in self.idle.items():
+            has_same_length = len(entry.tokens) - 1 <= len(claim.tokens) == self._last_prompt_tokens[slot]
+            is_repeat = has_same_length and common_prefix_length(entry.tokens, claim.tokens) >= len(entry.tokens) - 1
+            if self.shape.aborts_on_repeat and is_repeat:
+                self.idle[slot] = replace(entry, tokens=[], checkpoints={})
+            elif not may_rewind:
+                self.idle[slot] = replace(entry, checkpoints={len(entry.tokens) - 1: 0})
+        return self.shape.aborts_on_repeat or not may_rewind
 
     def _choose_source(self, claim: SlotClaim) -> tuple[int, SavedState | None, int]:
         """Return a slot, any state to restore into it, and the tokens that the request then reuses."""

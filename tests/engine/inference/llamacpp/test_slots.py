@@ -26,9 +26,9 @@ def _scale_down(monkeypatch):
 
 
 class Harness:
-    def __init__(self, folder, *, is_trimmable, n_slots=3, limit_bytes=1 << 20, has_disk=False, rewinds_alone=False):
+    def __init__(self, folder, *, is_trimmable, n_slots=3, limit_bytes=1 << 20, has_disk=False, **quirks):
         self.server = FakeSlots(n_slots, 2 * CONTEXT, folder, is_trimmable=is_trimmable)
-        shape = CacheShape(n_slots, 2 * CONTEXT, is_trimmable, lambda n_tokens: 4 * n_tokens + 8, 256, rewinds_alone)
+        shape = CacheShape(n_slots, 2 * CONTEXT, is_trimmable, lambda n_tokens: 4 * n_tokens + 8, 256, **quirks)
         self.table = SlotTable(shape, limit_bytes, has_disk=has_disk)
         paths = SimpleNamespace(path=folder, shared_memory_path=folder / "absent" / "slot")
         disk = DiskStates(CacheFiles(folder / "disk" / "m", 1 << 16), is_trimmable=is_trimmable) if has_disk else None
@@ -136,3 +136,32 @@ def test_server_that_would_abort_is_not_made_to_rewind_beside_another_slot(tmp_p
     for token in (1, 2):
         harness.count_cached([token] * 100, [99])
     assert harness.count_cached([1] * 100, [99]) == expected
+
+
+@pytest.mark.parametrize(("processed", "expected"), [(0, 0), (10, 24), (None, 99)])
+def test_server_that_would_abort_is_not_sent_the_prompt_that_its_slot_holds(tmp_path, processed, expected):
+    """The first request is cancelled after `processed` tokens, but the server reaches its stop. Or it has one token."""
+    harness = Harness(tmp_path, is_trimmable=False, aborts_on_repeat=True)
+    prompt, prefill = [1] * 100, harness.server.prefill
+    if processed is None:
+        harness.count_cached(prompt, [70, 99])
+    else:
+        with closing(harness.serve(prompt, [70, 99])) as request:
+            next(request).record_progress(0, processed)
+
+    def prefill_unless_held(slot_id, tokens, **options):
+        assert harness.server.slots[slot_id].tokens != tokens, "build 9222 aborts"
+        return prefill(slot_id, tokens, **options)
+
+    harness.server.prefill = prefill_unless_held
+    assert harness.count_cached(prompt, [70, 99]) == expected
+
+
+def test_prefill_does_not_stop_where_the_checkpoint_of_such_a_server_may_be(tmp_path):
+    """A request that was restored at its last boundary leaves the server's checkpoint exactly there."""
+    table = Harness(tmp_path, is_trimmable=False, aborts_on_repeat=True).table
+    slot = table.assign(first := SlotClaim([1] * 100, 103, [98])).slot
+    first.tokens, first.sent_tokens = [*first.tokens, 2, 3, 4], 100
+    table.release(slot)
+    table.assign(claim := SlotClaim([1] * 100, 100, [98]))
+    assert (claim.position, claim.stops) == (96, {})
