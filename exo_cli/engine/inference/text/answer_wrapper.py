@@ -8,10 +8,11 @@ from functools import lru_cache
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
+from exo_cli.engine.inference.text.conversation import PROBE_QUESTION, PROBE_SYSTEM
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
 
 _TAGS = (("<response>", "</response>"), ("<answer>", "</answer>"))
-_QUESTION, _ANSWER = ChatMessage(role="user", content="exo0marker"), ChatMessage(role="assistant", content="exo1marker")
+_ANSWER = ChatMessage(role="assistant", content="exo1marker")
 
 
 def add_answer_wrapper(
@@ -33,10 +34,10 @@ def _uses_tags(opener: str, closer: str, params: ChatParams, render: Callable[[C
     They are ordinary text, so they stay content otherwise. Granite asks for them only if it is to reason.
     """
     first = params.messages[0]
-    system = [ChatMessage(role="system", content="exo2marker")] if first.role in ("system", "developer") else []
+    system = [PROBE_SYSTEM] if first.role in ("system", "developer") else []
 
     def has_opener(answer: str) -> bool:
-        messages = (*system, _QUESTION, ChatMessage(role="assistant", content=answer), _QUESTION)
+        messages = (*system, PROBE_QUESTION, ChatMessage(role="assistant", content=answer), PROBE_QUESTION)
         return opener in render(params.model_copy(update={"messages": messages}))
 
     with suppress(EngineError):
@@ -48,8 +49,8 @@ def _uses_tags(opener: str, closer: str, params: ChatParams, render: Callable[[C
 def _find_answer_header(template: ChatTemplate) -> str:
     """Return what an earlier answer has between the generation prompt and its content, such as a recipient."""
     with suppress(EngineError):
-        generation_prompt = template.render([_QUESTION]).partition(_QUESTION.content)[2]
-        history = template.render([_QUESTION, _ANSWER, _QUESTION]).partition(_QUESTION.content)[2]
+        generation_prompt = template.render([PROBE_QUESTION]).partition(PROBE_QUESTION.content)[2]
+        history = template.render([PROBE_QUESTION, _ANSWER, PROBE_QUESTION]).partition(PROBE_QUESTION.content)[2]
         start, has_answer, _ = history.partition(_ANSWER.content)
         if has_answer and generation_prompt and start.startswith(generation_prompt):
             return start.removeprefix(generation_prompt).lstrip()

@@ -16,6 +16,8 @@ from exo_cli.engine.inference import EngineError
 
 Renderer = Callable[[Sequence[ChatMessage]], str]
 _MARKER = re.compile(r"exo\d+marker")
+PROBE_QUESTION = ChatMessage(role="user", content="exo0marker")
+PROBE_SYSTEM = ChatMessage(role="system", content="exo3marker")
 
 
 def normalize_conversation(
@@ -100,10 +102,9 @@ def _allows_system_after_result(render: Renderer) -> bool:
         ChatMessage(role="assistant", content="", reasoning="exo1marker", calls=(call,)),
         ChatMessage(role="tool", content="exo2marker", call_id=call.id),
     ]
-    question, system = ChatMessage(role="user", content="exo0marker"), ChatMessage(role="system", content="exo3marker")
     with suppress(EngineError):
-        expected = " ".join(_MARKER.findall(render([question, *step, *step])))
-        actual = " ".join(_MARKER.findall(render([question, *step, system, *step, system])))
+        expected = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, *step])))
+        actual = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, PROBE_SYSTEM, *step, PROBE_SYSTEM])))
         return actual == expected.replace("exo2marker", "exo2marker exo3marker")
     return False
 

@@ -6,8 +6,7 @@ from os.path import commonprefix
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
-
-_SYSTEM, _QUESTION = ChatMessage(role="system", content="exo0marker"), ChatMessage(role="user", content="exo1marker")
+from exo_cli.engine.inference.text.conversation import PROBE_QUESTION, PROBE_SYSTEM
 
 
 def find_default_system_prompt(template: ChatTemplate, params: ChatParams, render: Callable[[ChatParams], str]) -> str:
@@ -17,11 +16,13 @@ def find_default_system_prompt(template: ChatTemplate, params: ChatParams, rende
         params = params.model_copy(update={"think": False})
 
     def render_head(*messages: ChatMessage) -> str:
-        return render(params.model_copy(update={"messages": messages, "tools": ()})).partition(_QUESTION.content)[0]
+        return render(params.model_copy(update={"messages": messages, "tools": ()})).partition(PROBE_QUESTION.content)[
+            0
+        ]
 
     try:
-        head = render_head(_QUESTION)
-        before, has_system, after = render_head(_SYSTEM, _QUESTION).partition(_SYSTEM.content)
+        head = render_head(PROBE_QUESTION)
+        before, has_system, after = render_head(PROBE_SYSTEM, PROBE_QUESTION).partition(PROBE_SYSTEM.content)
     except EngineError:
         return ""
     if not has_system or not head.startswith(before):
@@ -34,7 +35,7 @@ def find_default_system_prompt(template: ChatTemplate, params: ChatParams, rende
 
 def _ignores_switch_with_tools(template: ChatTemplate, params: ChatParams) -> bool:
     try:
-        on, off = (template.render([_QUESTION], params.listed_tools, think) for think in (True, False))
+        on, off = (template.render([PROBE_QUESTION], params.listed_tools, think) for think in (True, False))
     except EngineError:
         return False
     return on == off

@@ -3,11 +3,10 @@
 from collections.abc import Callable
 from contextlib import suppress
 
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.conversation import PROBE_QUESTION
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
-
-_QUESTION = ChatMessage(role="user", content="exo0marker")
 
 
 def explain_missing_reasoning(
@@ -29,10 +28,10 @@ def explain_missing_reasoning(
 
 def _find_template_cause(params: ChatParams, markers: ReasoningMarkers, render: Callable[[ChatParams], str]) -> str:
     """Compare the request with a bare question, and name the first difference that stops the reasoning."""
-    bare = params.model_copy(update={"messages": (_QUESTION,), "tools": (), "template_kwargs": None})
+    bare = params.model_copy(update={"messages": (PROBE_QUESTION,), "tools": (), "template_kwargs": None})
     with_system = params.messages[:1] if params.messages[0].role in ("system", "developer") else ()
     variants = {
-        "when there is a system message": bare.model_copy(update={"messages": (*with_system, _QUESTION)}),
+        "when there is a system message": bare.model_copy(update={"messages": (*with_system, PROBE_QUESTION)}),
         "when tools are offered": bare.model_copy(update={"tools": params.tools}),
     }
 
