@@ -450,7 +450,8 @@ def format_dry_run(item: rpc.Instance, revision: object) -> str:
     status = f"already placed as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
     summary = f"{format_placement(item)}, {format_bytes(item.get('needed_bytes'))} of memory"
     if item.get("tokens_per_second"):
-        strategy = item.get("strategy") if len(item.get("nodes") or ()) > 1 else None
+        is_split = sum(bool(node.get("layers")) for node in item.get("memory") or ()) > 1
+        strategy = item.get("strategy") if is_split else None
         notes = ", ".join(format_cell(note) for note in (strategy, item.get("speed_source")) if note)
         summary += f", about {item['tokens_per_second']:g} tokens/s"
         summary += f" ({notes})" if notes else ""
