@@ -11,7 +11,7 @@ from exo_cli.engine.core.tasks import TokenizerQuery
 from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, Step
 from exo_cli.engine.store.inventory import read_gguf
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_cache_model
+from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_cache_model, write_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.agent_traffic import (
@@ -151,6 +151,21 @@ def test_saved_prefix_survives_a_kill_and_a_damaged_file_costs_only_a_prefill(st
     with start(*options) as runner:
         assert count_prefilled(runner, first) == n_tokens
         assert score(runner, second) == pytest.approx(expected, abs=0.02)
+
+
+@pytest.mark.long
+def test_saved_prefix_is_not_restored_under_other_rope_factors(tmp_path):
+    model = write_model(tmp_path / "m.gguf", context=4096, long_rope_after=CONTEXT)
+    card = with_gguf_layout(*read_gguf(model, "tiny"))
+    [request] = invent_conversation("R", invent_text("rope", 600), (0,), step_characters=40)
+    options = "--prefixes", str(tmp_path / "saved"), str(1 << 30)
+    for context in (1024, 4096):
+        with RunnerProcess(*options, cache=tmp_path / "cache", env=BACKEND_ENVS["llamacpp"]()) as runner:
+            runner.make_ready("llamacpp", model=model, layers=card.n_layers, context=context, model_card=card)
+            runner.send(LimitCache(spare_bytes=(SPARE_BYTES,)))
+            n_tokens = len(tokenize(runner, request))
+            assert count_prefilled(runner, request) == n_tokens
+            wait_until(lambda: list(tmp_path.glob("saved/*/[!.]*")), "a file")
 
 
 def test_unrelated_conversations_in_parallel_keep_their_prefixes(runner):

@@ -15,6 +15,7 @@ from exo_cli.engine.inference.llamacpp.disk_states import DiskStates, fingerprin
 from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
 from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotTable
 from exo_cli.engine.inference.llamacpp.slots import SlotPool
+from exo_cli.engine.inference.model_files import read_gguf_headers
 
 _COPY_SPEEDUP, _SPLIT_COPY_SPEEDUP = 256, 32
 """In a split, most of a state crosses the network."""
@@ -48,6 +49,8 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
     disk = None
     if config.prefixes_folder is not None:
         mode = [backend.client.call("/props").get("build_info"), settings.cache_type]
+        if _has_long_rope(settings.model_path):
+            mode.append(plan.cache_tokens)
         directory = config.prefixes_folder / fingerprint_server(files, mode)
         disk = DiskStates(CacheFiles(directory, config.prefixes_bytes), is_trimmable=is_trimmable)
     # The plan also reserves RAM for checkpoints that the server is configured not to keep.
@@ -55,3 +58,9 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
     limit_bytes = plan.prompt_cache_bytes + n_checkpoints * memory.checkpoint_bytes(settings.context_tokens)
     slot_files = SlotFiles(backend.client, backend.folder, is_trimmable=is_trimmable)
     return SlotPool(SlotTable(shape, limit_bytes, has_disk=disk is not None), slot_files, disk)
+
+
+def _has_long_rope(model_path: Path) -> bool:
+    """Return whether the model has two sets of RoPE factors. llama.cpp chooses between them by the cache's size."""
+    headers = read_gguf_headers(model_path).values()
+    return any(tensor.name == "rope_factors_long.weight" for header in headers for tensor in header.tensors)

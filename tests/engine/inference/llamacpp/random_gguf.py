@@ -31,7 +31,16 @@ def _random_tensors(shapes, dtype=np.float32):
 
 
 def write_model(
-    path, *, layers=2, hidden=64, intermediate=64, experts=0, context=512, dtype=np.float32, is_ascii=False
+    path,
+    *,
+    layers=2,
+    hidden=64,
+    intermediate=64,
+    experts=0,
+    context=512,
+    dtype=np.float32,
+    is_ascii=False,
+    long_rope_after=None,
 ):
     """Write a Llama model, or a mixture of `experts`. With `is_ascii`, other tokens are improbable."""
     stack = (experts,) if experts else ()
@@ -56,6 +65,10 @@ def write_model(
         "attention.head_count_kv": hidden // _HEAD_DIM, "attention.layer_norm_rms_epsilon": 1e-5,
         "expert_count": experts or None, "expert_used_count": 2 if experts else None,
     }  # fmt: skip
+    if long_rope_after:
+        sizes |= {"rope.scaling.type": "longrope", "rope.scaling.original_context_length": long_rope_after}
+        tensors["rope_factors_short.weight"] = np.ones(_HEAD_DIM // 2, np.float32)
+        tensors["rope_factors_long.weight"] = np.full(_HEAD_DIM // 2, 8, np.float32)
     return write_gguf(path, "llama", {f"llama.{name}": size for name, size in sizes.items()} | _TOKENIZER, tensors)
 
 
