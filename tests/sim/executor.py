@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import DownloadChanged, RunnerChanged
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.invariants.failure_streaks import MAX_CONSECUTIVE_FAILURES
 from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.tasks import (
@@ -50,6 +52,9 @@ class SimRunner:
     has_exited: bool = False
     has_weights: bool = False
     is_suspended: bool = False
+    is_stale: bool = False
+    """The process lives, but every request fails, as after a cleaner has removed its socket."""
+    n_failures: int = 0
 
 
 class SimExecutor:
@@ -279,7 +284,9 @@ class SimExecutor:
             return
         process.tasks[task.task_id] = task
         self.report_status(process, "Running")
-        if process.rank == 0:
+        if process.rank == 0 and process.is_stale:
+            self.world.call_later(0.01, lambda: self._advance_task(process, task, 0.0, 0.0))
+        elif process.rank == 0:
             self._advance_task(process, task, self.world.rng.choice([0.1, 0.5, 1.5, 4.0]), 0.0)
 
     def _advance_task(
@@ -296,6 +303,8 @@ class SimExecutor:
             stalled_seconds += 0.0 if is_cut_off and self.world.has_placements else POLL_SECONDS
         if stalled_seconds > STALL_SECONDS:
             self._report_stall(process)
+        elif process.is_stale:
+            self._fail_task(process, task)
         elif remaining_seconds <= 0:
             for member in members:
                 if member is not None and member is not process:
@@ -307,6 +316,18 @@ class SimExecutor:
                 POLL_SECONDS,
                 lambda: self._advance_task(process, task, remaining_seconds - POLL_SECONDS, stalled_seconds),
             )
+
+    def _fail_task(self, process: SimRunner, task: GenerationTask) -> None:
+        """Fail a request in a stale runner, and check that the runner does not keep doing so."""
+        process.n_failures += 1
+        if process.n_failures >= MAX_CONSECUTIVE_FAILURES:
+            self.world.fail(f"{process.runner_id} is {process.status} after {process.n_failures} failures of its own")
+        self.judge_failure(process, task)
+
+    def judge_failure(self, process: SimRunner, task: GenerationTask) -> None:
+        """Behave like the runner's health check, whose minimal request fails too. The task ends with the runner."""
+        cause = {"error_message": "health check failed", "cause": FailureCause.HEALTH_CHECK}
+        self.report_status(process, "Failed", phase=process.status, **cause)
 
     def _cancel_task(self, runner_id: str, task_id: str) -> None:
         process = self.processes[runner_id]

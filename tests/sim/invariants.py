@@ -13,6 +13,8 @@ from exo_cli.engine.core.events import (
     TermStarted,
 )
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.invariants.failure_streaks import FailureStreaks
+from exo_cli.engine.core.invariants.findings import Findings
 from exo_cli.engine.core.protocol.commands import DeleteInstance, PlaceInstance, RestartInstance
 from exo_cli.engine.core.protocol.log_format import decode_line
 from exo_cli.engine.core.reducer import apply
@@ -62,6 +64,7 @@ def check_logs_converged(world: World) -> list[Event]:
         world.fail(f"expected one master, got {[member.name for member in masters]}")
     records = [decode_line(line) for line in reconstruct_log(world, masters[0])]
     state, events, term = State(), list[Event](), 0
+    streaks = FailureStreaks(findings := Findings())
     for index, record in enumerate(records):
         assert isinstance(record, Record)
         if record.index != index or record.term < term:
@@ -71,10 +74,14 @@ def check_logs_converged(world: World) -> list[Event]:
         if record.by.command_id in state.outcomes:
             world.fail(f"{record.by.command_id} is logged again at {index}")
         term = record.term
+        streaks.observe(state, record.event, index, record.at)
         apply(state, record)
         events.append(record.event)
         if index == len(records) // 2 and load(state.dump()).hash() != state.hash():
             world.fail(f"the snapshot at {index} does not round-trip")
+    streaks.report_due()
+    for finding in findings.sorted_by_index():
+        world.fail(finding.why)
     expected_hash = state.hash()
     for node in world.nodes.values():
         node_state = node.replica.state

@@ -329,6 +329,8 @@ class SimNode:
             return
         self.task_outcomes.setdefault(task_id, status)
         finished_task = admission.task.model_copy(update={"task_status": status, "tokens": 3})
+        if self.task_outcomes[task_id] == "runner_failed":
+            finished_task = finished_task.model_copy(update={"is_runner_fault": True})
         if admission.is_owner and status == TaskStatus.COMPLETE:
             timing = RequestTiming(decode_seconds=32 * self.token_seconds)
             timing = add_speed_sample(self.replica.state, admission.task.instance_id, timing, Usage(tokens=33))

@@ -20,6 +20,7 @@ from exo_cli.engine.core.protocol.commands import (
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.runners import SERVING
 from tests.sim.chats import SimChat
+from tests.sim.executor import SimRunner
 from tests.sim.hardware import find_card, list_shared_hosts
 from tests.sim.impairments import IMPAIRMENTS, set_impairment
 from tests.sim.node import SimNode
@@ -229,7 +230,13 @@ class FaultInjector:
             world.call_later(rng.uniform(0.1, 4.0), lambda: self._repair_disk(node))
         elif kind == "runner" and node.is_alive and node.executor.processes:
             process = rng.choice(list(node.executor.processes.values()))
-            world.log_trace(node.name, f"runner {process.runner_id} is killed")
+            self._break_runner(node, process)
+
+    def _break_runner(self, node: SimNode, process: SimRunner) -> None:
+        """Kill a runner, or make it stale. Seeds without hardware are pinned by mutations, so they only kill."""
+        process.is_stale = self.world.has_hardware and self.world.chance(0.5)
+        self.world.log_trace(node.name, f"runner {process.runner_id} is {'stale' if process.is_stale else 'killed'}")
+        if not process.is_stale:
             node.executor.crash(process)
 
     def schedule_impairments(self, until: float) -> None:
