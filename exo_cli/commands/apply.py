@@ -97,7 +97,11 @@ class ChangeApplier:
             self._report_change(change)
         self._wait_until_ready([str(change.instance_id) for change in self._desired])
         self._delete(self._pending_deletes)
-        planned_ids = [change.instance_id for change in plan.changes]
+        return self._list_reported()
+
+    def _list_reported(self) -> list[InstanceChange]:
+        """Return what earlier plans changed in instances that the last one does not list, and then its own."""
+        planned_ids = [change.instance_id for change in self._plan.changes]
         earlier = [
             each for key, each in self._reported.items() if key not in planned_ids and each.action != "unchanged"
         ]

@@ -33,15 +33,22 @@ def _find_unknown_keys(name: str, params: JsonObject) -> Iterator[str]:
     for key, value in params.items():
         if value is None:
             continue
-        if key not in declared:
-            if not _is_option(name, key):
-                yield key
-        elif key == "placement" and isinstance(value, dict):
-            unknown = (each for each in value if each != "context_is_minimum" and not _is_option("place", each))
-            yield from (f"placement.{each}" for each in unknown if value[each] is not None)
-        elif key == "create" and isinstance(value, list):
-            for item in (each for each in value if isinstance(each, dict)):
-                yield from (f"create.{each}" for each in _find_unknown_keys("place", item))
+        if key in declared:
+            yield from (f"{key}.{nested}" for nested in _find_unknown_nested_keys(key, value))
+        elif not _is_option(name, key):
+            yield key
+
+
+def _find_unknown_nested_keys(key: str, value: object) -> Iterator[str]:
+    """Look into the two parameters that hold those of `place`."""
+    if key == "placement" and isinstance(value, dict):
+        for option in value:
+            if value[option] is not None and option != "context_is_minimum" and not _is_option("place", option):
+                yield option
+    elif key == "create" and isinstance(value, list):
+        for params in value:
+            if isinstance(params, dict):
+                yield from _find_unknown_keys("place", params)
 
 
 def _is_option(name: str, key: str) -> bool:
