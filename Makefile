@@ -112,7 +112,7 @@ plans: ready
 accept: llamacpp llama-server
 ifeq ($(SUITE),sweeps)
 	@$(PYTEST_PARALLEL) -n 2 -m accept
-else ifeq ($(SUITE)$(LLAMACPP_PREFIX),llama_rpc)
+else ifneq ($(filter $(SUITE)$(LLAMACPP_PREFIX),llama_rpc engine_install),)
 	@programs=$$(sh tools/llamacpp-native.sh --vulkan llama-server ggml-rpc-server llama-quantize) && \
 		$(MAKE) --no-print-directory accept LLAMACPP_PREFIX="$$(dirname "$$programs")"
 else

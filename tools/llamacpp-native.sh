@@ -42,7 +42,7 @@ configure() {
 for program; do
     [ -x "$out/bin/$program" ] || {
         [ -f "$out/cmake_install.cmake" ] || configure
-        cmake --build "$out" --target "$program" --parallel "$(getconf _NPROCESSORS_ONLN)"
+        cmake --build "$out" --target "$program" --parallel "${CMAKE_BUILD_PARALLEL_LEVEL:-$(getconf _NPROCESSORS_ONLN)}"
     } >&2
 done
 printf '%s\n' "$out/bin"

@@ -10,7 +10,7 @@ from exo_cli.cmdutil.check_result import FAILED, OK, WARNING, CheckResult
 from exo_cli.config.settings import Settings
 from exo_cli.engine.core.fallbacks import FALLBACK_TYPES, FallbackKind
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.core.placement.engines import ENGINES
+from exo_cli.engine.core.placement.engines import ENGINES, llamacpp_install_hint
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.protocol.device_text import describe_device
@@ -18,7 +18,7 @@ from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.system import wsl
 from exo_cli.engine.system.device_inventory import discover_devices
 from exo_cli.engine.system.hardware import probe_backends, probe_node
-from exo_cli.engine.system.idle_gpus import advise, llamacpp_install_command
+from exo_cli.engine.system.idle_gpus import advise, may_be_slow
 from exo_cli.engine.system.installation import backend_install_command, cpu_kernels_install_command
 from exo_cli.engine.system.llama_server import LLAMA_SERVER_ENV, LlamaBuild
 from exo_cli.engine.system.memory_monitor import MemoryMonitor
@@ -31,7 +31,7 @@ _RESTART_COMMAND = "exo node stop && exo node start --detach"
 
 def check_hardware(host: Host) -> Iterator[CheckResult]:
     """Report the engines and GPUs of this machine, and the idle GPUs of the others. Raises UsageError."""
-    options = _load_start_options(host)
+    options = load_start_options(host)
     if options.client:
         yield CheckResult("engine", OK, "none is needed: this machine is a client")
         return
@@ -50,13 +50,13 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
     yield from check_gpus(facts, local, [gpu.device_id for gpu in selected.gpus])
     for node in nodes:
         if node not in local:
-            for advice in advise(node.devices).values():
+            for advice in advise([device for device in node.devices if not may_be_slow(device)]).values():
                 yield CheckResult(
                     "gpu", WARNING, f"on {node.name}, {advice.message}", Hint("exo doctor", f"on {node.name}")
                 )
     if not facts.devices and wsl.has_wsl_gpu():
         detail = "no engine uses a GPU of Windows. In WSL2, AMD's need a ROCm build of llama.cpp, and Intel's SYCL"
-        yield CheckResult("gpu", WARNING, detail, llamacpp_install_command("rocm"))
+        yield CheckResult("gpu", WARNING, detail, llamacpp_install_hint(options="--backend rocm"))
 
 
 def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None) -> Iterator[CheckResult]:
@@ -68,12 +68,14 @@ def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None)
         names = [
             name for name in facts.engines if name not in ENGINES or ENGINES[name].backends or ENGINES[name].is_optional
         ]
+        if build and build.fault and not build.program:
+            names = [name for name in names if name != "llamacpp"]
         yield CheckResult("engine", OK, f"{', '.join(names)} on {', '.join(facts.backends)}")
         if "mlx" not in facts.engines:
             detail = "mlx is unavailable, so only GGUF models run"
             yield CheckResult("engine", WARNING, detail, backend_install_command())
     if build and build.fault:
-        yield CheckResult("engine", WARNING, build.fault)
+        yield CheckResult("engine", WARNING, build.fault, llamacpp_install_hint())
     elif build and build.program:
         yield CheckResult("engine", OK, f"llamacpp runs {build.program}")
 
@@ -92,7 +94,7 @@ def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Seque
             yield CheckResult("gpu", WARNING, f"{summary}, but a node started here would use it", _RESTART_COMMAND)
         elif device.device_id in advice and not (used.runs_mlx and device.is_idle):
             message, commands = advice[device.device_id]
-            yield CheckResult("gpu", WARNING, message, commands[0])
+            yield CheckResult("gpu", OK if may_be_slow(device) else WARNING, message, commands[0])
         else:
             yield CheckResult("gpu", OK, summary + ("" if used.runs_mlx or used.is_idle else " (GGUF files only)"))
 
@@ -117,7 +119,7 @@ def check_wsl_network() -> Iterator[CheckResult]:
         yield CheckResult("network", OK, detail, command)
 
 
-def _load_start_options(host: Host) -> NodeOptions:
+def load_start_options(host: Host) -> NodeOptions:
     """Return the hardware options that `exo node start` would use."""
     configured, remembered = _load_configured_options(), read_options(host.paths)
     return NodeOptions(

@@ -23,6 +23,7 @@ COMMANDS = (
     CommandEntry("runners", "List and manage runner processes", "exo_cli.commands.runners:app"),
     CommandEntry("tasks", "List running or finished requests, and cancel them", "exo_cli.commands.tasks:app"),
     CommandEntry("models", "Find, download and manage models", "exo_cli.commands.models:app"),
+    CommandEntry("engine", "Install llama.cpp for this machine's GPU", "exo_cli.commands.engine:app"),
     CommandEntry("chat", "Chat with a model", "exo_cli.commands.chat:app"),
     CommandEntry("launch", "Run a coding agent with a model on the cluster", "exo_serve.launch:app"),
     CommandEntry("batch", "Run a file of prompts on all replicas of a model", "exo_serve.batch:app"),

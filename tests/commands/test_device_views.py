@@ -17,6 +17,7 @@ from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
 from exo_cli.engine.system import wsl
 from exo_cli.engine.system.host import read_host_id
 from exo_cli.engine.system.idle_gpus import advise
+from exo_cli.engine.system.llama_server import LlamaBuild
 from exo_cli.ui import views
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
 from tests.support.fake_gpus import GIB, FakePc, write_program
@@ -102,17 +103,20 @@ def test_node_holds_its_figure_for_a_neighbor_that_cannot_measure_vram(state):
     [
         ([make_device("nvidia0")], "mlx", {"nvidia0": ("no GPU backend", "cuda")}),
         ([make_device("nvidia0", memory_bytes=0)], None, {"nvidia0": ("nvidia-smi", "driver")}),
-        ([make_device("nvidia0", runs_mlx=True)], "llamacpp", {"nvidia0": ("for GGUF", "/whl/cu128")}),
+        ([make_device("nvidia0", runs_mlx=True)], "llamacpp", {"nvidia0": ("for GGUF", "exo engine install")}),
         ([make_device("nvidia0", runs_mlx=True)], "mlx", {}),
-        ([make_device("nvidia0", runs_mlx=True), make_device("nvidia1")], "mlx", {"nvidia1": ("one card", "cu128")}),
-        ([make_device("amd0")], "mlx", {"amd0": ("GGUF file on a GPU build", "/whl/vulkan")}),
+        (
+            [make_device("nvidia0", runs_mlx=True), make_device("nvidia1")],
+            "mlx",
+            {"nvidia1": ("one card", "exo engine install")},
+        ),
+        ([make_device("amd0")], "mlx", {"amd0": ("GGUF file on a GPU build", "exo engine install")}),
         ([make_device("amd0", llamacpp_name="ROCm0")], "mlx", {"amd0": ("a GGUF file can", "--engine llamacpp")}),
         ([make_device("amd0", llamacpp_name="ROCm0"), make_device("intel0", shares_ram=True)], "llamacpp", {}),
-        ([make_device("intel0", shares_ram=True)], None, {"intel0": ("is idle", "/whl/vulkan")}),
+        ([make_device("intel0", shares_ram=True)], None, {"intel0": ("may not beat the CPU", "exo engine install")}),
     ],
 )
-def test_idle_gpu_gets_the_command_of_its_vendor(monkeypatch, devices, engine, expected):
-    monkeypatch.setattr("platform.machine", lambda: "x86_64")
+def test_idle_gpu_gets_the_command_of_its_vendor(devices, engine, expected):
     advice = advise(devices, engine)
     assert advice.keys() == expected.keys()
     for device_id, (message, command) in expected.items():
@@ -128,7 +132,10 @@ def test_place_warns_about_idle_gpus_and_sends_remote_users_to_doctor(exo, node)
     node(place=reply_with({"item": item}), nodes=reply_with({"items": []}))
     lines = exo("place", "model", "--no-wait").err.splitlines()
     assert [line[:28] for line in lines if "idle" in line] == [f"warning: on {name}, amd0 (Card) i" for name in "ab"]
-    assert ["llama" in line or "doctor" in line for line in lines if line.startswith("hint")] == [True, True]
+    assert ["exo engine install" in line or "doctor" in line for line in lines if line.startswith("hint")] == [
+        True,
+        True,
+    ]
     assert lines[lines.index("hint: exo doctor") + 1] == "      (on b)"
 
 
@@ -142,10 +149,16 @@ def test_doctor_warns_only_about_accidents():
         return [(result.status, result.remedy) for result in hardware_checks.check_gpus(facts, nodes, selected)]
 
     idle, usable = make_pc(make_device("amd0")), make_pc(make_device("amd0", llamacpp_name="Vulkan0"))
-    [(status, remedy)] = check(idle)
-    assert (status, "llama" in remedy) == ("warning", True)
+    assert check(idle) == [("warning", "exo engine install")]
+    assert check(make_pc(make_device("amd0", shares_ram=True))) == [("ok", "exo engine install")]
     assert check(usable) == check(idle, selected=()) == check(idle, [make_pc()]) == [("ok", None)]
     assert check(usable, [idle]) == [("warning", "exo node stop && exo node start --detach")]
+
+
+def test_doctor_does_not_count_a_wheel_that_cannot_load():
+    build = LlamaBuild(None, fault="libcudart.so.12: cannot open shared object file")
+    engines, fault = hardware_checks.check_engines(make_pc(), None, build)
+    assert ("llamacpp" in engines.detail, fault.status, fault.remedy) == (False, "warning", "exo engine install")
 
 
 @pytest.mark.parametrize(("mode", "status"), [("nat", "warning"), (None, "warning"), ("mirrored", "ok")])

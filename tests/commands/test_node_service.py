@@ -70,6 +70,8 @@ def test_service_keeps_the_llama_server_and_the_devices_of_this_shell(exo, unit_
     assert f"--llama-server={program} --device=vulkan0=1GB\n" in unit
     refusal = exo("node", "service", "install", "--print", "--device", "gpu")
     assert (refusal.code, "vulkan0 (llvmpipe)" in refusal.err) == (2, True)
+    write_llama_server(find_paths().llama_builds / "current")
+    assert "--llama-server" not in exo("node", "service", "install", "--print").out, "it must follow an upgrade"
 
 
 def test_service_takes_the_remembered_options_and_then_owns_them(exo, unit_dir):

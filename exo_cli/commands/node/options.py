@@ -96,7 +96,7 @@ LlamaServerOption = Annotated[
     str | None,
     typer.Option(
         metavar="PROGRAM", envvar="EXO_LLAMA_SERVER", show_envvar=False, show_default="auto",
-        help="The llama-server that runs GGUF models, or wheel. auto prefers one on PATH if it drives more GPUs.",
+        help="The llama-server or llama that runs GGUF models, or wheel. auto prefers that of exo engine install.",
     ),
 ]  # fmt: skip
 TrustOption = Annotated[

@@ -4,7 +4,7 @@ All attributes of a node are nested in one `NodeFacts`, so that they are removed
 """
 
 from collections.abc import Iterator
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -74,11 +74,13 @@ class LlamaRpcFacts(FrozenModel):
     """A node's llama.cpp build, if that has an RPC server. All ranks of a split need the same `build`.
 
     Attributes:
+        commit: The commit of a numbered build. A build without a number has it as its `build`. Absent before format 6.
         has_secret: Whether the node has a cluster secret, from which tunnels get their keys.
         is_exposed: Whether other users of the machine could reach the RPC port, and the node has not allowed that.
     """
 
     build: str = Field(pattern=r"^\w{1,32}$")
+    commit: Annotated[str, Field(pattern=r"^\w{1,32}$")] | None = omitted_if_unset(None)
     has_secret: bool = True
     is_exposed: bool = False
 

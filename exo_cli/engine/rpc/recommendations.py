@@ -18,6 +18,7 @@ from exo_cli.engine.core.scheduler.placement_request import plan_request
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.rpc.catalog_names import build_entry_request
 from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
+from exo_cli.engine.system.idle_gpus import advise, may_be_slow
 
 LAUNCH_CONTEXT_TOKENS, MIN_AGENT_CONTEXT_TOKENS = 65_536, 40_960
 """What `exo launch` asks for by default, and the least with which all of its agents work."""
@@ -117,16 +118,17 @@ class Recommender:
         return items, f"one more node like {name} would {gain}"
 
     def describe_unused_cards(self) -> Iterator[str]:
-        """Yield a note for each card that llama.cpp cannot use, and then what a GPU build of it would gain."""
+        """Yield a note for each GPU that llama.cpp cannot use, and then what a GPU build of it would gain."""
         cards = [
             (node.facts.name, device)
             for node in self.state.nodes.values()
             for device in node.facts.devices
-            if not device.llamacpp_name and not device.shares_ram
+            if device.device_id in advise(node.facts.devices, "llamacpp") and device.backend != "metal"
         ]
         for name, device in cards:
             subject = "no engine can" if device.is_idle else "llama.cpp cannot"
-            yield f"{subject} use {device.device_id} on {name}; exo doctor there says what to install"
+            caveat = ", an integrated GPU that may not beat the CPU" if may_be_slow(device) else ""
+            yield f"{subject} use {device.device_id} on {name}{caveat}; to enable it, run there: exo engine install"
         if cards:
             upgraded = replace(self, state=assume_gpu_builds(self.state))
             if (item := upgraded.recommend("agent")) and _is_better(item, self.recommend("agent")):

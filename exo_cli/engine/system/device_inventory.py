@@ -59,7 +59,7 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     """
     if options.client:
         return DeviceInventory()
-    build = choose_build(options.llama_server)
+    build = choose_build(options.llama_server, root)
     if build and build.program and build.fault and resolve_setting(options.llama_server) != AUTO:
         raise UsageError(f"--llama-server: {build.fault}", f"exo node start --llama-server {AUTO}")
     environment = {LLAMA_SERVER_ENV: build.setting if build and not build.fault else WHEEL}

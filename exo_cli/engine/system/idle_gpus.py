@@ -1,7 +1,5 @@
 """Says why a GPU is idle, and which command puts it to use on this machine."""
 
-import os
-import platform
 import shlex
 import sys
 from collections.abc import Sequence
@@ -10,11 +8,8 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.devices import Device
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.system.installation import backend_install_command, install_command, pip_command
-from exo_cli.engine.system.llama_server import resolve_setting
+from exo_cli.engine.system.installation import backend_install_command
 
-_WHEEL_INDEX = "https://xorbitsai.github.io/xllamacpp/whl"
-"""Where the xllamacpp project publishes its GPU builds for x86-64."""
 _GGUF_COMMAND = "exo place ORG/MODEL-GGUF:Q4_K_M --engine llamacpp"
 
 
@@ -45,6 +40,11 @@ def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Ad
     }
 
 
+def may_be_slow(device: Device) -> bool:
+    """Whether a GPU is an integrated one of AMD or Intel. Some of those are slower than their CPU."""
+    return device.shares_ram and device.backend not in ("metal", "cuda")
+
+
 def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) -> Advice:
     subject = f"{device.device_id} ({device.name})"
     is_nvidia = device.backend == "cuda" or device.device_id.startswith("nvidia")
@@ -53,9 +53,11 @@ def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) ->
         return Advice(f"{subject} is idle: nvidia-smi does not list it", (command,))
     backend = "metal" if device.backend == "metal" else "cuda" if is_nvidia else "vulkan"
     llamacpp = llamacpp_install_command(backend)
+    gguf = (_GGUF_COMMAND,) if device.llamacpp_name else (llamacpp,)
+    if may_be_slow(device):
+        return Advice(f"{subject} is idle: GGUF models could use it, but an integrated GPU may not beat the CPU", gguf)
     if engine == "llamacpp":
         return Advice(f"{subject} is idle for GGUF models: no installed llama.cpp build drives it", (llamacpp,))
-    gguf = (_GGUF_COMMAND,) if device.llamacpp_name else (llamacpp,)
     if backend == "vulkan":
         how = "a GGUF file" if device.llamacpp_name else "a GGUF file on a GPU build of llama.cpp"
         return Advice(f"{subject} is idle: MLX cannot use it, but {how} can", gguf)
@@ -66,17 +68,9 @@ def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) ->
 
 
 def llamacpp_install_command(backend: str) -> str:
-    """Return the command that installs llama.cpp for `metal`, `cuda`, `rocm` or `vulkan`."""
-    if backend == "metal":
-        return Hint(install_command("llamacpp"), "then restart the node")
-    if platform.machine() == "x86_64":
-        index = {"cuda": "cu128", "rocm": "rocm-7.2.4"}.get(backend, backend)
-        command = pip_command("install", "--force-reinstall", "xllamacpp", "--index-url", f"{_WHEEL_INDEX}/{index}")
-    else:
-        command = "conda install -c conda-forge llama.cpp"
+    """Return the command that installs llama.cpp for a GPU with this backend. The installer makes its own choice."""
     driver = "needs a Vulkan driver, such as mesa-vulkan-drivers; " if backend == "vulkan" else ""
-    option = " with --llama-server auto" if os.sep in resolve_setting() else ""  # A configured program would win.
-    return Hint(command, f"{driver}then restart the node{option}")
+    return Hint("exo engine install", f"{driver}then restart the node")
 
 
 def _mlx_install_command() -> str:

@@ -1,4 +1,4 @@
-"""Choose the llama.cpp build, a `llama-server` program or the xllamacpp wheel, and list the GPUs that it drives.
+"""Choose the llama.cpp build, a program or the xllamacpp wheel, and list the GPUs that it drives.
 
 A node makes the choice and passes it to its runners in `EXO_LLAMA_SERVER`.
 """
@@ -14,12 +14,21 @@ from dataclasses import dataclass
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
+from typing import NamedTuple
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.system.gpus import count_pci_cards
+from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.resources import ROOT
 
 LLAMA_SERVER_ENV = "EXO_LLAMA_SERVER"
 AUTO, WHEEL = "auto", "wheel"
+PINNED_RELEASE = "b12651"
+"""The release that `exo engine install` takes by default, so that machines match. It is llama.cpp 1.0.0."""
+CURRENT_LINK = "current"
+SERVER_NAME, _MULTICALL_NAME = "llama-server", "llama"
+_RPC_SERVER_NAMES = ("ggml-rpc-server", "rpc-server", "llama-rpc-server")
 LIST_TIMEOUT_SECONDS = 45.0 if sys.platform == "darwin" else 15.0
 """Listing a Metal device may compile its shaders."""
 WHEEL_LIST_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.inference.llamacpp.wheel_devices")
@@ -28,6 +37,7 @@ VERSION_MARKERS = frozenset({"--direct-io", "--load-mode"})
 """Builds with neither option count GPU layers differently. Packaged builds often report no version number."""
 _INTEGRATED_PATTERN = (
     r"(Radeon(\(TM\))?( \d+[MS]| Vega \d+)?|Xe|U?HD|Arc\(TM\)|Intel\(R\)) Graphics|Arc\(TM\) 1\d0[TV]|Tegra"
+    r"|Ryzen|Core Processor"
 )
 """Matches the names of integrated GPUs. `--list-devices` gives no other sign."""
 
@@ -83,7 +93,9 @@ def find_llama_server() -> Path | None:
 
 
 def locate_program(setting: str | None = None) -> Path | None:
-    """Return the program that `setting` (by default `EXO_LLAMA_SERVER`) names, or for `auto` the one on PATH.
+    """Return the program that `setting` (by default `EXO_LLAMA_SERVER`) names, or for `auto` the first there is.
+
+    That is the build that exo has installed, else `llama-server` or `llama` on PATH.
 
     Raises:
         UsageError: The named program is missing.
@@ -91,11 +103,12 @@ def locate_program(setting: str | None = None) -> Path | None:
     setting = resolve_setting(setting)
     if setting == WHEEL:
         return None
-    path = os.path.expanduser(setting)  # noqa: PTH111  # Path drops a leading "./", and raises for an unknown user.
-    if found := shutil.which("llama-server" if setting == AUTO else path):
-        return Path(found).absolute()
     if setting == AUTO:
-        return None
+        found = find_installed_program() or shutil.which(SERVER_NAME) or shutil.which(_MULTICALL_NAME)
+        return Path(found).absolute() if found else None
+    path = os.path.expanduser(setting)  # noqa: PTH111  # Path drops a leading "./", and raises for an unknown user.
+    if found := shutil.which(path):
+        return Path(found).absolute()
     problem = "is not an executable file" if os.path.lexists(path) else "does not exist"
     raise UsageError(
         f"--llama-server: {setting!a} {problem if os.sep in path else 'is not on PATH'}",
@@ -103,33 +116,70 @@ def locate_program(setting: str | None = None) -> Path | None:
     )
 
 
-def choose_build(setting: str | None = None) -> LlamaBuild | None:
+def find_installed_program() -> Path | None:
+    """Return the `llama-server` that `exo engine install` has made the current one."""
+    folder = find_paths().llama_builds / CURRENT_LINK
+    return folder.resolve() / SERVER_NAME if os.path.isdir(folder) else None  # noqa: PTH112  # Path may raise.
+
+
+def find_rpc_server(llama_server: Path) -> Path | None:
+    """Return the RPC server beside a `llama-server`. One from elsewhere could be of another build."""
+    folders = (llama_server.parent, llama_server.resolve().parent)
+    found = (shutil.which(folder / name) for folder in folders for name in _RPC_SERVER_NAMES)
+    return next((Path(program) for program in found if program), None)
+
+
+def build_command(program: Path, *arguments: str) -> list[str]:
+    """Return the command line of a server. In `llama`, which has all of llama.cpp's tools, it is a subcommand."""
+    subcommand = ["serve"] if program.name == _MULTICALL_NAME else []
+    return [str(program), *subcommand, *arguments]
+
+
+def choose_build(setting: str | None = None, root: Path = ROOT) -> LlamaBuild | None:
     """Return the build for a value of `--llama-server`, or None if none is installed. Raises UsageError.
 
-    A configured program always wins. One on PATH replaces the wheel only if it is recent and drives more GPUs.
+    A configured or installed program always wins. One on PATH replaces the wheel only if it is recent and ranks higher.
     """
     setting = resolve_setting(setting)
-    program = locate_program(setting)
-    wheel = _inspect_wheel() if setting in (AUTO, WHEEL) else None
-    if program is None or (wheel is not None and sys.platform == "darwin"):  # The wheel drives a Mac's only GPU.
+    if (program := locate_program(setting)) is None:
+        return _inspect_wheel()
+    if setting != AUTO or program == find_installed_program() or (wheel := _inspect_wheel()) is None:
+        return _inspect_program(program, file_stamp(program))
+    if sys.platform == "darwin" and find_rpc_server(program) is None:  # The wheel drives a Mac's only GPU.
         return wheel
     server = _inspect_program(program, file_stamp(program))
-    if wheel is None or (wheel.fault and not server.fault):
-        return server
-    is_better = _count_gpus(server) > _count_gpus(wheel) and _is_supported(program, file_stamp(program))
+    if server.fault or wheel.fault:
+        return wheel if server.fault else server
+    is_better = _rank(server, root) > _rank(wheel, root) and _is_supported(program, file_stamp(program))
     return server if is_better else wheel
 
 
-def _count_gpus(build: LlamaBuild) -> tuple[int, bool]:
-    """Count the cards of the backend that has the most, since several may list one. An integrated GPU breaks a tie."""
+class _Rank(NamedTuple):
+    n_cards: int
+    has_gpu: bool
+    has_native_backend: bool
+    has_rpc: bool
+
+
+def _rank(build: LlamaBuild, root: Path) -> _Rank:
+    """Count the cards of the backend that has the most, since several may list one.
+
+    The name of an integrated GPU may look like that of a card, so sysfs limits the count if it knows of any card.
+    """
     backends = [device.name.rstrip("0123456789") for device in build.devices if not device.looks_integrated]
-    return max(map(backends.count, backends), default=0), bool(build.devices)
+    n_cards = max(map(backends.count, backends), default=0)
+    return _Rank(
+        n_cards=min(n_cards, count_pci_cards(root) or n_cards),
+        has_gpu=bool(build.devices),
+        has_native_backend=any(not device.name.startswith("Vulkan") for device in build.devices),
+        has_rpc=build.program is not None and find_rpc_server(build.program) is not None,
+    )
 
 
 @lru_cache(maxsize=8)
 def _is_supported(program: Path, _stamp: tuple[int, ...]) -> bool:
     try:
-        help_text = run_listing((str(program), "--help"))
+        help_text = run_listing(build_command(program, "--help"))
     except OSError:
         return False
     return any(option in help_text for option in VERSION_MARKERS)
@@ -148,7 +198,7 @@ def file_stamp(file: Path) -> tuple[int, ...]:
 def _inspect_program(program: Path, _stamp: tuple[int, ...]) -> LlamaBuild:
     """Run the program once per process and version of its file. Cards and drivers may change between processes."""
     try:
-        output = run_listing((str(program), "--list-devices"))
+        output = run_listing(build_command(program, "--list-devices"))
     except OSError as error:
         return LlamaBuild(program, fault=f"{program} --list-devices failed: {error.strerror or error}")
     if "Available devices" not in output:

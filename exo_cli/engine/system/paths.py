@@ -185,6 +185,11 @@ class Paths:
         return self.data / "lock"
 
     @property
+    def llama_builds(self) -> Path:
+        """The directory of the llama.cpp builds that `exo engine install` has unpacked."""
+        return self.data / "llama.cpp"
+
+    @property
     def journal(self) -> Path:
         return self.state / "journal"
 

@@ -107,7 +107,7 @@ def test_refusal_names_the_setup_that_would_let_another_machine_help():
     assert "-GGUF:" in error.message.splitlines()[0]
     assert "it would fit with a split over llama.cpp's RPC" in error.message
     assert error.hints[0] == "exo place qwen3.5-122b-a10b --mmap-experts"
-    assert "--llama-server" in error.hints[1]
+    assert "exo engine install" in error.hints[1]
     assert plan("mac-and-pc-rpc-cable", "qwen3.5-122b-a10b")["engine"] == "llamacpp"
 
 

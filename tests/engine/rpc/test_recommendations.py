@@ -107,13 +107,16 @@ def test_docs_list_the_same_models():
     assert rows == [[best(cluster)[purpose]["name"] for purpose in ("chat", "agent")] for cluster in clusters]
 
 
-async def test_idle_card_is_mentioned():
-    facts = make_machine("pc", 64, make_card_device(12, llamacpp_name=None))
+@pytest.mark.parametrize(
+    ("shares_ram", "caveat"), [(False, ""), (True, ", an integrated GPU that may not beat the CPU")]
+)
+async def test_idle_gpu_is_mentioned(shares_ram, caveat):
+    facts = make_machine("pc", 64, make_card_device(12, llamacpp_name=None, backend="vulkan", shares_ram=shares_ram))
     node = SimpleNamespace(
         state=make_state(nodes={"pc": facts}), store=SimpleNamespace(models=list), engine_name=lambda _: "auto"
     )
     reply = await ModelSearchHandlers(node).recommend_models({}, None)
-    assert "no engine can use gpu0 on pc; exo doctor there says what to install" in reply["note"]
+    assert f"no engine can use gpu0 on pc{caveat}; to enable it, run there: exo engine install" in reply["note"]
 
 
 def test_context_lengths_are_those_of_launch():

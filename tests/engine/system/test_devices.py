@@ -90,6 +90,37 @@ def test_program_on_path_does_not_displace_a_wheel_that_is_as_good(pc, monkeypat
     assert find_llama_server() is None
 
 
+@pytest.mark.parametrize("name", ["AMD Ryzen 9 7950X 16-Core Processor (RADV RAPHAEL_MENDOCINO)", "AMD Unknown"])
+def test_integrated_gpu_is_not_a_second_card(pc, monkeypatch, name):
+    pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
+    pc.add_amd(0x0E, 512 * MIB, is_apu=True)
+    write_llama_server(pc.bin, ("Vulkan0", name, 16000), ("Vulkan1", RTX_3060, 12288))
+    wheel = LlamaBuild(None, (LlamaDevice("CUDA0", RTX_3060, GIB, GIB),))
+    monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: wheel)
+    assert discover_devices(NodeOptions(), pc.root).build is wheel
+
+
+@pytest.mark.parametrize(
+    ("system", "wheel_device", "server_device", "has_rpc"),
+    [("linux", "Vulkan0", "CUDA0", False), ("darwin", "MTL0", "MTL0", True)],
+)
+def test_native_backend_or_rpc_breaks_a_tie(pc, monkeypatch, system, wheel_device, server_device, has_rpc):
+    program = write_llama_server(pc.bin, (server_device, "GPU", 12288))
+    if has_rpc:
+        write_program(pc.bin / "ggml-rpc-server", "#!/bin/sh\n")
+    wheel = LlamaBuild(None, (LlamaDevice(wheel_device, "GPU", GIB, GIB),))
+    monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: wheel)
+    monkeypatch.setattr(sys, "platform", system)
+    assert find_llama_server() == program
+
+
+def test_llama_is_run_with_its_serve_command(pc):
+    server = write_llama_server(pc.root / "hidden", LAVAPIPE)
+    program = write_program(pc.bin / "llama", f'#!/bin/sh\n[ "$1" = serve ] && shift && exec {server} "$@"\n')
+    assert find_llama_server() == program
+    assert summarize(start_monitor(pc)) == [("vulkan0", "vulkan", "Vulkan0", False)]
+
+
 def test_program_is_listed_once_until_it_changes(pc):
     write_llama_server(pc.bin)
     assert summarize(start_monitor(pc)) == summarize(start_monitor(pc)) == []

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -133,7 +134,13 @@ def reads_model_files(engine: str) -> bool:
 
 def install_hint(extra: str) -> str:
     """Return the generic hint to install an extra, which the client adapts to its installation."""
-    return f"pip install 'exo-cli[{extra}]'"
+    return llamacpp_install_hint() if extra == "llamacpp" else f"pip install 'exo-cli[{extra}]'"
+
+
+def llamacpp_install_hint(machines: str = "", options: str = "") -> str:
+    """Return the hint to install llama.cpp's official build, on the named machines or on the user's own."""
+    where = f"on {machines}, " if machines else ""
+    return Hint(f"exo engine install {options}".strip(), f"{where}then restart the node")
 
 
 def runs_on(engine: str, node: NodeFacts) -> bool:

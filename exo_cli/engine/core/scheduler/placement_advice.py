@@ -10,13 +10,12 @@ from itertools import combinations
 from typing import NamedTuple
 
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import Plan, format_place_command, without_instances
 from exo_cli.engine.core.placement.eligibility import least_recently_used
-from exo_cli.engine.core.placement.engines import AUTO, install_hint, runs_on
+from exo_cli.engine.core.placement.engines import AUTO, llamacpp_install_hint, runs_on
 from exo_cli.engine.core.placement.memory import shard_bytes
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
 from exo_cli.engine.core.placement.proposers.rpc_builds import reject_rpc_nodes
@@ -227,9 +226,9 @@ def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_Setu
     allowed = request.command.nodes or state.nodes
     servers = {key: node.facts for key, node in state.nodes.items() if key in allowed and not node.facts.is_client}
     if names := ", ".join(shorten_node_name(each.name) for each in servers.values() if not runs_on("llamacpp", each)):
-        yield _SetupStep(f"llama.cpp on {names}", install_hint("llamacpp"), _install_llamacpp)
+        yield _SetupStep(f"llama.cpp on {names}", llamacpp_install_hint(names), _install_llamacpp)
     if names := ", ".join(shorten_node_name(each.name) for each in servers.values() if _enable_gpus(each) != each):
-        yield _SetupStep(f"a GPU build of llama.cpp on {names}", Hint("exo doctor", f"on {names}"), _enable_gpus)
+        yield _SetupStep(f"a GPU build of llama.cpp on {names}", llamacpp_install_hint(names), _enable_gpus)
     if len(servers) > 1 and (rejection := reject_rpc_nodes(state, list(servers))):
         yield _SetupStep("a split over llama.cpp's RPC", rejection.hint or "exo doctor", _enable_rpc, rejection.reason)
 

@@ -202,7 +202,7 @@ class LlamaCppEngine:
         if (n_ranks := self._config.shard.world_size) == 1:
             return None, []
         if program is None:
-            raise EngineError("the xllamacpp wheel cannot split a model: name a --llama-server", "no_backend")
+            raise EngineError("the xllamacpp wheel cannot split a model: exo engine install", "no_backend")
         resources = self._split_resources
         network = resources.enter_context(closing(open_network()))
         clients = (RpcClient(self._tunnels[rank], rank, network, self._report_loss) for rank in range(1, n_ranks))

@@ -24,7 +24,7 @@ from exo_cli.engine.inference.llamacpp.settings import (
     server_arguments,
 )
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
-from exo_cli.engine.system.llama_server import VERSION_MARKERS
+from exo_cli.engine.system.llama_server import VERSION_MARKERS, build_command
 from exo_cli.engine.system.private_network import SharedNetwork
 
 OLDEST_BUILD = 7880
@@ -70,8 +70,8 @@ class ProgramBackend(Backend):
         _check_options(self._program, arguments, options)
         if (draft_type := self.settings.draft_type) and draft_type not in help_text:
             raise _draft_error(self._program, draft_type)
-        argv = self._network.wrap_command([str(self._program), "--host", str(self.folder.socket_path), *arguments])
-        process = self._launch(argv, environment, cancelled)
+        argv = build_command(self._program, "--host", str(self.folder.socket_path), *arguments)
+        process = self._launch(self._network.wrap_command(argv), environment, cancelled)
         self._report_fallbacks(list(process.log))
         process.supervise(self._on_exit)
 
@@ -108,7 +108,7 @@ class ProgramBackend(Backend):
     def _read_help(self, environment: Mapping[str, str]) -> str:
         try:
             result = subprocess.run(
-                [self._program, "--help"],
+                build_command(self._program, "--help"),
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,

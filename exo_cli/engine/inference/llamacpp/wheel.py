@@ -15,7 +15,6 @@ from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.server_log import load_error
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings
 from exo_cli.engine.inference.llamacpp.wheel_devices import list_wheel_devices
-from exo_cli.engine.system.installation import install_command
 
 if TYPE_CHECKING:
     import xllamacpp
@@ -33,7 +32,7 @@ class WheelBackend(Backend):
         try:
             import xllamacpp
         except ImportError as error:
-            raise EngineError(f"llama.cpp is missing ({error}): {install_command('llamacpp')}", "no_backend") from error
+            raise EngineError(f"llama.cpp is missing ({error}): exo engine install", "no_backend") from error
         params = build_params(self.settings)
         params.hostnames = [str(self.folder.socket_path)]
         params.slot_save_path = f"{self.folder.path}/"

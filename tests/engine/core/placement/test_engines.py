@@ -87,7 +87,7 @@ def test_node_without_engine_is_ineligible():
     request = make_place_command(CARD, engine="llamacpp")
     assert get_reason_and_hint(request, engines=("mlx",)) == (
         "no node has the llamacpp engine",
-        "pip install 'exo-cli[llamacpp]'",
+        "exo engine install  # then restart the node",
     )
     nodes = {"a": make_node_facts("a"), **make_nodes(b="mlx_cpu")}
     plan = choose_plan(make_state(nodes=nodes), request)

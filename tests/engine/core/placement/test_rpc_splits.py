@@ -113,14 +113,14 @@ def test_nodes_on_one_host_gain_nothing_by_splitting():
 @pytest.mark.parametrize(
     ("rpc", "reason", "hint"),
     [
-        (None, "the llama.cpp of b has no RPC server", "-DGGML_RPC=ON"),
+        (None, "the llama.cpp of b has no RPC server", "exo engine install  # on b"),
         (
             LlamaRpcFacts(build="b10000"),
             "upgrade it on a, which has build b9222, while b has b10000",
-            "on a, after installing llama.cpp b10000",
+            "exo engine install --release b10000  # on a",
         ),
-        (LlamaRpcFacts(build="f5e6915"), "the builds must match, but b has f5e6915 and a has b9222", "full git clone"),
-        (LlamaRpcFacts(build="unknown"), "b does not report its build", "installing a release"),
+        (LlamaRpcFacts(build="f5e6915"), "the builds must match, but b has f5e6915 and a has b9222", "on b and a"),
+        (LlamaRpcFacts(build="unknown"), "b does not report its build", "exo engine install"),
         (LlamaRpcFacts(build="b9222", is_exposed=True), "every user of b", "--trust-local-users"),
         (LlamaRpcFacts(build="b9222", has_secret=False), "cluster secret", "exo cluster init"),
     ],
@@ -131,6 +131,12 @@ def test_refusal_names_the_host(rpc, reason, hint, options):
     rejection = plan(make_cluster(*(without_engine(each, "mlx") for each in machines)), "qwen3-32b", **options)
     assert reason in rejection.reason
     assert hint in rejection.hint
+
+
+def test_shallow_clone_matches_the_release_of_its_commit():
+    release = make_machine("a", 18, llama_rpc=LlamaRpcFacts(build="b12651", commit="f5e6915"))
+    clone = make_machine("b", 18, llama_rpc=LlamaRpcFacts(build="f5e6915"))
+    assert count_layers(place(make_cluster(release, clone), "qwen3-32b")).keys() == {"a", "b"}
 
 
 def test_node_with_another_build_is_left_out():

@@ -293,7 +293,7 @@ def test_shared_network_needs_the_opt_in(monkeypatch, tmp_path):
     assert type(llama_rpc.create_rpc_network()) is SharedNetwork
     for trusts in (False, True):
         facts = llama_rpc.probe_rpc(write_build(tmp_path), has_secret=True, trusts_local_users=trusts)
-        assert (facts.build, facts.is_exposed) == ("b9222", not trusts)
+        assert (facts.build, facts.commit, facts.is_exposed) == ("b9222", "3c585b3", not trusts)
     (tmp_path / "rpc-server").unlink()
     assert llama_rpc.probe_rpc(tmp_path / "llama-server", has_secret=True, trusts_local_users=True) is None
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.placement.connectivity import NodeSet
+from exo_cli.engine.core.placement.engines import llamacpp_install_hint
 from exo_cli.engine.core.placement.node_filter import reject_infeasible
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import UNKNOWN_BUILD, shorten_node_name
@@ -17,7 +18,7 @@ def group_by_build(state: State, node_ids: NodeSet) -> list[NodeSet]:
     for node_id in node_ids:
         rpc = state.nodes[node_id].facts.llama_rpc
         if rpc is not None and reject_rpc_nodes(state, [node_id]) is None:
-            by_build[rpc.build].append(node_id)
+            by_build[_name_build(state, rpc.build)].append(node_id)
     return [tuple(members) for members in by_build.values()]
 
 
@@ -28,7 +29,7 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
         name, rpc = shorten_node_name(facts.name), facts.llama_rpc
         if rpc is None:
             reason = f"the llama.cpp of {name} has no RPC server"
-            hint: str = Hint("exo node restart --llama-server PROGRAM", f"on {name}, from a build with -DGGML_RPC=ON")
+            hint: str = llamacpp_install_hint(name)
         elif not rpc.has_secret:
             reason, hint = "its tunnels need a cluster secret", "exo cluster init"
         elif rpc.is_exposed:
@@ -36,9 +37,9 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
             hint = Hint("exo node restart --trust-local-users", f"on {name}, if you trust them all")
         elif rpc.build == UNKNOWN_BUILD:
             reason = f"the llama.cpp of {name} does not report its build, so it may not match the others"
-            hint = Hint("exo node restart", f"on {name}, after installing a release or building from a git clone")
+            hint = llamacpp_install_hint(name)
         else:
-            builds.setdefault(rpc.build, name)
+            builds.setdefault(_name_build(state, rpc.build), name)
             continue
         return reject_infeasible(f"llama.cpp cannot split the model: {reason}", hint)
     if len(builds) < 2:
@@ -46,11 +47,17 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
     oldest, *_, newest = sorted(builds, key=_build_number)
     if _build_number(oldest):
         reason = f"upgrade it on {builds[oldest]}, which has build {oldest}, while {builds[newest]} has {newest}"
-        hint = Hint("exo node restart", f"on {builds[oldest]}, after installing llama.cpp {newest} there")
-    else:  # A commit does not tell which is older, nor whether it is the other's build.
+        hint = llamacpp_install_hint(builds[oldest], f"--release {newest}")
+    else:  # A commit does not tell which is older.
         reason = f"the builds must match, but {builds[oldest]} has {oldest} and {builds[newest]} has {newest}"
-        hint = Hint("exo node restart", f"on {builds[oldest]}, after building the same tag from a full git clone")
+        hint = llamacpp_install_hint(f"{builds[oldest]} and {builds[newest]}")
     return reject_infeasible(f"llama.cpp cannot split the model: {reason}", hint)
+
+
+def _name_build(state: State, build: str) -> str:
+    """Give a build that reports only its commit the number that another node reports for that commit."""
+    reports = (node.facts.llama_rpc for node in state.nodes.values())
+    return next((rpc.build for rpc in reports if rpc is not None and rpc.commit == build), build)
 
 
 def _build_number(build: str) -> int:

@@ -110,10 +110,8 @@ class SelfTestHandlers:
     async def self_test_llamacpp(self, _params: rpc.Empty, _emit: object) -> rpc.SelfTestTrials:
         """Run tiny GGUF models on this node's CPU and on each GPU that its llama.cpp drives."""
         devices = self._node.replica.facts.devices
-        names = [f"{device.device_id}={device.llamacpp_name}" for device in devices if device.llamacpp_name]
-        with tempfile.TemporaryDirectory(prefix=MODEL_PREFIX) as folder:  # A cancelled job cannot clean up.
-            job = _run_job("--self-test-llamacpp", folder, *names, environment={}, seconds=_LLAMACPP_SECONDS)
-            return {"trials": await job}
+        names = {device.device_id: device.llamacpp_name for device in devices if device.llamacpp_name}
+        return {"trials": await run_llamacpp_trials(names, {})}
 
     async def self_test_baseline(self, _params: rpc.Empty, _emit: object) -> rpc.SelfTestBaseline:
         """Describe this node's device and time stock mlx-lm on it."""
@@ -173,6 +171,14 @@ class SelfTestHandlers:
         if (baseline := sanitize_item(rpc.SelfTestBaseline, reply)) is None:
             raise FailedError("invalid response")
         return cast("rpc.SelfTestBaseline", baseline)
+
+
+async def run_llamacpp_trials(names: Mapping[str, str], environment: Mapping[str, str]) -> list[rpc.SelfTestTrial]:
+    """Compare GPUs, given as their llama.cpp names by ID, with the CPU. Raises FailedError."""
+    devices = [f"{device_id}={name}" for device_id, name in names.items()]
+    with tempfile.TemporaryDirectory(prefix=MODEL_PREFIX) as folder:  # A cancelled job cannot clean up.
+        job = _run_job("--self-test-llamacpp", folder, *devices, environment=environment, seconds=_LLAMACPP_SECONDS)
+        return cast("list[rpc.SelfTestTrial]", await job)
 
 
 def describe_nodes(node: RpcContext) -> dict[str, rpc.SelfTestNode]:

@@ -1,0 +1,120 @@
+"""`exo engine`: install, roll back and uninstall llama.cpp's official builds."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from exo_cli.api import Host, NotFoundError, UsageError
+from exo_cli.engine.client.daemon import check_no_node_running, connect_if_running
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.system.llama_server import AUTO, PINNED_RELEASE, resolve_setting
+from exo_cli.engine.system.paths import path_error
+
+if TYPE_CHECKING:
+    from exo_cli.engine.store.llama_builds import InstalledBuilds
+
+app = typer.Typer(
+    help="Install llama.cpp for this machine's GPU.", rich_markup_mode=None, add_completion=False, no_args_is_help=True
+)
+
+
+@app.command()
+def install(
+    ctx: typer.Context,
+    backend: Annotated[
+        str, typer.Option(metavar="NAME", help="metal, cuda, rocm, vulkan or cpu; or with a version, as in cuda-13.5.")
+    ] = AUTO,
+    release: Annotated[str, typer.Option(metavar="TAG", help="The llama.cpp release to install.")] = PINNED_RELEASE,
+    mirror: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="Download URL/TAG/release.json and the archives beside it, not from GitHub."),
+    ] = None,
+    archive: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Install a release archive from disk, under its original name."),
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="List the downloads without installing.")] = False,
+) -> None:
+    """Download llama.cpp's official build for this machine, test it, and use it for GGUF models.
+
+    The archive is checked against its SHA-256 digest, and the build must pass the self-test on the CPU and on each GPU.
+    If it fails, the next backend is tried. If none passes, the engine stays as it was. Does not require root.
+
+    Run this on every machine that is to share a GGUF model. A running node uses the build after exo node restart.
+    """
+    from exo_cli.commands.engine.installer import Installer
+
+    host = Host.of(ctx)
+    installer = Installer(host)
+    if archive is None:
+        packages = installer.select_release(release, mirror, backend)
+    elif (backend, release) == (AUTO, PINNED_RELEASE):
+        packages = [installer.select_archive(archive)]
+    else:
+        raise UsageError("--archive conflicts with --backend and --release", "exo engine install --help")
+    for line in installer.describe(packages):
+        (host.console.data if dry_run else host.console.info)(line)
+    if dry_run:
+        return
+    with _open_builds(host) as builds:
+        installer.install_first(packages, builds)
+        if not _is_node_running():  # It may still run an older build.
+            builds.remove_unused()
+    _suggest_restart(host)
+
+
+@app.command()
+def rollback(ctx: typer.Context) -> None:
+    """Undo the last installation or rollback."""
+    host = Host.of(ctx)
+    with _open_builds(host) as builds:
+        if builds.current is None and builds.previous is None:
+            raise NotFoundError("exo has installed no llama.cpp build", "exo engine install")
+        builds.activate(builds.previous)
+        host.console.success(f"llama.cpp is now {builds.current or 'the wheel or the one on PATH, if any'}")
+    _suggest_restart(host)
+
+
+@app.command()
+def uninstall(ctx: typer.Context) -> None:
+    """Delete the builds that exo has installed. The node must be stopped."""
+    host = Host.of(ctx)
+    with _open_builds(host) as builds:
+        if not any(builds.folder.iterdir()):
+            host.console.info("exo has installed no llama.cpp build")
+            return
+        check_no_node_running()
+        builds.remove_all()
+        host.console.success(f"deleted the llama.cpp builds in {builds.folder}")
+
+
+@contextmanager
+def _open_builds(host: Host) -> Iterator["InstalledBuilds"]:
+    from exo_cli.engine.store.llama_builds import InstalledBuilds
+
+    builds = InstalledBuilds(host.paths)
+    try:
+        with builds:
+            yield builds
+    except OSError as error:
+        raise path_error(builds.folder, error, "cannot write to") from None
+
+
+def _is_node_running() -> bool:
+    if (client := connect_if_running()) is not None:
+        client.close()
+    return client is not None
+
+
+def _suggest_restart(host: Host) -> None:
+    """Say what must happen before the node uses the current build."""
+    from exo_cli.cmdutil.hardware_checks import load_start_options
+
+    if (setting := resolve_setting(load_start_options(host).llama_server)) != AUTO:
+        host.console.info(f"warning: the node is set to use --llama-server {setting} instead")
+        host.console.hint(f"exo node restart --llama-server {AUTO}")
+    elif _is_node_running():
+        host.console.hint(Hint("exo node restart", "the running node keeps its build until then"))

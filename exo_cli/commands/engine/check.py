@@ -1,0 +1,60 @@
+"""Check a llama.cpp build before it is installed: it must run, find its GPUs and pass the self-test on each."""
+
+import os
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+
+from exo_cli.engine.core.errors import FailedError, UsageError
+from exo_cli.engine.rpc.handlers.self_test import run_llamacpp_trials
+from exo_cli.engine.system.device_inventory import discover_devices
+from exo_cli.engine.system.llama_server import SERVER_NAME, choose_build, run_listing
+from exo_cli.engine.system.node_options import NodeOptions
+
+_GPU_LIBRARIES = {"cuda": "libggml-cuda.so", "rocm": "libggml-hip.so", "vulkan": "libggml-vulkan.so"}
+_LOAD_LIBRARY = (sys.executable, "-I", "-c", "import ctypes, sys; ctypes.CDLL(sys.argv[1])")
+
+
+class UnfitBuildError(Exception):
+    """A build does not work on this machine. The message gives the cause."""
+
+
+def check_build(folder: Path, backend: str, options: NodeOptions) -> list[str]:
+    """Test a build on the CPU and on the GPUs that a node with `options` would use, and return their IDs.
+
+    Raises:
+        UnfitBuildError: The check failed. The message omits `folder`, which may be temporary.
+    """
+    try:
+        return _test_devices(folder, backend, options)
+    except (FailedError, UsageError) as error:
+        raise UnfitBuildError(error.message.replace(f"{folder}/", "")) from None
+
+
+def _test_devices(folder: Path, backend: str, options: NodeOptions) -> list[str]:
+    if not os.access(folder / SERVER_NAME, os.X_OK):
+        raise FailedError(f"it has no executable {SERVER_NAME}")
+    build = choose_build(str(folder / SERVER_NAME))
+    assert build is not None, "a named program is found, or raises"
+    if build.fault:
+        raise FailedError(build.fault)
+    if backend != "cpu" and not build.devices:
+        raise FailedError(_explain_missing_gpu(folder, backend))
+    inventory = discover_devices(replace(options, llama_server=build.setting, client=False))
+    names = {gpu.device_id: gpu.llamacpp_name for gpu in inventory.gpus if gpu.llamacpp_name}
+    for trial in trio.run(run_llamacpp_trials, names, inventory.environment):
+        if trial["status"] != "ok":
+            raise FailedError(f"the self-test failed on {trial['device']}: {trial['detail']}")
+    return ["cpu", *names]
+
+
+def _explain_missing_gpu(folder: Path, backend: str) -> str:
+    """llama.cpp skips a backend whose library does not load, without a message. Load it to get the linker's."""
+    if (name := _GPU_LIBRARIES.get(backend)) and (folder / name).exists():
+        try:
+            run_listing((*_LOAD_LIBRARY, str(folder / name)))
+        except OSError as error:
+            return f"{name} does not load: {str(error).removeprefix('OSError: ')}"
+    return "it finds no GPU; the driver may be missing or too old"

@@ -1,0 +1,147 @@
+"""Choose the builds that suit this machine, and install the first that passes its check."""
+
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from ctypes.util import find_library
+from functools import partial
+from pathlib import Path
+
+from exo_cli.api import FailedError, Host, NotFoundError
+from exo_cli.cmdutil.hardware_checks import load_start_options
+from exo_cli.commands.engine.check import UnfitBuildError, check_build
+from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.store.llama_builds import InstalledBuilds, unpack_archive
+from exo_cli.engine.store.llama_releases import (
+    METADATA_FILE,
+    Asset,
+    Package,
+    ReleaseSource,
+    parse_assets,
+    read_local_package,
+    verify_asset,
+)
+from exo_cli.engine.system.files import create_once
+from exo_cli.engine.system.gpus import Gpu, list_gpus
+from exo_cli.engine.system.llama_server import AUTO, SERVER_NAME, choose_build
+from exo_cli.engine.system.paths import path_error
+
+
+def rank_backends(gpus: Sequence[Gpu], *, has_engine: bool, has_rocm: bool) -> list[str]:
+    """Return the backends to try, the best first. On a machine with a GPU, `cpu` replaces no working engine."""
+    if sys.platform == "darwin":
+        return ["metal"]
+    visible = [gpu for gpu in gpus if not gpu.is_hidden]
+    backends = list[str]()
+    if any(gpu.uuid for gpu in visible):  # Only NVIDIA's own driver reports one.
+        backends.append("cuda")
+    if has_rocm and any(gpu.vendor == "AMD" for gpu in visible):
+        backends.append("rocm")
+    if visible:
+        backends.append("vulkan")
+    if not visible or not has_engine:
+        backends.append("cpu")
+    return backends
+
+
+class Installer:
+    """Installs from the release or the archive that was selected last. Its methods raise ExoError."""
+
+    def __init__(self, host: Host) -> None:
+        self._console, self._options = host.console, load_start_options(host)
+        self._source: ReleaseSource | Path = Path()
+
+    def select_release(self, tag: str, mirror: str | None, backend: str) -> list[Package]:
+        """Return the packages to try, in order."""
+        self._source = ReleaseSource(tag, mirror, self._console.info)
+        offered, backends = self._source.fetch_packages(), [backend]
+        if backend == AUTO:
+            build = choose_build(AUTO)
+            # Unlike CUDA's, the ROCm archive has no runtime.
+            has_rocm = Path("/opt/rocm").is_dir() or find_library("amdhip64") is not None
+            backends = rank_backends(list_gpus(), has_engine=build is not None and not build.fault, has_rocm=has_rocm)
+        packages = list[Package]()
+        for name in backends:
+            packages += [package for package in offered if name in (package.backend, package.variant)][:1]
+        if not packages:
+            available = ", ".join(package.variant for package in offered) or "none"
+            message = f"the release {tag} has no {backends[0]!a} build for this machine; it has: {available}"
+            raise NotFoundError(message, "exo engine install --help")
+        return packages
+
+    def select_archive(self, archive: Path) -> Package:
+        """Return the package of an archive on disk, verified if the release's metadata lies beside it."""
+        self._source, metadata = archive.absolute().parent, archive.parent / METADATA_FILE
+        if not archive.exists():
+            raise NotFoundError(f"--archive: {archive} does not exist", f"ls {quote(archive.parent)}")
+        try:
+            package = read_local_package(archive)
+            published = parse_assets(metadata.read_bytes(), str(metadata)) if metadata.exists() else None
+        except OSError as error:
+            raise path_error(Path(error.filename or archive), error, "cannot read") from None
+        for asset in package.assets:
+            if published is None:
+                self._console.info(f"warning: no {METADATA_FILE} to verify {asset.name}; its SHA-256 is {asset.sha256}")
+            else:
+                verify_asset(asset, published)
+        return package
+
+    def describe(self, packages: Sequence[Package]) -> Iterator[str]:
+        """Yield each package's files and their sizes."""
+        location = self._source if isinstance(self._source, Path) else self._source.url
+        for index, package in enumerate(packages):
+            yield f"{'if that fails, ' if index else ''}llama.cpp {package.tag} for {package.variant}:"
+            yield from (f"  {location}/{asset.name} ({format_bytes(asset.size_bytes)})" for asset in package.assets)
+
+    def install_first(self, packages: Sequence[Package], builds: InstalledBuilds) -> None:
+        """Activate the first package that passes its check. A failed download ends the search."""
+        causes = list[str]()
+        for package in packages:
+            if causes:
+                self._console.info(f"warning: {causes[-1]}")
+            folder = builds.folder / package.folder_name
+            try:
+                if folder.exists():
+                    self._check(package, folder)
+                else:
+                    create_once(folder, partial(self._create, package))
+            except UnfitBuildError as error:
+                causes.append(f"the {package.variant} build does not work here: {error}")
+                continue
+            builds.activate(folder.name)
+            self._console.success(f"installed llama.cpp {package.tag} for {package.variant}")
+            self._console.data(str(folder / SERVER_NAME))
+            return
+        raise FailedError(f"the engine is unchanged: {'; '.join(causes)}", *_suggest_remedies(packages, builds))
+
+    def _create(self, package: Package, folder: Path) -> None:
+        folder.mkdir()
+        downloads = folder.with_name("downloads")
+        downloads.mkdir()
+        for asset in package.assets:
+            if isinstance(self._source, Path):
+                unpack_archive(self._source / asset.name, folder)
+            else:
+                self._source.download(asset, downloads, partial(self._show_download, asset))
+                unpack_archive(downloads / asset.name, folder)
+        shutil.rmtree(downloads)
+        self._check(package, folder)
+
+    def _show_download(self, asset: Asset, done_bytes: int) -> None:
+        percent = "" if self._console.shows_bars else f" {100 * done_bytes // asset.size_bytes}%"
+        line = f"downloading {asset.name}{percent}"
+        self._console.progress(line, completed=done_bytes, total=asset.size_bytes, unit="bytes")
+
+    def _check(self, package: Package, folder: Path) -> None:
+        self._console.progress(f"testing the {package.variant} build")
+        device_ids = check_build(folder, package.backend, self._options)
+        self._console.success(f"the self-test passed on {', '.join(device_ids)}")
+
+
+def _suggest_remedies(packages: Sequence[Package], builds: InstalledBuilds) -> Iterator[str]:
+    if any((builds.folder / package.folder_name).exists() for package in packages):
+        yield Hint("exo engine uninstall && exo engine install", "if the installed files are damaged")
+    yield Hint("exo doctor", "checks the GPUs and their drivers")
+    if all(package.backend not in ("cpu", "metal") for package in packages):
+        yield Hint("exo engine install --backend cpu", "to do without the GPU")

@@ -1,0 +1,158 @@
+"""`exo engine install` with real builds, packaged like llama.cpp's releases and served on loopback. Needs root."""
+
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+
+from exo_cli.engine.core.errors import ExitCode
+from exo_cli.engine.system.llama_server import PINNED_RELEASE, choose_build, find_rpc_server
+from tests.e2e.cluster import wait_until
+from tests.e2e.namespaces import create_lan, enter_namespace
+from tests.e2e.rpc_splits import boot, read_instance
+from tests.e2e.test_gpu_offload import find_server
+from tests.engine.inference.llamacpp_env import CONDA_PREFIX, find_program, require_lavapipe_env, require_rpc_env
+from tests.models.model_cache import ModelCache
+from tests.support.fake_gpus import write_program
+from tests.support.llama_releases import ReleaseMirror, name_archive, pack
+
+pytestmark = pytest.mark.timeout(3600)
+MODELS = ModelCache(Path(__file__).parents[2] / "build" / "test-models")
+SECONDS, TOP = 1200, f"llama-{PINNED_RELEASE}"
+QUESTION = "chat", "--temperature", 0, "What is the capital of France? Answer in one sentence."
+WRONG_ON_GPU = """#!/bin/sh
+case "$*" in *Vulkan0*) set -- "$@" --rope-freq-base 10;; esac
+exec "$(dirname "$0")/real-server" "$@"
+"""
+
+
+def copy_build(llama_server, folder):
+    """Copy the servers and llama.cpp's libraries into one folder. Other libraries stay where they are."""
+    folder.mkdir()
+    libraries = llama_server.resolve().parents[1] / "lib"
+    own = [file for pattern in ("libggml*.so*", "libllama*.so*", "libmtmd.so*") for file in libraries.glob(pattern)]
+    for file in filter(None, (llama_server, find_rpc_server(llama_server), *own)):
+        copy = Path(shutil.copy(file, folder, follow_symlinks=False))
+        if own and not copy.is_symlink():
+            patch_elf("--force-rpath", "--set-rpath", f"$ORIGIN:{libraries}", copy)
+    return folder
+
+
+def patch_elf(*arguments):
+    subprocess.run([Path(sys.executable).with_name("patchelf"), *arguments], check=True)
+
+
+@contextmanager
+def serve_on(machine):
+    """Yield a mirror on the machine's own loopback, which its settings name."""
+    with enter_namespace(machine.namespace):
+        mirror = ReleaseMirror()
+    with mirror:
+        machine.exo("config", "set", "engine.install.mirror", mirror.url).ok()
+        yield mirror
+
+
+def add_lavapipe(machine):
+    machine.environment |= require_lavapipe_env() | {"GGML_VK_VISIBLE_DEVICES": "0"}
+    del machine.environment["EXO_LLAMA_SERVER"]
+
+
+def list_installed_programs(machine):
+    """Return the names of the running programs that belong to the machine's installed builds."""
+    paths = (Path(process.info["exe"] or "") for process in psutil.process_iter(["exe"]))
+    return [path.name for path in paths if path.is_relative_to(machine.paths.llama_builds)]
+
+
+def test_tutorial_splits_a_gguf_model(tmp_path, record_metric):
+    """The laptop computes on lavapipe if the RPC build has Vulkan, as that of `llamacpp-native.sh --vulkan` does."""
+    require_rpc_env()
+    program = find_program("llama-server")
+    rpc_server = find_rpc_server(program).name
+    archive = pack(copy_build(program, tmp_path / "build"), TOP)
+    with create_lan(tmp_path, "desk", "laptop") as (desk, laptop), pytest.MonkeyPatch.context() as patch:
+        add_lavapipe(laptop)
+        for name, value in require_lavapipe_env().items():
+            patch.setenv(name, value)
+        has_vulkan = bool(choose_build(str(program)).devices)
+        record_metric("the laptop's backend", "vulkan" if has_vulkan else "cpu")
+        for machine, options in ((desk, ()), (laptop, ("--backend", "vulkan") if has_vulkan else ())):
+            machine.hostname = machine.name
+            with serve_on(machine) as mirror:
+                mirror.publish({name_archive("cpu"): archive, name_archive("vulkan"): archive})
+                machine.exo("engine", "install", *options, seconds=SECONDS).ok()
+        join_command = re.search(r"exo cluster join \S+", desk.exo("cluster", "init", seconds=120).ok().out)[0]
+        laptop.shell(join_command, 120).ok()
+        desk.exo("place", MODELS.gguf("135m", "Q4_K_M"), "--engine", "llamacpp", "--min-nodes", 2, seconds=SECONDS).ok()
+        shards = read_instance(desk)["shards"]
+        assert (len(shards), any(shard.get("devices") for shard in shards)) == (2, has_vulkan)
+        assert [list_installed_programs(machine) for machine in (desk, laptop)] == [["llama-server"], [rpc_server]]
+        assert "Paris" in laptop.exo(*QUESTION, seconds=SECONDS).ok().out
+
+
+@pytest.fixture
+def pc(tmp_path):
+    """A machine with lavapipe, a mirror, and conda-forge's build in `build`."""
+    with create_lan(tmp_path, "pc") as (pc,), serve_on(pc) as mirror:
+        add_lavapipe(pc)
+        pc.mirror, pc.build = mirror, copy_build(CONDA_PREFIX / "bin/llama-server", tmp_path / "build")
+        yield pc
+
+
+def install_vulkan(pc, archive):
+    pc.mirror.publish({name_archive("vulkan"): archive})
+    return pc.exo("engine", "install", "--backend", "vulkan", seconds=SECONDS)
+
+
+def test_failures_leave_the_working_engine(pc):
+    archive, command = pack(pc.build, TOP), ("engine", "install", "--backend", "vulkan")
+    result = install_vulkan(pc, archive).ok()
+    assert "the self-test passed on cpu, vulkan0" in result.err
+    working = Path(result.out.strip())
+
+    (pc.build / "LICENSE").touch()
+    pc.mirror.publish({name_archive("vulkan"): (other := pack(pc.build, TOP))})
+    interrupted = pc.spawn(*command)
+    wait_until(lambda: "testing" in interrupted.err, "the self-test", SECONDS)
+    interrupted.process.send_signal(signal.SIGINT)
+    interrupted.wait().failed(-signal.SIGINT, "interrupted")
+    pc.mirror.max_bytes = 0
+    pc.exo(*command, seconds=SECONDS).failed(ExitCode.UNAVAILABLE, "cannot download", "closed connection")
+    pc.mirror.max_bytes = None
+    pc.mirror.files[f"/{PINNED_RELEASE}/{name_archive('vulkan')}"] = other[:-9] + bytes(9)
+    pc.exo(*command, seconds=SECONDS).failed(ExitCode.BAD_DATA, "is damaged: its SHA-256")
+    install_vulkan(pc, pack(pc.build, TOP, tarfile.TarInfo(f"{TOP}/../escaped"))).failed(ExitCode.BAD_DATA, "escape")
+
+    (pc.build / "llama-server").rename(pc.build / "real-server")
+    write_program(pc.build / "llama-server", WRONG_ON_GPU)
+    install_vulkan(pc, pack(pc.build, TOP)).failed(ExitCode.FAILED, "failed on vulkan0: wrong logits")
+    patch_elf("--add-needed", "libabsent.so.1", pc.build / "real-server")
+    install_vulkan(pc, pack(pc.build, TOP)).failed(ExitCode.FAILED, "libabsent.so.1: cannot open shared object file")
+
+    assert sorted(entry.name for entry in pc.paths.llama_builds.iterdir()) == [working.parent.name, "current"]
+    assert f"llamacpp runs {working}" in pc.exo("doctor", seconds=120).out
+
+
+def test_running_node_switches_at_its_restart(pc):
+    boot(pc, "--device", "cpu")
+    result = install_vulkan(pc, pack(pc.build, TOP)).ok()
+    assert "hint: exo node restart" in result.err
+    pc.exo("node", "restart", seconds=120).ok()
+    pc.exo("place", MODELS.gguf("135m", "F16"), "--engine", "llamacpp", "--context", 512, seconds=SECONDS).ok()
+    assert find_server(pc).exe() == result.out.strip()
+    assert "Paris" in pc.exo(*QUESTION, seconds=SECONDS).ok().out
+
+
+def test_llama_on_path_serves_a_model(pc, tmp_path):
+    script = f'#!/bin/sh\n[ "$1" = serve ] && shift && exec {pc.build}/llama-server "$@"\n'
+    pc.environment["PATH"] = f"{write_program(tmp_path / 'bin/llama', script).parent}:{pc.environment['PATH']}"
+    boot(pc, "--device", "cpu")
+    pc.exo("place", MODELS.gguf("135m", "F16"), "--engine", "llamacpp", "--context", 512, seconds=SECONDS).ok()
+    assert find_server(pc).exe() == str(pc.build / "llama-server")
+    assert "Paris" in pc.exo(*QUESTION, seconds=SECONDS).ok().out

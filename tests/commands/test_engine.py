@@ -1,0 +1,268 @@
+"""`exo engine`, with a mirror on loopback and scripts in place of llama.cpp."""
+
+import sys
+import tarfile
+from itertools import count
+
+import pytest
+
+from exo_cli.commands.engine import check, installer
+from exo_cli.engine.core.errors import ExitCode
+from exo_cli.engine.store import llama_releases
+from exo_cli.engine.store.hub.retry import RetryPolicy
+from exo_cli.engine.store.llama_builds import InstalledBuilds
+from exo_cli.engine.system import llama_server
+from exo_cli.engine.system.gpus import Gpu
+from exo_cli.engine.system.llama_server import PINNED_RELEASE, LlamaBuild, find_llama_server
+from exo_cli.engine.system.paths import find_paths
+from tests.support.fake_gpus import write_llama_server, write_program
+from tests.support.llama_releases import ReleaseMirror, describe_release, name_archive, pack
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the archives are Linux's")
+TOP, CUDA = f"llama-{PINNED_RELEASE}", "cuda-12.8"
+NVIDIA, AMD = Gpu("nvidia0", "NVIDIA", "RTX 3060", "cuda", uuid="GPU-1"), Gpu("amd0", "AMD", "RX 7900", "vulkan")
+DEVICES = {"cpu": [], CUDA: [("CUDA0", "RTX 3060", 12288)], "vulkan": [("Vulkan0", "RTX 3060", 12288)]}
+
+
+@pytest.fixture(autouse=True)
+def wrong_devices(monkeypatch):
+    """Stand in for a PC with an NVIDIA card and the wheel. The self-test fails on the names in the returned set."""
+    wrong = set()
+
+    async def run_trials(names, _environment):
+        return [
+            {"device": key, "status": "failed" if name in wrong else "ok", "detail": "wrong logits: alone"}
+            for key, name in names.items()
+        ]
+
+    monkeypatch.delenv("EXO_LLAMA_SERVER")
+    monkeypatch.delenv("EXO_EMULATE_GPU", raising=False)
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr(check, "run_llamacpp_trials", run_trials)
+    monkeypatch.setattr(installer, "list_gpus", lambda: [NVIDIA])
+    monkeypatch.setattr(installer, "find_library", lambda _name: None)
+    monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: LlamaBuild(None))
+    monkeypatch.setattr(llama_releases, "RETRY_POLICY", RetryPolicy(max_attempts=2, initial_backoff_seconds=0))
+    return wrong
+
+
+@pytest.fixture
+def make_archive(tmp_path):
+    numbers = count()
+
+    def make(variant, *extra_members, files=()):
+        folder = write_llama_server(tmp_path / f"build{next(numbers)}", *DEVICES[variant]).parent
+        (folder / "libllama.so").symlink_to("libllama.so.1")
+        for name, text in {"libllama.so.1": folder.name, **dict(files)}.items():
+            write_program(folder / name, text)
+        return pack(folder, TOP, *extra_members)
+
+    return make
+
+
+@pytest.fixture
+def mirror(make_archive, tmp_path):
+    runtime = write_program(tmp_path / "cudart/libcudart.so.12", "").parent
+    files = {
+        name_archive("cuda-13.5"): b"newer",
+        **{name_archive(variant): make_archive(variant) for variant in DEVICES},
+    }
+    with ReleaseMirror() as mirror:
+        mirror.archives = files | {f"cudart-{name_archive(CUDA)}": pack(runtime, "cudart")}
+        mirror.publish(mirror.archives)
+        yield mirror
+
+
+@pytest.fixture
+def install(exo, mirror):
+    return lambda *options: exo("engine", "install", "--mirror", mirror.url, *options)
+
+
+def list_builds():
+    return sorted(entry.name for entry in find_paths().llama_builds.iterdir() if not entry.is_symlink())
+
+
+def test_installs_cuda_with_its_runtime_and_is_undone(exo, install, mirror):
+    planned = install("--dry-run").out
+    assert [line.rpartition("/")[2].split()[0] for line in planned.splitlines() if line.startswith(" ")] == [
+        name_archive(CUDA), f"cudart-{name_archive(CUDA)}", name_archive("vulkan"),
+    ]  # fmt: skip
+    assert (len(mirror.requests), find_llama_server()) == (1, None)
+    result, cuda = install(), find_llama_server()
+    assert (result.code, result.out) == (0, f"{cuda}\n")
+    assert planned in result.err
+    assert all(cuda.with_name(name).is_file() for name in ("libcudart.so.12", "libllama.so"))
+    mirror.requests.clear()
+    assert (install().out, len(mirror.requests)) == (f"{cuda}\n", 1)
+    assert exo("engine", "rollback").code == 0
+    assert find_llama_server() is None
+    exo("engine", "rollback")
+    install("--backend", "vulkan")
+    assert find_llama_server() != cuda
+    exo("engine", "rollback")
+    assert find_llama_server() == cuda
+    install("--backend", "cpu")
+    assert [name.split("-")[1] for name in list_builds()] == ["cpu", "cuda"]
+    assert exo("engine", "uninstall").code == 0
+    assert (list_builds(), find_llama_server(), exo("engine", "rollback").code) == ([], None, ExitCode.NOT_FOUND)
+
+
+def test_next_backend_is_tried(install, wrong_devices):
+    wrong_devices.add("CUDA0")
+    result = install()
+    assert "warning: the cuda-12.8 build does not work here: the self-test failed on cuda0: wrong logits" in result.err
+    assert (result.code, [name.split("-")[1] for name in list_builds()]) == (0, ["vulkan"])
+
+
+@pytest.mark.parametrize(
+    ("gpus", "has_engine", "has_rocm", "backends"),
+    [
+        ([], True, True, "cpu"),
+        ([NVIDIA], False, True, "cuda vulkan cpu"),
+        ([AMD], True, False, "vulkan"),
+        ([AMD, NVIDIA], True, True, "cuda rocm vulkan"),
+    ],
+)
+def test_order_of_backends(gpus, has_engine, has_rocm, backends):
+    assert installer.rank_backends(gpus, has_engine=has_engine, has_rocm=has_rocm) == backends.split()
+
+
+@pytest.mark.parametrize(
+    ("system", "machine", "variants"), [("darwin", "arm64", ["metal"]), ("linux", "x86_64", ["cpu", "rocm-10.0"])]
+)
+def test_archives_of_other_systems_are_ignored(monkeypatch, system, machine, variants):
+    names = "macos-arm64 macos-x64 ubuntu-x64 ubuntu-arm64 ubuntu-rocm-10.0-x64 ubuntu-sycl-fp16-x64 android-arm64"
+    monkeypatch.setattr(sys, "platform", system)
+    monkeypatch.setattr(llama_releases.platform, "machine", lambda: machine)
+    assets = [llama_releases.Asset(f"{TOP}-bin-{name}.tar.gz", 1, "") for name in names.split()]
+    assert [package.variant for package in llama_releases.list_packages(assets)] == variants
+
+
+def make_member(name, kind=tarfile.REGTYPE, target=""):
+    member = tarfile.TarInfo(name)
+    member.type, member.linkname = kind, target
+    return member
+
+
+@pytest.fixture
+def fails(install):
+    """Install the CPU build, and return a function that asserts that Vulkan's then fails and changes nothing."""
+    install("--backend", "cpu")
+    working, builds = find_llama_server(), list_builds()
+
+    def assert_failure(code, cause):
+        result = install("--backend", "vulkan")
+        [error] = [line for line in result.err.splitlines() if line.startswith("error: ")]
+        assert (result.code, find_llama_server(), list_builds()) == (code, working, builds)
+        assert cause in error
+        assert "hint: " in result.err
+
+    return assert_failure
+
+
+def test_unsafe_entries_are_refused(fails, mirror, make_archive, tmp_path):
+    for member in (
+        make_member(f"{TOP}/../../../escaped"),
+        make_member(str(tmp_path / "escaped")),
+        make_member(f"{TOP}/link", tarfile.SYMTYPE, ".."),
+        make_member(f"{TOP}/link", tarfile.SYMTYPE, str(tmp_path)),
+        make_member(f"{TOP}/link", tarfile.LNKTYPE, "../escaped"),
+        make_member(f"{TOP}/pipe", tarfile.FIFOTYPE),
+    ):
+        mirror.publish({name_archive("vulkan"): make_archive("vulkan", member)})
+        fails(ExitCode.BAD_DATA, f"its entry {member.name!a} could escape")
+    assert not [*tmp_path.rglob("escaped"), *find_paths().home.rglob("escaped")]
+
+
+def test_bad_downloads_are_refused(fails, mirror):
+    path, metadata = f"/{PINNED_RELEASE}/{name_archive('vulkan')}", f"/{PINNED_RELEASE}/release.json"
+    content = mirror.files[path]
+    for served, code, cause in (
+        (content[:-1] + b"x", ExitCode.BAD_DATA, "is damaged: its SHA-256"),
+        (content + b"x", ExitCode.BAD_DATA, "is damaged: its SHA-256"),
+        (content[:100], ExitCode.UNAVAILABLE, "the file ends at 100 of"),
+    ):
+        mirror.files[path] = served
+        fails(code, cause)
+    mirror.files[metadata] = mirror.files[metadata].replace(b"sha256:", b"md5:")
+    fails(ExitCode.BAD_DATA, "gives no SHA-256")
+    mirror.files[metadata] = b"<html>"
+    fails(ExitCode.BAD_DATA, "invalid release metadata")
+    mirror.publish({name_archive("vulkan"): content[:-5]})
+    fails(ExitCode.BAD_DATA, "is damaged")
+
+
+def test_redirect_must_stay_secure(fails, mirror, monkeypatch):
+    monkeypatch.setattr(llama_releases, "_LOOPBACK_HOSTS", ("127.0.0.1",))
+    mirror.redirects[f"/{PINNED_RELEASE}/release.json"] = mirror.url.replace("127.0.0.1", "localhost")
+    fails(ExitCode.FAILED, "redirected to localhost without HTTPS")
+
+
+def test_download_follows_a_redirect_and_resumes(install, mirror):
+    path = f"/{PINNED_RELEASE}/{name_archive('cpu')}"
+    mirror.files["/storage.gz"], mirror.redirects[path], mirror.max_bytes = mirror.files[path], "/storage.gz", 200
+    assert install("--backend", "cpu").code == 0
+    assert mirror.requests.count("/storage.gz") > 1
+
+
+def test_unfit_builds_are_refused(fails, mirror, make_archive, wrong_devices):
+    for variant, files, cause in (
+        ("vulkan", {"llama-server": "#!/bin/sh\necho 'no libgomp.so.1' >&2; exit 127"}, "no libgomp.so.1"),
+        ("cpu", {"libggml-vulkan.so": ""}, "libggml-vulkan.so does not load: libggml-vulkan.so: file too short"),
+        ("cpu", {}, "it finds no GPU"),
+    ):
+        mirror.publish({name_archive("vulkan"): make_archive(variant, files=files)})
+        fails(ExitCode.FAILED, cause)
+    mirror.publish(mirror.archives)
+    wrong_devices.add("Vulkan0")
+    fails(ExitCode.FAILED, "the self-test failed on vulkan0")
+
+
+def test_archive_on_disk(exo, mirror, tmp_path):
+    for name, content in mirror.archives.items():
+        (tmp_path / name).write_bytes(content)
+    command = "engine", "install", "--archive", str(tmp_path / name_archive(CUDA))
+    assert "warning: no release.json to verify" in exo(*command).err
+    assert find_llama_server().with_name("libcudart.so.12").is_file()
+    (tmp_path / "release.json").write_bytes(describe_release(mirror.archives))
+    assert "warning" not in exo(*command).err
+    (tmp_path / name_archive(CUDA)).write_bytes(b"other")
+    assert exo(*command).code == ExitCode.BAD_DATA
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "message"),
+    [
+        (("--release", "../b1"), ExitCode.USAGE, "not a build tag"),
+        (("--release", "b1"), ExitCode.NOT_FOUND, "b1/release.json does not exist"),
+        (("--backend", "metal"), ExitCode.NOT_FOUND, "it has: cpu, vulkan, cuda-12.8, cuda-13.5"),
+        (("--mirror", "ftp://127.0.0.1"), ExitCode.USAGE, "expected an https URL"),
+        (("--archive", "missing.tar.gz"), ExitCode.NOT_FOUND, "does not exist"),
+        (("--archive", __file__), ExitCode.USAGE, "is not the name of a llama.cpp release archive"),
+        (("--archive", __file__, "--backend", "cpu"), ExitCode.USAGE, "conflicts"),
+    ],
+)
+def test_bad_options(install, options, code, message):
+    result = install(*options)
+    assert (result.code, message in result.err) == (code, True), result.err
+
+
+def test_running_node_keeps_its_build(exo, install, node):
+    install("--backend", "cpu")
+    first = find_llama_server()
+    node()
+    install("--backend", "vulkan")
+    assert "hint: exo node restart" in install().err
+    assert exo("engine", "uninstall").code == ExitCode.CONFLICT
+    assert first.is_file()
+
+
+def test_configured_program_still_wins(install, monkeypatch):
+    monkeypatch.setenv("EXO_LLAMA_SERVER", "wheel")
+    assert "exo node restart --llama-server auto" in install().err
+    assert find_llama_server() is None
+
+
+def test_one_installation_at_a_time(install):
+    with InstalledBuilds(find_paths()):
+        assert install().code == ExitCode.CONFLICT
