@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from posixpath import dirname
 from typing import TYPE_CHECKING
 
-from exo_cli.engine.core.models.hub_names import gguf_variants, is_projector_file, split_gguf_name
+from exo_cli.engine.core.models.hub_names import exclude_draft_heads, gguf_variants, is_projector_file, split_gguf_name
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.cards import ModelCard
@@ -40,7 +40,8 @@ def select_projector(
     candidates = [path for path in paths if is_projector_file(path) and _is_beside_or_above(path, model)]
     if not candidates or model in candidates or (model_header := read_header(model)) is None:
         return None
-    is_only_model = all(_parse_model_name(path) == name for path in gguf_variants(paths).values())
+    variants = gguf_variants(paths)
+    is_only_model = all(_parse_model_name(variants[each]) == name for each in exclude_draft_heads(variants))
     fallback = None
     for path in sorted(candidates, key=rank):
         if (header := read_header(path)) is None or not projects_into(header, model_header):

@@ -4,7 +4,7 @@ The CLI and the download subprocess import this module, so keep its imports ligh
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 _HUB_URL = re.compile(
@@ -14,6 +14,7 @@ _HUB_URL = re.compile(
 _GGUF_SUFFIX = re.compile(r"(?:-[0-9]{5}-of-[0-9]{5})?\.gguf$")
 _QUANTIZATION = re.compile(r"(?:^|[-._])((?:UD-)?(?:[IT]?Q[0-9]|B?F16|FP16|F32|MXFP4)[A-Z0-9_]*)$")
 _COMPANION_FILE = re.compile(r"MMPROJ|^IMATRIX|\.IMATRIX$")
+_DRAFT_HEAD = re.compile(r"(?:^|[-._])(?:MTP|EAGLE3|DFLASH|DSPARK)-")
 _DEFAULT_TAGS = ("Q4_K_M", "Q4_0", "Q8_0")
 
 
@@ -61,25 +62,36 @@ def gguf_variants(paths: Iterable[str]) -> dict[str, str]:
     return variants
 
 
+def exclude_draft_heads(variants: Collection[str]) -> list[str]:
+    """Return the variants that are least likely to be draft heads, which are all of them in a repository of heads.
+
+    A head's name usually starts with its kind. Within a name, the kind may also mark a model that includes a head.
+    """
+    unprefixed = [variant for variant in variants if not _DRAFT_HEAD.match(variant)]
+    return [variant for variant in variants if not _DRAFT_HEAD.search(variant)] or unprefixed or list(variants)
+
+
 def match_gguf_tag(variants: list[str], tag: str, repository: str) -> list[str]:
     """Return the variants that match `tag` best: by name, else by quantization, else by whole words of the name.
 
-    An empty tag selects the first default quantization that exists, else all variants.
+    An empty tag selects the first default quantization that exists, else all models. A draft head needs its name.
     """
+    models = exclude_draft_heads(variants)
     if not tag:
-        defaults = (match_gguf_tag(variants, default, repository) for default in _DEFAULT_TAGS)
-        return next(filter(None, defaults), variants)
+        defaults = (match_gguf_tag(models, default, repository) for default in _DEFAULT_TAGS)
+        return next(filter(None, defaults), models)
     return (
         [variant for variant in variants if tag in {variant, _strip_model_name(variant, repository)}]
-        or [variant for variant in variants if _quantization(variant) == tag]
-        or [variant for variant in variants if re.search(rf"[-._]{re.escape(tag)}(?:[-.]|$)", variant)]
+        or [variant for variant in models if _quantization(variant) == tag]
+        or [variant for variant in models if re.search(rf"[-._]{re.escape(tag)}(?:[-.]|$)", variant)]
     )
 
 
 def gguf_tags(variants: list[str]) -> list[str]:
-    """Return a tag that selects each variant: its quantization if that is unique, else its name."""
-    tags = [_quantization(variant) for variant in variants]
-    return [tag if tags.count(tag) == 1 else variant for tag, variant in zip(tags, variants, strict=True)]
+    """Return a tag that selects each variant: a model's quantization if that is unique, else its name."""
+    tags = {variant: _quantization(variant) for variant in exclude_draft_heads(variants)}
+    unique = {variant: tag for variant, tag in tags.items() if [*tags.values()].count(tag) == 1}
+    return [unique.get(variant, variant) for variant in variants]
 
 
 def is_projector_file(path: str) -> bool:

@@ -5,7 +5,13 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import PERMANENT, BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
-from exo_cli.engine.core.models.hub_names import gguf_tags, gguf_variants, match_gguf_tag, parse_hub_name
+from exo_cli.engine.core.models.hub_names import (
+    exclude_draft_heads,
+    gguf_tags,
+    gguf_variants,
+    match_gguf_tag,
+    parse_hub_name,
+)
 from exo_cli.engine.store.files import gguf_parts
 from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from exo_cli.engine.store.hub.retry import TransientError
@@ -23,7 +29,7 @@ def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
         raise NotFoundError(f"{parsed.repository} has no GGUF files", hint, details=PERMANENT)
     matches = match_gguf_tag(list(variants), parsed.tag, parsed.repository)
     if len(matches) != 1:
-        tags = gguf_tags(matches or list(variants))
+        tags = gguf_tags(matches or list(dict.fromkeys([*exclude_draft_heads(variants), *variants])))
         problem = "several matching GGUF models" if matches else f"no {parsed.tag} file"
         raise (UsageError if matches else NotFoundError)(
             f"{parsed.repository} has {problem} (available: {', '.join(tags)})",

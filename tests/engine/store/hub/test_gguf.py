@@ -52,6 +52,21 @@ def test_tag_selects_files(tag, paths):
     assert select_gguf_paths(f"org/other{tag}", PATHS) == paths
 
 
+@pytest.mark.parametrize("head", ["eagle3-m-Q8_0", "MTP/mtp-m-Q4_0", "m-dflash-Q4_K_M"])
+@pytest.mark.parametrize("model", ["m-MXFP4.gguf", "m-Q8_0.gguf"])
+def test_draft_head_is_selected_only_by_its_name(head, model):
+    paths = [model, f"{head}.gguf"]
+    assert select_gguf_paths("org/m", paths) == [model]
+    assert select_gguf_paths(f"org/m:{head.rpartition('/')[2].upper()}", paths) == paths[1:]
+    assert select_gguf_paths("org/m", paths[1:]) == paths[1:]
+    with pytest.raises(NotFoundError, match=f"available: {model[2:-5]}, ."):
+        select_gguf_paths("org/m:Q4_0", paths)
+
+
+def test_model_that_includes_a_head_is_no_head():
+    assert select_gguf_paths("org/m", ["m-MTP-Q8_0.gguf", "mtp-m-Q4_0.gguf"]) == ["m-MTP-Q8_0.gguf"]
+
+
 @pytest.mark.parametrize("path", SINGLE)
 def test_file_url_selects_that_file(path):
     assert select_gguf_paths(normalize_hub_name(f"hf.co/org/m-GGUF/blob/main/{path}"), PATHS) == [path]
