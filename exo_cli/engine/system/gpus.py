@@ -10,7 +10,7 @@ from exo_cli.engine.core.devices import Backend
 from exo_cli.engine.system.host import read_text
 from exo_cli.engine.system.node_options import emulates_gpu
 from exo_cli.engine.system.nvidia import list_nvidia_cards, list_visible_uuids
-from exo_cli.engine.system.resources import ROOT
+from exo_cli.engine.system.resources import ROOT, host_memory_bytes
 
 _PCI_DEVICES = "sys/bus/pci/devices"
 _VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
@@ -98,10 +98,9 @@ def _scan_pci_bus(root: Path) -> Iterator[Gpu]:
         vram_bytes, gtt_bytes = (_read_size(folder / f"mem_info_{kind}_total") for kind in ("vram", "gtt"))
         # Only AMD's APUs have a northbridge voltage. RAM that the firmware reserves for one is not the host's.
         is_apu = any(read_text(label) == "vddnb" for label in folder.glob("hwmon/*/in1_label"))
-        shares_ram = (is_apu and vram_bytes < gtt_bytes) or (vendor, folder.name) == (
-            "Intel",
-            _INTEL_INTEGRATED_ADDRESS,
-        )
+        # The GTT limit may be set above the RAM that is left. Then the reserved part can still be the larger one.
+        uses_gtt = is_apu and vram_bytes < min(gtt_bytes, host_memory_bytes(root)[0])
+        shares_ram = uses_gtt or (vendor, folder.name) == ("Intel", _INTEL_INTEGRATED_ADDRESS)
         render_nodes = [root / "dev/dri" / node.name for node in folder.glob("drm/renderD*")]
         is_passed_through = (folder / "driver").resolve().name == "vfio-pci"
         yield Gpu(

@@ -19,7 +19,7 @@ _CGROUP_MEMORY_FILES = (
 
 def memory_bytes(root: Path = ROOT) -> tuple[int, int]:
     """Return (total, available) memory of the host, capped by the tightest cgroup limit."""
-    total, available = _host_memory_bytes(root)
+    total, available = host_memory_bytes(root)
     for limit, used in _cgroup_memory_limits(root):
         total = min(total, limit)
         available = min(available, max(0, limit - used))
@@ -31,7 +31,7 @@ def memory_cgroup_id(root: Path = ROOT) -> int | None:
 
     Unlike its path, the inode is the same inside and outside a container. Of equal limits, the outermost counts.
     """
-    tightest, inode = _host_memory_bytes(root)[0] - 1, None
+    tightest, inode = host_memory_bytes(root)[0] - 1, None
     for directory in cgroup_dirs(root, "memory"):
         for limit_name, _, _ in _CGROUP_MEMORY_FILES:
             if (limit := read_int(directory / limit_name)) is not None and limit <= tightest:
@@ -64,7 +64,8 @@ def is_cpu_throttled(root: Path = ROOT) -> bool:
     return any(0 < quota < 1 for quota in _cgroup_cpu_quotas(root))
 
 
-def _host_memory_bytes(root: Path) -> tuple[int, int]:
+def host_memory_bytes(root: Path) -> tuple[int, int]:
+    """Return the total and available RAM, whatever a cgroup allows."""
     meminfo = read_stat_file(root / "proc/meminfo")
     if "MemTotal:" in meminfo and "MemAvailable:" in meminfo:
         return meminfo["MemTotal:"] << 10, meminfo["MemAvailable:"] << 10

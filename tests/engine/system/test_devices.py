@@ -267,6 +267,14 @@ def test_unified_memory_shares_ram_unless_the_firmware_reserved_it(pc):
     assert [(d.shares_ram, d.memory_bytes // GIB) for d in devices] == [(True, 64), (False, 96)]
 
 
+@pytest.mark.parametrize(("reserved_gib", "expected"), [(96, (False, 96)), (1, (True, 64))])
+def test_raised_gtt_limit_does_not_hide_reserved_memory(pc, reserved_gib, expected):
+    pc.write({"proc/meminfo": f"MemTotal: {(127 - reserved_gib) << 20} kB\nMemAvailable: 1 kB"})
+    pc.add_amd(0xC5, reserved_gib * GIB, gtt_bytes=120 * GIB, is_apu=True)
+    [device] = read_devices(start_monitor(pc)).values()
+    assert (device.shares_ram, device.memory_bytes // GIB) == expected
+
+
 def test_runner_vram_is_separated_from_that_of_other_processes(two_cards):
     monitor, runner = start_monitor(two_cards), RunnerProcess(os.getpid(), {"nvidia1": 15 * GIB})
     two_cards.set_nvidia(0x0A, RTX_4090, 24564, 7000)
