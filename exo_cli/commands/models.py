@@ -374,7 +374,7 @@ def search(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Search the built-in catalog and the MLX models on Hugging Face.
+    """Search the built-in catalog and the MLX and GGUF models on Hugging Face.
 
     Without keywords, lists the whole catalog. Pass any result to exo place or exo models pull.
     """

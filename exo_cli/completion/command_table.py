@@ -842,7 +842,7 @@ TABLE: "dict[str, Any]" = {
      'arguments': [('catalog', True)],
     },
     'search': {
-     'help': 'Search the built-in catalog and the MLX models on Hugging Face',
+     'help': 'Search the built-in catalog and the MLX and GGUF models on Hugging Face',
      'commands': {},
      'options': {
       '--output': ('Output format: table, plain, wide, json, jsonl, name or value=PATH', ('table', 'plain', 'wide', 'json', 'jsonl', 'name', 'value=')),

@@ -56,7 +56,7 @@ class HubSource:
         return card, headers
 
     async def search(self, query: str) -> list[Mapping[str, object]]:
-        """Search the hub for MLX models. Each result has `repository`, `bytes`, `bits`, `downloads` and `gated`.
+        """Search the hub for MLX and GGUF models. Each has `repository`, `bytes`, `bits`, `downloads` and `gated`.
 
         Raises:
             ExoError: the node is offline or the request failed.

@@ -196,18 +196,21 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
 
 
 def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
-    """Search the hub for MLX models by name, most downloaded first."""
+    """Search the hub by name for MLX models and then for GGUF files, each with the most downloaded first."""
     search_terms = re.sub(r"[^\w.-]+", " ", query).strip()
 
     def search(api: "HfApi") -> list[dict[str, object]]:
-        hits = api.list_models(
-            filter="mlx",
-            search=search_terms,
-            sort="downloads",
-            limit=_MAX_SEARCH_RESULTS,
-            expand=["downloads", "gated", "safetensors", "config"],
-        )
-        return [_summarize_hit(hit) for hit in hits]
+        summaries = dict[str, dict[str, object]]()
+        for library in ("mlx", "gguf"):
+            hits = api.list_models(
+                filter=library,
+                search=search_terms,
+                sort="downloads",
+                limit=_MAX_SEARCH_RESULTS,
+                expand=["downloads", "gated", "safetensors", "config"],
+            )
+            summaries |= {hit.id: _summarize_hit(hit) for hit in hits}
+        return list(summaries.values())
 
     try:
         return {"models": hub.call_api("the hub", search)}

@@ -582,6 +582,7 @@ def test_search_sanitizes_query_and_validates_response():
             {"repository": "org/b", "bytes": None, "bits": None, "downloads": None, "gated": False},
         ]
         assert "filter=mlx&search=qwen3+8b+limit+9+2e&sort" in hub.requests[0].path
+        assert "filter=gguf&search=qwen3+8b+limit+9+2e&sort" in hub.requests[1].path
         for malformed in (None, {"error": "no"}, [{"name": "a"}], ["a"]):
             hub.search_results = malformed
             with pytest.raises(errors.BadDataError, match="does not support search"):
