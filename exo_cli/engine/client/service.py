@@ -57,15 +57,23 @@ _INHERITED_ENV_VARS = (
     "CUDA_PATH",
     "CUDA_VISIBLE_DEVICES",
     "CUDA_DEVICE_ORDER",
-    "GGML_VK_VISIBLE_DEVICES",
     "HIP_VISIBLE_DEVICES",
-    "HSA_OVERRIDE_GFX_VERSION",
     "ONEAPI_DEVICE_SELECTOR",
     "ROCR_VISIBLE_DEVICES",
     "VK_DRIVER_FILES",
     "VK_ICD_FILENAMES",
+    "VK_ADD_DRIVER_FILES",
+    "AMD_VULKAN_ICD",
+    "RADV_PERFTEST",
+    "HIP_PATH",
+    "ROCM_PATH",
+    "OCL_ICD_FILENAMES",
+    "ZES_ENABLE_SYSMAN",
+    "LD_LIBRARY_PATH",
+    "DYLD_LIBRARY_PATH",
     "MLX_METAL_FAST_SYNCH",
 )
+_INHERITED_ENV_PREFIXES = ("GGML_", "HSA_", "ROCBLAS_", "SYCL_", "UR_L0_")
 SYSTEM_LIBRARY = Path("/Library")
 
 
@@ -92,7 +100,8 @@ def build_service_spec(paths: Paths, options: Sequence[str], environment: Mappin
 
     name = "exo" if paths.home is None else derive_id("exo", str(paths.home))
     withheld = withheld_variables(environment)
-    inherited = {key: environment[key] for key in _INHERITED_ENV_VARS if environment.get(key) and key not in withheld}
+    names = (*_INHERITED_ENV_VARS, *sorted(key for key in environment if key.startswith(_INHERITED_ENV_PREFIXES)))
+    inherited = {key: environment[key] for key in names if environment.get(key) and key not in withheld}
     return ServiceSpec(name, (*NODE_ARGV, *options), inherited, paths.output())
 
 
