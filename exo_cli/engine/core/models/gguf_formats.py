@@ -19,7 +19,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, TensorType
 
 MAX_GROWTH = 1.2
-UNDECODABLE_TYPES = frozenset({"Q8_1", "Q8_K", "Q1_0", "Q2_0", "I8", "I16", "I32", "I64", "F64"})
+UNDECODABLE_TYPES = frozenset({"Q8_1", "Q8_K", "Q1_0", "Q2_0", "F8_E4M3", "I8", "I16", "I32", "I64", "F64"})
 NATIVE_TYPES = frozenset(
     {"Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0", "Q2_K", "Q3_K", "Q4_K", "Q5_K", "Q6_K", "IQ4_NL", "IQ4_XS", "MXFP4"}
 )

@@ -81,6 +81,7 @@ TENSOR_TYPES = {
     40: TensorType("NVFP4", 4, 64, 36),
     41: TensorType("Q1_0", 1, 128, 18),
     42: TensorType("Q2_0", 2, 64, 18),
+    43: TensorType("F8_E4M3", 8, 1, 1),
 }
 
 
