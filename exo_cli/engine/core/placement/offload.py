@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device, DeviceReservation, OffloadPlan
+from exo_cli.engine.core.models.families import find_family
 from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.gguf_drafts import (
     count_draft_tokens,
@@ -181,6 +182,10 @@ class _Planner:
         # The tokens of an image may attend to each other, so they must fit in one batch.
         is_large = on_gpu or self._card.projector_bytes or (self._stage and self._stage.group_has_gpu)
         batch_tokens = self._settings.gpu_batch_tokens if is_large else CPU_BATCH_TOKENS
+        count_image_tokens = find_family(self._card.family).count_image_batch_tokens
+        # llama.cpp scales an image down to the batch, which is better than losing a layer, a cache or a second slot.
+        if self._card.projector_bytes and count_image_tokens and self._settings.n_slots > 2:
+            batch_tokens = max(batch_tokens, count_image_tokens(self._card.hidden_size))
         if (layout := card.gguf_layout) and layout.pooling and not (layout.pooling == "last" and layout.has_cache):
             batch_tokens = self._context_tokens  # An input must fit in one batch.
         cache_tokens = self._settings.n_contexts * self._context_tokens

@@ -3,11 +3,12 @@
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError, Rejection
-from exo_cli.engine.core.placement import explain_plan, plan_placement
+from exo_cli.engine.core.placement import choose_plan, explain_plan, plan_placement
 from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
 from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.instances import plan_with_evictions
+from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import make_state
 from tests.support.machines import (
     GIB,
@@ -53,6 +54,15 @@ def test_model_gets_the_context_of_an_agent_within_every_pool(machine, name):
     assert instance.context_tokens >= 32768
     assert bool(instance.shards[0].devices) == (machine != "cpu")
     assert not find_overcommitments(state_of(machine), instance)
+
+
+@pytest.mark.parametrize(
+    ("machine", "name", "batch_tokens"),
+    [("unified", "gemma4-31b", 1120), ("unified", "gemma4-e4b", 512), ("12+64", "gemma4-31b", 512)],
+)
+def test_batch_holds_a_whole_image_if_there_is_room(machine, name, batch_tokens):
+    command = PlaceInstance(model_card=load_catalog()[name].gguf_card, engine="llamacpp", context_tokens=8192)
+    assert choose_plan(state_of(machine), command).shards[0].offload.batch_tokens == batch_tokens
 
 
 def test_card_holds_all_dense_weights_and_as_many_experts_as_fit():

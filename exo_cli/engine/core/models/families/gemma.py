@@ -96,6 +96,11 @@ def _derive_gemma4(fields: Config) -> None:
         fields["num_global_key_value_heads"] = layer.get("num_key_value_heads")
 
 
+def _count_gemma4_image_tokens(hidden_size: int) -> int:
+    """In E2B and E4B, an image's tokens have causal attention, so they can span batches."""
+    return 0 if hidden_size in (1536, 2560) else 1120
+
+
 def _read_gemma4_heads(fields: Fields, shape: HeadShape, is_sliding: bool) -> HeadShape:
     if is_sliding:
         return shape
@@ -171,6 +176,7 @@ FAMILIES = (
             has_mlp_beside_experts=True,
             read_head_shape=_read_gemma4_heads,
         ),
+        count_image_batch_tokens=_count_gemma4_image_tokens,
         ollama=OllamaVariant(
             ("gemma4",), "unsloth/gemma-4-E4B-it-GGUF", values={"tokenizer.ggml.model": SENTENCEPIECE}
         ),

@@ -219,6 +219,7 @@ class Family:
         overflows_float16: Whether activations exceed the range of float16.
         unshrunken_keys: Sizes that select the kind of a layer, and that the split check must therefore keep.
         gguf: The GGUF files that hold this family.
+        count_image_batch_tokens: By the hidden size: the batch that llama.cpp needs for an image at full resolution.
         tool_formats: By name, the formats that the family introduced. A model's chat template selects the format,
             because a fine-tune may use any.
         embeddings: By `model_type`.
@@ -239,6 +240,7 @@ class Family:
     layout: CacheLayout = field(default_factory=CacheLayout)
     unshrunken_keys: tuple[str, ...] = ()
     gguf: tuple[GgufArchitecture, ...] = ()
+    count_image_batch_tokens: Callable[[int], int] | None = None
     ollama: OllamaVariant | None = None
     tool_formats: Mapping[str, ToolSyntax] = field(default_factory=dict)
     embeddings: Mapping[str, EmbeddingModel] = field(default_factory=dict)
