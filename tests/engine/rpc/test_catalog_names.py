@@ -111,6 +111,11 @@ def test_estimate_is_close_to_the_plan_from_a_header(name):
     assert 0.95 < estimated / real < 1.15
 
 
+@pytest.mark.parametrize(("name", "file_gb"), [("nemotron3-nano", 22.8), ("qwen3.5-2b", 1.28), ("gemma4-e2b", 3.11)])
+def test_estimate_is_close_to_the_published_size(name, file_gb):
+    assert load_catalog()[name].gguf_card.storage_bytes / 1e9 == pytest.approx(file_gb, rel=0.06)
+
+
 def make_node(tmp_path, machine):
     store, state = make_store(tmp_path), state_of(machine)
     return SimpleNamespace(node_id=machine, state=state, store=store, engine_name=lambda name: name or "auto")

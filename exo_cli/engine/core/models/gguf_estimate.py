@@ -6,6 +6,9 @@ from exo_cli.engine.core.models.layout import GgufLayer, GgufLayout, LayerSpec
 
 _K_QUANT_GROWTH = 1.1
 """Q4_K_M and its relatives take about 4.9 bits per weight, and MLX's 4-bit format 4.5. Other types have MLX's size."""
+_K_BLOCK_SIZE, _FALLBACK_GROWTH = 256, 1.28
+"""Rows that are not whole blocks fall back to Q5_0 and Q8_0."""
+_MLX_BITS, _Q6_K_BITS, _Q8_0_BITS = 4.5, 6.5625, 8.5
 _MATRICES_PER_MLP = 3
 
 
@@ -17,11 +20,18 @@ def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float) -
         routed_fraction: The fraction of a layer's experts that a token uses.
     """
     assert card.layout is not None, "every card of a language model has a layout"
-    growth = _K_QUANT_GROWTH if "_K" in parse_hub_name(model_id).tag else 1
+    is_k_quant, has_whole_blocks = "_K" in parse_hub_name(model_id).tag, card.hidden_size % _K_BLOCK_SIZE == 0
+    growth = 1.0
+    if is_k_quant:
+        growth = _K_QUANT_GROWTH if has_whole_blocks else _FALLBACK_GROWTH
     specs = tuple(_convert_layer(spec, growth, routed_fraction) for spec in card.layout.specs)
     storage_bytes = int(card.storage_bytes * growth)
+    n_embedding_weights = card.vocab_size * card.hidden_size
+    is_tied = 8 * card.embedding_bytes < 2 * n_embedding_weights * (card.bits or 16)
+    if is_tied and is_k_quant:  # The embeddings, which are much of a small model, get an output head's precision.
+        head_bits = _Q6_K_BITS if has_whole_blocks else _Q8_0_BITS
+        storage_bytes += int(n_embedding_weights * (head_bits - _MLX_BITS * growth) / 8)
     outer_bytes = storage_bytes - sum(specs[i].dense_bytes + specs[i].expert_bytes for i in card.layout.pattern)
-    is_tied = 8 * card.embedding_bytes < 2 * card.vocab_size * card.hidden_size * (card.bits or 16)
     table_bytes = outer_bytes if is_tied else outer_bytes // 2
     layout = GgufLayout(
         specs=specs,
