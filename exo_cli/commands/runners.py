@@ -12,6 +12,7 @@ from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import replay, views
 from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
+from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.runner_summary import summarize_runners
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
@@ -59,6 +60,10 @@ def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None
     if watching:
         watch_resource(host, views.RUNNER, "runners", reconnect_seconds)
     reply = host.call(rpc.runners())
+    if host.format in TABLE_FORMATS and not host.fields:
+        for item in reply["items"]:  # Also through a pipe, where other tables keep the IDs.
+            item["node_id"] = item.get("node_id") and host.console.names.substitute(item["node_id"] or "")
+            item["error"] = item.get("error") and host.console.names.substitute(item["error"] or "")
     host.show_list(views.RUNNER, reply, "no runners")
     if host.format not in MACHINE_FORMATS:
         _print_fallbacks(host, [fallback for item in reply["items"] for fallback in item.get("fallbacks", ())])

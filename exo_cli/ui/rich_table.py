@@ -18,7 +18,7 @@ _EMPTY = frozenset({"", "-"})
 _STATUSES_BY_COLOR = {
     "green": ("ok", "ready", "alive", "complete", "RunnerReady", "RunnerRunning"),
     "yellow": ("warning", "pending", "suspect", "partial", "unsupported", "(pending)", "(paused)", "(restarting)"),
-    "red": ("failed", "(failed)", "(missing)", "(untracked)", "RunnerFailed"),
+    "red": ("failed", "(failed)", "(missing)", "(no-files)", "(untracked)", "RunnerFailed"),
 }
 _STATUS_COLORS = {status: color for color, statuses in _STATUSES_BY_COLOR.items() for status in statuses}
 

@@ -225,6 +225,8 @@ def format_runner_status(item: rpc.Runner) -> str:
         if item.get("given_up"):
             return "(given up)"
         return "(restarting)" if item.get("failures") else "(starting)"
+    if item["status"] == "RunnerIdle" and item.get("cause"):
+        return "(no-files)"
     return format_cell(item["status"])
 
 

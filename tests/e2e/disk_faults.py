@@ -14,11 +14,11 @@ def _run(*argv: object) -> None:
 
 
 @contextmanager
-def mount_small_disk(directory: Path) -> Iterator[None]:
+def mount_small_disk(directory: Path, size_bytes: int = DISK_BYTES) -> Iterator[None]:
     """Mount an empty file system over a directory. Processes that start later in a namespace see it too."""
     image = directory.with_name(f"{directory.name}.img")
     with image.open("wb") as file:
-        file.truncate(DISK_BYTES)
+        file.truncate(size_bytes)
     _run("mkfs.ext4", "-q", "-m", 0, "-b", 4096, image)
     _run("mount", "-o", "loop", image, directory)
     try:
@@ -26,6 +26,16 @@ def mount_small_disk(directory: Path) -> Iterator[None]:
     finally:
         _run("umount", "--lazy", directory)
         image.unlink()
+
+
+@contextmanager
+def unmount_disk(mount_point: Path) -> Iterator[None]:
+    """Unplug a disk of `mount_small_disk`, and plug it in again."""
+    _run("umount", "--lazy", mount_point)
+    try:
+        yield
+    finally:
+        _run("mount", "-o", "loop", mount_point.with_name(f"{mount_point.name}.img"), mount_point)
 
 
 @contextmanager

@@ -1,6 +1,8 @@
 """The causes of a runner's failure, as its node reads them from the system (`runner/postmortem.py`)."""
 
+import re
 from enum import StrEnum
+from typing import NamedTuple
 
 
 class FailureCause(StrEnum):
@@ -31,3 +33,33 @@ class FailureCause(StrEnum):
     STALL = "stall"
     HEALTH_CHECK = "health_check"
     ENGINE_ERROR = "engine_error"
+
+
+_SHORTAGES = {
+    FailureCause.DEVICE_MEMORY: re.compile(
+        r"OutOfDeviceMemory|(?:cuda|hip)Malloc|(?:CUDA|ROCm|HIP) error: out of memory|\[metal::malloc\]"
+        r"|Insufficient Memory|(?:unable|failed) to allocate (?:CUDA|ROCm|Vulkan|MTL|Metal|SYCL)\d* "
+    ),
+    FailureCause.HOST_MEMORY: re.compile(
+        r"(?i)malloc\]|out of memory|MemoryError|OutOfHostMemory|bad_alloc|(?:cannot|unable to|failed to) allocate"
+    ),
+    FailureCause.DISK_FULL: re.compile(r"No space left on device|Dis[ck] quota exceeded"),
+    FailureCause.RESOURCE_LIMIT: re.compile(
+        r"Too many open files|Resource temporarily unavailable|can't start new thread|[Tt]hread creation failed"
+    ),
+}
+
+
+class Shortage(NamedTuple):
+    """An exhausted resource, and the words of the error that show it."""
+
+    cause: FailureCause
+    evidence: str
+
+
+def find_shortage(message: str) -> Shortage | None:
+    """Return the shortage that an error reports, if any. Native libraries report one only as text."""
+    for cause, pattern in _SHORTAGES.items():
+        if match := pattern.search(message):
+            return Shortage(cause, match[0])
+    return None

@@ -23,7 +23,7 @@ in `block hard`. A script has one directive per line; blank lines and lines star
 
     seats N             set the maximum number of concurrent requests (default 1)
     record FILE         append each chat request to FILE as a line of JSON, prompt included
-    on PHASE DIRECTIVE  run DIRECTIVE during connect, load, warmup, follow or stop
+    on PHASE DIRECTIVE  run DIRECTIVE during connect, load, warmup, follow, check (of health) or stop
 
     request N:          start a section for the process's Nth request (from 1)
     turn N:             start a section for requests that offer tools and hold N - 1 tool results
@@ -98,7 +98,7 @@ def rendezvous(ring: Sequence[str], rank: int) -> None:
                 raise EngineError("timed out waiting for all ranks to connect", "no_group") from None
 
 
-PHASES = ("connect", "load", "warmup", "follow", "stop")
+PHASES = ("connect", "load", "warmup", "follow", "check", "stop")
 FINISH_REASONS = ("stop", "length")
 
 
@@ -319,6 +319,10 @@ class ScriptedEngine:
 
     def warmup(self, cancelled: Cancelled) -> None:
         self._run_phase("warmup", cancelled)
+
+    def check_health(self, cancelled: Cancelled) -> None:
+        with suppress(OperationCancelledError):
+            self._run_phase("check", cancelled)
 
     def skip(self) -> None:
         """Do nothing: scripted ranks do not wait for rank 0."""

@@ -34,7 +34,7 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 from exo_cli.engine.system.files import atomic_write
 from exo_cli.engine.system.node_options import MAX_MEMORY_ENV, TRUST_LOCAL_USERS_ENV, NodeOptions, parse_device_option
-from exo_cli.engine.system.paths import Paths
+from exo_cli.engine.system.paths import SOCKETS_VARIABLE, Paths
 from exo_cli.engine.system.resources import usable_cpu_count
 from exo_cli.engine.system.runner_processes import HOME_ID_ENV, read_home_id
 
@@ -231,11 +231,12 @@ def persist_vote(paths: Paths, vote: Vote) -> None:
 
 
 def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
-    """Return the variables to add to a runner's environment. Setting up OpenBLAS may block."""
+    """Return the variables to add to a runner's environment. Setting up OpenBLAS in the cache may block."""
     is_capped = options.max_memory_bytes or any(cap for _, cap in parse_device_option(options.devices))
     return {
         **blas_environment(paths.blas, usable_cpu_count()),
         "EXO_RUNNER_CACHE": str(paths.converted),
+        SOCKETS_VARIABLE: str(paths.runner_sockets),
         **paths.kernel_cache_environment(),
         MAX_MEMORY_ENV: "1" if is_capped else "",
         TRUST_LOCAL_USERS_ENV: "1" if options.trust_local_users else "",

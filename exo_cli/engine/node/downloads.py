@@ -156,9 +156,10 @@ class DownloadManager:
             return path
         except ExoError as error:
             permanent = error.details.get("permanent") is True
-            # A permanent failure needs user action, and users see only this message, so append the hint.
-            message = error.message + (f" ({format_hint_inline(error.hints[0])})" if permanent and error.hints else "")
             evidence = {key: error.details[key] for key in ("cause", "path") if key in error.details}
+            message = error.message
+            if permanent and error.hints and not evidence:  # Someone has to act, and only a cause implies its remedy.
+                message += f" ({format_hint_inline(error.hints[0])})"
             if error.code == "no_space":
                 shortfall = error.details.get("missing_bytes")
                 is_known = isinstance(shortfall, int)

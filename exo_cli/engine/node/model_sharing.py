@@ -12,6 +12,7 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import BadDataError, ExoError
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import best_link
@@ -36,6 +37,7 @@ from exo_cli.engine.node.peer_download import (
     query_peers,
     read_peer_headers,
 )
+from exo_cli.engine.store.file_faults import FileFault
 from exo_cli.engine.store.hashing import hashing_error
 from exo_cli.engine.store.hub.client import monotonic_progress
 from exo_cli.engine.store.lookup import file_selection
@@ -183,6 +185,11 @@ class SharingStore(ModelStore):
             return await super().fetch(card, on_progress, layers)
         finally:
             del self._coordinators[key]
+
+    async def _find_fault(self, card: ModelCard) -> FileFault | None:
+        """Only the node that pinned a model is expected to have it at its path."""
+        fault = await super()._find_fault(card)
+        return None if fault and fault.cause is FailureCause.FILE_MISSING and card.origin != self._node_id else fault
 
     async def _explain_no_source(self, card: ModelCard) -> tuple[str, str, bool]:
         if card.own_code:

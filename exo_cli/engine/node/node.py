@@ -1,6 +1,7 @@
 """The node process: connects the pure core to the disk, network, runners and clients. It makes no decisions."""
 
 import platform
+import shutil
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
@@ -158,6 +159,7 @@ class Node:
         """Open the log and transport, serve until a stop is requested, then shut down in order."""
         self.output = stack.enter_context(closing(NodeLogFile(self.paths.output(solo=self.options.solo))))
         await kill_orphaned_runners(read_home_id(self.paths))
+        shutil.rmtree(self.paths.runner_sockets, ignore_errors=True)  # A power cut leaves them.
         directory = None if self.options.solo else self.paths.log
         log, state = open_log(directory, self.node_id, fsync=self.options.fsync)
         stack.callback(self._close_log, log)
@@ -180,7 +182,8 @@ class Node:
         log.close(build_log_footer(self.replica.state, log) if hasattr(self, "replica") else None)
 
     async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
-        environment = await trio.to_thread.run_sync(runner_environment, self.options, self.paths)
+        environment = partial(runner_environment, self.options, self.paths)
+        await trio.to_thread.run_sync(environment)  # The first runner should not wait for OpenBLAS.
         command = await trio.to_thread.run_sync(runner_command, self.options, self.paths)
         async with trio.open_nursery() as self._nursery:
             self.event_loop = EventLoop(

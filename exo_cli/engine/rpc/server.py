@@ -13,6 +13,7 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -32,12 +33,14 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.protocol.rpc.request import EventT, ParamsT, ResultT
 from exo_cli.engine.core.protocol.rpc.validation import validate_params
+from exo_cli.engine.system.paths import ensure_private_dir
 from exo_cli.engine.system.random_ids import random_id
 
 RpcMethod = Callable[[JsonObject, rpc.Emit[JsonObject]], Awaitable[JsonObject]]
 _STREAMING_METHODS = {each.name for each in vars(rpc).values() if isinstance(each, rpc.Method) and each.is_streaming}
 LINE_LIMIT_BYTES = limits.MAX_REQUEST_BYTES
 CLIENT_STALL_SECONDS = 60.0
+_SOCKET_CHECK_SECONDS = 2.0
 _LEADING_ID = re.compile(rb'\s*\{\s*"id"\s*:\s*([0-9]{1,18})\s*,')
 _LOG = logging.getLogger(__name__)
 
@@ -117,20 +120,41 @@ class ControlServer:
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Accept clients until cancelled, then remove the socket file."""
-        self.path.unlink(missing_ok=True)
-        listener = trio.socket.socket(trio.socket.AF_UNIX, trio.socket.SOCK_STREAM)
         try:
+            async with trio.open_nursery() as clients:
+                listener = await self._listen()
+                task_status.started()
+                while True:
+                    listener = await self._accept_until_removed(listener, clients)
+        finally:
+            self.path.unlink(missing_ok=True)
+
+    async def _listen(self) -> trio.SocketListener:
+        self.path.unlink(missing_ok=True)
+        with contextlib.ExitStack() as on_error:
+            listener = on_error.enter_context(trio.socket.socket(trio.socket.AF_UNIX, trio.socket.SOCK_STREAM))
             # The private directory protects the socket until chmod. A umask would also affect runners spawned
             # meanwhile.
             await listener.bind(os.fspath(self.path))
             self.path.chmod(0o600)
             listener.listen(128)
-            task_status.started()
-            async with trio.open_nursery() as nursery:
-                await trio.serve_listeners(self._serve_client, [trio.SocketListener(listener)], handler_nursery=nursery)
-        finally:
-            listener.close()
-            self.path.unlink(missing_ok=True)
+            on_error.pop_all()
+        return trio.SocketListener(listener)
+
+    async def _accept_until_removed(self, listener: trio.SocketListener, clients: trio.Nursery) -> trio.SocketListener:
+        """Return a new listener once the socket file is gone: it is in a directory that cleaners and logouts empty."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(trio.serve_listeners, self._serve_client, [listener], handler_nursery=clients))
+            while True:
+                await trio.sleep(_SOCKET_CHECK_SECONDS)
+                with contextlib.suppress(OSError, ExoError):
+                    if not self.path.exists():
+                        ensure_private_dir(self.path.parent)
+                        listener = await self._listen()
+                        break
+            nursery.cancel_scope.cancel()
+        _LOG.warning("%s was removed, and has been created again", self.path)
+        return listener
 
     async def _serve_client(self, stream: trio.SocketStream) -> None:
         self.connections += 1

@@ -33,10 +33,19 @@ class WaitNotifier(Generic[_EventT]):
     def __init__(self, emit: rpc.Emit[_EventT], build_notice: Callable[[float], _EventT]) -> None:
         """`build_notice` takes the seconds of silence. If it raises an error, that ends the wait."""
         self._emit, self._build_notice = emit, build_notice
+        self._is_sending = False
         self.reset()
 
     def reset(self) -> None:
         self._silent_since = self._told_at = trio.current_time()
+
+    async def send(self, event: _EventT) -> None:
+        """Send an event. The time for which the client does not read it is no silence of the cluster."""
+        self._is_sending = True
+        try:
+            await self._emit(event)
+        finally:
+            self._is_sending = False
 
     async def run(self, operation: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
         """Return the result of `operation`, and send notices while it runs."""
@@ -51,7 +60,9 @@ class WaitNotifier(Generic[_EventT]):
     async def _send_notices(self) -> None:
         while True:
             await trio.sleep_until(self._told_at + NOTICE_SECONDS)
-            if (now := trio.current_time()) >= self._told_at + NOTICE_SECONDS:
+            if self._is_sending:
+                self.reset()
+            elif (now := trio.current_time()) >= self._told_at + NOTICE_SECONDS:
                 self._told_at = now
                 await self._emit(self._build_notice(now - self._silent_since))
 

@@ -7,8 +7,8 @@
     python -m exo_cli.engine.runner.child --pack SRC DST BITS  quantize a model
 
 The engine is imported when Assign names it. Each task gets exactly one Done, and a task error fails only that task.
-Any other error, including the loss of a rank, is reported as RunnerFailed with the current status. The process then
-exits with 1, or with one of `PERMANENT_EXIT_CODES`.
+Any other error, including the loss of a rank or a failed health check, is reported as RunnerFailed with the current
+status. The process then exits with 1, or with one of `PERMANENT_EXIT_CODES`.
 
 Stderr goes to a log file, which must never contain request content. Task errors are logged as class and traceback
 only; the message goes to the client in Done.

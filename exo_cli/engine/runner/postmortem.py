@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.failure_causes import FailureCause, find_shortage
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED, PERMANENT_EXIT_CODES, Load
 from exo_cli.engine.store.file_faults import FileFault, find_file_fault, identify_model_files
@@ -22,29 +22,11 @@ EXTERNAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT, sig
 _KILL_COUNT_SAMPLES = 8
 """The kernel counts a kill at once, but a large process can take several samples to exit."""
 _DISK_SECONDS = 3.0
-# Errors are matched by text: native libraries have no other form, and released nodes reject new report fields.
+# Matched by text: the ring's watchdog can only write to stderr, and released nodes reject new report fields.
 _NETWORK_ERROR = re.compile(
     r"rank \d+ (lost its connection|cannot join the ring|timed out after)|\[ring\]|while connecting to its group"
 )
 _KILL_SIGNAL = re.compile(r"killed by signal (\d+)")
-_RESOURCE_ERRORS = {
-    FailureCause.DEVICE_MEMORY: re.compile(
-        r"OutOfDeviceMemory|(?:cuda|hip)Malloc|(?:CUDA|ROCm|HIP) error: out of memory|\[metal::malloc\]"
-        r"|Insufficient Memory|(?:unable|failed) to allocate (?:CUDA|ROCm|Vulkan|MTL|Metal|SYCL)\d* "
-    ),
-    FailureCause.HOST_MEMORY: re.compile(
-        r"(?i)malloc\]|out of memory|MemoryError|OutOfHostMemory|bad_alloc|(?:cannot|unable to|failed to) allocate"
-    ),
-    FailureCause.DISK_FULL: re.compile(r"No space left on device|Dis[ck] quota exceeded"),
-    FailureCause.RESOURCE_LIMIT: re.compile(
-        r"Too many open files|Resource temporarily unavailable|can't start new thread|[Tt]hread creation failed"
-    ),
-}
-
-
-def match_resource_error(message: str) -> FailureCause | None:
-    """Return the resource whose exhaustion an error message reports, if any."""
-    return next((cause for cause, pattern in _RESOURCE_ERRORS.items() if pattern.search(message)), None)
 
 
 class Postmortem:
@@ -79,7 +61,8 @@ class Postmortem:
             return status.model_copy(update={"is_network_error": True, "cause": None})
         if status.cause is None and (killed := self._explain_kill(status)):
             return killed
-        cause = match_resource_error(message)
+        shortage = find_shortage(message)
+        cause = shortage and shortage.cause
         if cause is None and (fault := await self._find_file_fault()):
             fields = {"cause": fault.cause, "path": str(fault.path), "error_message": f"{fault}: {message}"}
             return status.model_copy(update=fields)

@@ -1,8 +1,9 @@
 """Tells a stalled runner from a slow one, long before the watchdog's timeouts.
 
 Silence alone proves nothing, so each verdict needs other evidence: a suspended process, a process that neither runs
-nor answers, unacknowledged ring traffic, or work that uses no CPU and no disk. A rank that waits for another is not
-blamed. Time is counted in samples, so system sleep is no stall.
+nor answers, unacknowledged ring traffic, work that uses no CPU and no disk, or a decode step that computes for many
+times as long as any before it. A rank that waits for another is not blamed. Time is counted in samples, so system
+sleep is no stall.
 """
 
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ SUSPENDED_SECONDS, SUSPENDED_KILL_SECONDS = 6.0, 10.0
 UNRESPONSIVE_SECONDS, UNRESPONSIVE_KILL_SECONDS = 12.0, 16.0
 UNREACHABLE_SECONDS, UNREACHABLE_KILL_SECONDS = 10.0, 30.0
 INACTIVE_SECONDS = 14.0
+SPINNING_SECONDS, SPINNING_STEPS = 24.0, 10
 IDLE_CPU_SHARE = 0.005
 """The share of a core that a runner's polling and heartbeats stay below."""
 
@@ -37,7 +39,8 @@ class StallDetector:
         self._is_split, self._computes_on_cpu = is_split, computes_on_cpu
         self._suspended_seconds = self._unresponsive_seconds = self._unreachable_seconds = self._outage_seconds = 0.0
         self._inactive_seconds = self._inactive_cpu_seconds = 0.0
-        self._n_reports = 0
+        self._spinning_seconds = self._longest_step_seconds = 0.0
+        self._n_reports, self._was_decoding = 0, False
 
     def update(self, liveness: Liveness, activity: Activity, *, is_group_intact: bool = True) -> Stall | None:
         """Add a sample, and return the stall if there is one. A group is intact while all its nodes are heard."""
@@ -46,8 +49,9 @@ class StallDetector:
             self._check_unresponsive(liveness, activity),
             self._check_ring(liveness, is_group_intact=is_group_intact),
             self._check_inactive(liveness, activity),
+            self._check_spinning(liveness, activity),
         )
-        self._n_reports = liveness.n_reports
+        self._n_reports, self._was_decoding = liveness.n_reports, liveness.phase == "decoding"
         return next(filter(None, stalls), None)
 
     def _check_suspended(self, activity: Activity) -> Stall | None:
@@ -85,8 +89,7 @@ class StallDetector:
 
     def _check_inactive(self, liveness: Liveness, activity: Activity) -> Stall | None:
         """Find a deadlock or a hung system call. An engine may have reasons to wait, so only the watchdog kills."""
-        may_await_rank = self._is_split and (liveness.pong is None or liveness.pong.awaits_ring is not False)
-        is_excused = liveness.phase is None or may_await_rank or self._may_await_device(liveness)
+        is_excused = liveness.phase is None or self._may_await_rank(liveness) or self._may_await_device(liveness)
         self._inactive_seconds += SAMPLE_SECONDS
         self._inactive_cpu_seconds += activity.cpu_seconds
         is_computing = self._inactive_cpu_seconds > IDLE_CPU_SHARE * max(self._inactive_seconds, INACTIVE_SECONDS)
@@ -98,6 +101,23 @@ class StallDetector:
         if self._inactive_seconds < INACTIVE_SECONDS:
             return None
         return Stall(f"it uses no CPU or disk while {liveness.phase}", self._inactive_seconds)
+
+    def _check_spinning(self, liveness: Liveness, activity: Activity) -> Stall | None:
+        """Find an endless loop, or a driver that polls a hung GPU. Only samples with half a core's work count."""
+        is_decoding, has_reported = liveness.phase == "decoding", liveness.n_reports != self._n_reports
+        if has_reported and is_decoding and self._was_decoding:
+            self._longest_step_seconds = max(self._longest_step_seconds, self._spinning_seconds + SAMPLE_SECONDS)
+        if has_reported or not is_decoding or self._may_await_rank(liveness):
+            self._spinning_seconds = 0.0
+        elif activity.cpu_seconds >= SAMPLE_SECONDS / 2 and not activity.has_disk_io:
+            self._spinning_seconds += SAMPLE_SECONDS
+        limit_seconds = max(SPINNING_SECONDS, SPINNING_STEPS * self._longest_step_seconds)
+        if not self._longest_step_seconds or self._spinning_seconds < limit_seconds:
+            return None
+        return Stall("it computes, but decodes no token", self._spinning_seconds)
+
+    def _may_await_rank(self, liveness: Liveness) -> bool:
+        return self._is_split and (liveness.pong is None or liveness.pong.awaits_ring is not False)
 
     def _may_await_device(self, liveness: Liveness) -> bool:
         """Return whether a GPU may be at work for a long time, which a decode step never takes."""

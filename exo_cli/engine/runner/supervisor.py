@@ -17,7 +17,7 @@ import sys
 import tempfile
 import termios
 from collections import deque
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,10 +26,10 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
-from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.failure_causes import FailureCause, find_shortage
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
-from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem, match_resource_error
+from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem
 from exo_cli.engine.runner.protocol import (
     MAX_REPORT_BYTES,
     REPORT_ADAPTER,
@@ -178,18 +178,19 @@ class ProcessHost:
         self,
         log_dir: Path,
         *,
-        environment: "Mapping[str, str] | None" = None,
+        environment: "Callable[[], Mapping[str, str]]" = dict,
         command: "Sequence[str]" = RUNNER_ARGV,
         shutdown_timeouts: ShutdownTimeouts | None = None,
         stall_timeouts: StallTimeouts | None = None,
         package: Package | None = None,
     ) -> None:
-        """Runners write `<runner id>.log` into `log_dir`; `environment` is added to this process's own.
+        """Runners write `<runner id>.log` into `log_dir`; `environment()` is added to this process's own.
 
+        It is called for each runner, in a thread, because a cleaner may have removed the files that it names.
         No runner starts once `package` has changed, because it would be of another build than this process.
         """
         self._log_dir, self._package = log_dir, package
-        self._environment = dict(environment or {})
+        self._environment = environment
         self._command = tuple(command)
         self._shutdown_timeouts = shutdown_timeouts or ShutdownTimeouts()
         self._stall_timeouts = stall_timeouts or StallTimeouts.from_environment()
@@ -210,17 +211,22 @@ class ProcessHost:
             process = await self._spawn(assign)
         except OSError as error:
             reason = f"cannot start {self._command[0]}: {error.strerror or error}"
-            await on_report(StatusReport(status=RunnerFailed(error_message=reason, cause=match_resource_error(reason))))
+            cause = shortage.cause if (shortage := find_shortage(reason)) else FailureCause.ENGINE_ERROR
+            await on_report(StatusReport(status=RunnerFailed(error_message=reason, cause=cause)))
             return
         log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)
         runner = RunnerSupervisor(process, log, self._shutdown_timeouts, Watchdog(self._stall_timeouts))
         await runner.supervise(assign, on_start, on_report)
-        await on_report(StatusReport(status=await runner.final_status()))
+        if isinstance(status := await runner.final_status(), RunnerFailed):
+            with closing(log):  # A runner that is killed says nothing itself.
+                log.write(f"runner failed: {status.error_message}".partition("\n")[0].encode() + b"\n")
+        await on_report(StatusReport(status=status))
 
     async def _spawn(self, assign: Assign) -> trio.Process:
         # BLAS threads busy-wait, so the assigned count overrides the environment.
         counts = dict.fromkeys(_THREAD_VARIABLES, str(assign.threads))
         identity = {RUNNER_ID_ENV: assign.runner_id, BUILD_VARIABLE: (self._package and self._package.build) or ""}
+        environment = await trio.to_thread.run_sync(self._environment, abandon_on_cancel=True)
         return await trio.lowlevel.open_process(
             self._command,
             stdin=subprocess.PIPE,
@@ -228,7 +234,7 @@ class ProcessHost:
             stderr=subprocess.PIPE,
             close_fds=True,
             start_new_session=True,
-            env={**os.environ, **self._environment, **counts, **identity},
+            env={**os.environ, **environment, **counts, **identity},
         )
 
 

@@ -24,6 +24,7 @@ from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import Engine, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.runner import oneshot
+from exo_cli.engine.runner.health import HealthCheckError, HealthJudge
 from exo_cli.engine.runner.protocol import (
     COMMAND_ADAPTER,
     MAX_COMMAND_BYTES,
@@ -277,7 +278,8 @@ class RunnerCommandError(Exception):
 class Worker:
     """Runs tasks on an engine and sends exactly one Done for each.
 
-    A task error fails only that task. The loss of a rank fails all tasks and is re-raised.
+    A task error fails only that task, unless `HealthJudge` finds that the engine is broken and raises HealthCheckError.
+    The loss of a rank fails all tasks and is re-raised.
     """
 
     def __init__(
@@ -285,6 +287,7 @@ class Worker:
     ) -> None:
         self._engine, self._rank, self._reports_prefill = engine, rank, reports_prefill
         self._inbox, self._writer = inbox, writer
+        self._judge = HealthJudge(engine, rank, writer.send)
         self._digests: dict[str, str] = {}
         self._report_seconds: float = getattr(engine, "report_seconds", 0.0)
         self._next_report = 0.0
@@ -296,6 +299,8 @@ class Worker:
 
     def can_admit(self) -> bool:
         """Return whether the inbox's next entry can be handled while tasks are running."""
+        if self._judge.is_in_doubt:
+            return False
         n_free_seats = self._engine.max_concurrent_requests - self.n_running
         return self._inbox.has_request(n_free_seats, getattr(self._engine, "spare_seats", 0))
 
@@ -320,6 +325,7 @@ class Worker:
             self._finish_task(command.task_id, error)
             if isinstance(error, GroupLostError):
                 raise
+        self._check_health()
 
     def step(self) -> None:
         """Run one engine step, or several quick decode steps, and send the outputs of all tasks as one frame.
@@ -340,7 +346,13 @@ class Worker:
             for task_id in list(self._digests):
                 self._finish_task(task_id, error)
             if isinstance(error, GroupLostError):
+                self._judge.release()
                 raise
+        self._check_health()
+
+    def _check_health(self) -> None:
+        if not self._digests:
+            self._judge.check_if_due(self._inbox.is_stopping)
 
     def _step_engine(self, outputs: list[tuple[str, EngineOutput]]) -> bool:
         """Append a step's outputs. Return whether every task only decoded, so that the next step will be as quick."""
@@ -383,12 +395,17 @@ class Worker:
             self._writer.send(Step(texts=tuple(texts), images=tuple(images)))
             has_tokens = any(text.tokens for text in texts)
             self._next_report = time.monotonic() + self._report_seconds if has_tokens else 0.0
+            if has_tokens:
+                self._judge.release()
         for task_id, result in results:
             # A step that fails after a task has finished reports that task twice.
             if task_id in self._digests:
                 self._finish_task(task_id, result)
+            else:
+                self._judge.note_late_output(result)
 
     def _finish_task(self, task_id: str, result: GenerationResult | Exception) -> None:
+        error = result if isinstance(result, Exception) else None
         if isinstance(result, Exception):
             oneshot.print_redacted_traceback(result)
             code = result.code if isinstance(result, EngineError) else DEFAULT_ERROR_CODE
@@ -398,7 +415,7 @@ class Worker:
             self.cached_tokens += result.usage.cached_tokens
         digest = self._digests.pop(task_id)
         self._inbox.finish(task_id)
-        self._writer.send(
+        self._judge.report(
             Done(
                 task_id=task_id,
                 reason=result.reason,
@@ -412,7 +429,8 @@ class Worker:
                 queue_seconds=result.queue_seconds,
                 embeddings=result.embeddings,
                 prompt_checksums=result.prompt_checksums,
-            )
+            ),
+            error,
         )
 
 
@@ -433,7 +451,7 @@ def _to_step_text(task_id: str, output: TextDelta | ToolCall) -> StepText:
 def format_exception(error: BaseException) -> str:
     """Format an exception as one line, prefixed with its class unless it is an engine or command error."""
     text = " ".join(str(error).split())[:2000]
-    if isinstance(error, EngineError | RunnerCommandError):
+    if isinstance(error, EngineError | RunnerCommandError | HealthCheckError):
         return text
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 

@@ -18,6 +18,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.store import hashing, inventory, legacy_imports
+from exo_cli.engine.store.file_faults import FileFault
 from exo_cli.engine.store.hub_source import HubSource, is_truthy
 from exo_cli.engine.store.library import ModelLibrary
 from exo_cli.engine.store.lookup import is_hub_model, is_path
@@ -145,7 +146,7 @@ class ModelStore(ModelLibrary):
         await self.check_files(card, lambda _read_bytes, _total_bytes: None, layers)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             return path
-        fault = await trio.to_thread.run_sync(self.pinned.find_fault, card)
+        fault = await self._find_fault(card)
         reason, hint, permanent = await self._explain_no_source(card)
         if transient_error:
             reason, permanent = f"{reason}; tried the hub: {transient_error.message}", False
@@ -154,6 +155,9 @@ class ModelStore(ModelLibrary):
             raise UnavailableError(f"{card.model_id} is missing, and {reason}", hint, details=details)
         details |= {"cause": fault.cause, "path": str(fault.path)}
         raise UnavailableError(f"{fault}, and {reason}", hint, details=details)
+
+    async def _find_fault(self, card: ModelCard) -> FileFault | None:
+        return await trio.to_thread.run_sync(self.pinned.find_fault, card)
 
     async def _explain_no_source(self, card: ModelCard) -> tuple[str, str, bool]:
         """Return why peers did not supply a pinned model, a hint, and whether retrying is pointless."""

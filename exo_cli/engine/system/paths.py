@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 
 KERNEL_CACHE_VARIABLE = "EXO_KERNEL_CACHE"
+SOCKETS_VARIABLE = "EXO_RUNNER_SOCKETS"
 _SET_HOME_HINT = "export EXO_HOME=$HOME/exo"
 
 
@@ -200,6 +201,11 @@ class Paths:
     @property
     def runner_logs(self) -> Path:
         return self.state / "runners"
+
+    @property
+    def runner_sockets(self) -> Path:
+        """The directory of llama.cpp's sockets. Cleaners empty the temporary, runtime and cache directories."""
+        return self.state / "sockets"
 
     @property
     def converted(self) -> Path:

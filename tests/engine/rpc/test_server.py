@@ -58,6 +58,18 @@ async def test_server_survives_client_reset_with_unread_events(tmp_path):
         await (await connect(server)).aclose()
 
 
+async def test_socket_that_a_cleaner_removed_comes_back(tmp_path, monkeypatch):
+    monkeypatch.setattr("exo_cli.engine.rpc.server._SOCKET_CHECK_SECONDS", 0.01)
+    (folder := tmp_path / "r").mkdir()
+    async with run_server(folder, flood=flood) as server, await connect(server) as earlier:
+        server.path.unlink()
+        folder.rmdir()
+        await wait_until(lambda: server.path.exists() and server.path.stat().st_mode & 0o777 == 0o600)
+        await (await connect(server)).aclose()
+        await earlier.send_all(encode_request(1, "flood"))
+        assert await earlier.receive_some(10)
+
+
 async def test_cancel_in_same_chunk_as_request_is_honored(tmp_path):
     calls, handler_exited = [], trio.Event()
 

@@ -63,6 +63,20 @@ async def test_each_silence_is_explained(autojump_clock):
     ]
 
 
+async def test_client_that_stops_reading_is_not_told_that_the_runner_is_silent(autojump_clock):
+    kinds = []
+
+    async def emit_slowly(event):
+        kinds.append(event["type"])
+        await trio.sleep(40)
+
+    await GenerationHandlers(FakeNode("Ready", [make_chunk("so", 1), make_chunk("on", 1)])).chat(
+        CHAT_PARAMS, emit_slowly
+    )
+    assert len(kinds) >= 2
+    assert "waiting" not in kinds
+
+
 async def test_notice_names_the_queue_and_only_the_conditions_that_matter(autojump_clock):
     conditions = [
         make_condition(ConditionKind.MEMORY_PRESSURE, "b"),

@@ -52,6 +52,13 @@ def task_results(child):
     return [(report.task_id, report.reason, report.code) for report in child.reports if isinstance(report, Done)]
 
 
+def test_runner_that_fails_its_own_request_exits(child, script):
+    child.make_ready(script("raise the prompt\non check raise broken"))
+    child.submit()
+    assert child.wait_for_status("RunnerFailed").error_message.startswith("health check failed: ")
+    assert (child.wait(), task_results(child)) == (1, [])
+
+
 def test_runner_lifecycle_reports_statuses_in_order(child, script):
     child.send(Assign(instance=make_instance(script("token Hel\ntoken lo"), layers=2), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup(), Generate(task_id="t-1", params=make_chat_params(seed=7)))

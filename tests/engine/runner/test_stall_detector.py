@@ -62,6 +62,15 @@ def test_verdict(options, liveness, activity, reported, killed):
     assert find_verdict_times(StallDetector(**options), liveness, activity) == (reported, killed)
 
 
+@pytest.mark.parametrize(("step_samples", "reported"), [(0, None), (1, 24), (5, 100)])
+def test_busy_decode_step_is_judged_by_the_earlier_ones(step_samples, reported):
+    detector, busy = StallDetector(**CPU), Activity(cpu_seconds=SAMPLE_SECONDS)
+    for n_reports in (*[1] * step_samples, 2):
+        assert detector.update(replace(DECODE, n_reports=n_reports), busy) is None
+    assert find_verdict_times(detector, replace(DECODE, n_reports=2), COMPUTING) == (None, None)
+    assert find_verdict_times(detector, replace(DECODE, n_reports=2), busy) == (reported, None)
+
+
 def test_reports_are_progress():
     detector = StallDetector(**GPU)
     assert not any(detector.update(replace(DECODE, n_reports=n // 5), ASLEEP) for n in range(100))

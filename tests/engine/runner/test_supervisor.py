@@ -55,7 +55,7 @@ def make_host(tmp_path, mode, shutdown_timeouts=SHORT_SHUTDOWN, stall_timeouts=N
     environment = {"OPENBLAS_NUM_THREADS": "64", "CUSTOM": "yes"}
     return ProcessHost(
         tmp_path / "logs",
-        environment=environment,
+        environment=lambda: environment,
         command=command,
         shutdown_timeouts=shutdown_timeouts,
         stall_timeouts=stall_timeouts,

@@ -6,6 +6,7 @@ from typing import cast
 
 from exo_cli.engine.core.desired_state import describe_pending, desired_instances
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition, ConditionKind, describe_condition
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance, display_value
@@ -14,7 +15,7 @@ from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import reservation_items
 from exo_cli.engine.core.protocol.fallback_json import fallback_items
-from exo_cli.engine.core.runners import SERVING, RunnerLoading
+from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerLoading
 from exo_cli.engine.core.state import Failures, State
 
 _STATUS_DESCRIPTIONS = {
@@ -91,10 +92,7 @@ def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.
     runner = state.runners.get(runner_id)
     shard = instance.shard_for_runner(runner_id) if instance else None
     failures = state.failures.get(instance.instance_id) if instance else None
-    error = getattr(runner.status, "error_message", None) if runner else None
-    if instance and shard and not error:
-        errors = (_download_error(entry) for entry in state.downloads_of(instance) if entry.node_id == shard.node_id)
-        error = next(filter(None, errors), None)
+    error, cause = _find_runner_error(state, runner_id, instance)
     previous_error = failures.last_error if failures is not None and failures.runner_id == runner_id else None
     is_serving = runner is not None and runner.status.type in SERVING
     leader = state.runners.get(instance.runner_ids[0]) if instance and is_serving else None
@@ -117,11 +115,26 @@ def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.
         "failures": failures.count if failures else 0,
         "given_up": failures is not None and failures.terminal,
     }
+    if cause:
+        item["cause"] = cause.value
     if instance and shard and shard.devices:
         item["reservations"] = reservation_items(shard)
     if instance and shard and (fallbacks := fallback_items(state, instance, shard)):
         item["fallbacks"] = fallbacks
     return item
+
+
+def _find_runner_error(
+    state: State, runner_id: str, instance: Instance | None
+) -> tuple[str | None, FailureCause | None]:
+    """Return the message and cause of a runner's failure, or else of the failed download that it waits for."""
+    runner = state.runners.get(runner_id)
+    if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.error_message:
+        return runner.status.error_message, runner.status.cause
+    for progress in state.downloads_of(instance) if instance else ():
+        if progress.node_id == state.node_of_runner(runner_id) and (error := _download_error(progress)):
+            return error, progress.cause
+    return None, None
 
 
 def instance_items(state: State) -> list[rpc.Instance]:
@@ -199,6 +212,8 @@ def needed_downloads(state: State, node_id: str) -> dict[str, DownloadProgress]:
 def _download_error(progress: DownloadProgress) -> str | None:
     if progress.kind != DownloadKind.FAILED:
         return None
+    if progress.cause:  # Nothing was being downloaded.
+        return f"on {progress.node_id}, {progress.error_message}"
     return f"download on {progress.node_id} failed: {progress.error_message}"
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from exo_cli.engine.inference import Cancelled, EngineError
+from exo_cli.engine.inference.health_check import NON_FINITE_LOGITS
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.guidance import Vocabulary
 from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, defuse_text, format_marker
@@ -189,6 +190,12 @@ def as_single_prompt(parts: list[int | str]) -> list[int | str]:
 def max_prompt_tokens(parts: Sequence[int | str]) -> int:
     """Bound a prompt's length without a tokenizer: a token per byte, a space before each text, BOS and EOS."""
     return 2 + sum(1 + len(part.encode()) if isinstance(part, str) else 1 for part in parts)
+
+
+def check_logprob(entry: Chunk) -> None:
+    """Raise EngineError if a token's logprob is null, which is how the server writes NaN."""
+    if entry["logprob"] is None:
+        raise EngineError(NON_FINITE_LOGITS)
 
 
 def parse_token_id(chunk: Chunk) -> int:

@@ -7,7 +7,8 @@ slot. So one loop sends the prompt and the output so far again whenever:
 - the output has used the KV cache that was reserved for it;
 - a token changes the presence and frequency penalties, which llama.cpp would also apply to the prompt's tokens;
 - a token breaks a grammar that the server does not enforce;
-- a token lacks the requested logprobs, which most builds omit when they verify a draft.
+- a token lacks the requested logprobs, which most builds omit when they verify a draft;
+- a token keeps repeating or the output is empty, which are the server's only signs of NaN logits.
 """
 
 import codecs
@@ -23,6 +24,7 @@ from exo_cli.engine.inference.llamacpp.backend import (
     Chunk,
     ChunkCallback,
     Payload,
+    check_logprob,
     count_step_tokens,
     derive_seed,
     parse_token_id,
@@ -34,6 +36,7 @@ from exo_cli.engine.inference.llamacpp.slots import SlotLease
 _DRAFT_COUNTS = ("draft_n", "draft_n_accepted")
 _UNDRAFTED_TOKENS = 2
 """The server has no switch for drafts per request, but leaves no room for one in a request for this many tokens."""
+_SUSPECT_REPEATS = 32
 
 
 class Completion:
@@ -67,9 +70,9 @@ class Completion:
         self._max_tokens = self._room if payload["n_predict"] < 0 else min(self._room, payload["n_predict"])
         self._token_counts = Counter[int]()
         self._draft_counts, self._stream_draft_counts = Counter[str](), Counter[str]()
-        self._n_tokens = self._n_requests = self._n_retries = 0
+        self._n_tokens = self._n_requests = self._n_retries = self._n_repeats = 0
         self._n_tokens_before_stream = self._n_requested = self._sent_length = self._held_length = 0
-        self._has_output = self._is_finished = self._must_pause = self._must_resample = False
+        self._has_output = self._is_finished = self._must_pause = self._must_resample = self._must_verify = False
 
     def run(self, generated: Sequence[GeneratedToken] = ()) -> None:
         """Send requests until the completion ends, continuing after any tokens already `generated`."""
@@ -89,6 +92,16 @@ class Completion:
                 self._resample_character()
             elif self._reserve():
                 self._stream()
+            if self._must_verify:
+                self._verify_logits()
+
+    def _verify_logits(self) -> None:
+        """Raise EngineError if the logits after the output so far are not finite."""
+        self._must_verify, self._n_requested = False, 1
+        request = self._build_request() | {"n_probs": 1}
+        request.pop("grammar", None)
+        for entry in self._backend.sample_token(request).get("completion_probabilities", ()):
+            check_logprob(entry)
 
     def _reserve(self) -> bool:
         """Set the next request's token limit, and wait until the KV cache has room for it. False means cancelled."""
@@ -186,7 +199,9 @@ class Completion:
             return True
         self._record_text(token, text, n_tokens)
         self._emit(text, token, logprobs)
-        return self._is_finished
+        if self._n_repeats == _SUSPECT_REPEATS and not self._is_finished:
+            self._must_verify = "grammar" not in self._payload and not self._backend.aborts_on_repeat
+        return self._is_finished or self._must_verify
 
     def _end_stream(self, reason: str, n_withheld: int) -> None:
         """Handle the end of a request, whose last `n_withheld` tokens came without text."""
@@ -200,6 +215,8 @@ class Completion:
             raise EngineError("cannot enforce the JSON schema: the model ended its response early")
         else:
             self._is_finished = True
+            is_degenerate = self._n_repeats == self._n_tokens and (reason != "length" or self._n_tokens > 1)
+            self._must_verify = is_degenerate and (self._n_tokens > 0 or not self._backend.aborts_on_repeat)
             self._send({"finish_reason": reason}, n_tokens)
 
     def _resample_character(self) -> None:
@@ -232,6 +249,7 @@ class Completion:
 
     def _record_text(self, token: int, text: str, n_tokens: int) -> None:
         """Append to the output the `n_tokens` that spell `text` and end in `token`."""
+        self._n_repeats = self._n_repeats + 1 if self._tokens[-1:] == [token] else 1
         if n_tokens == 1:
             self._tokens.append(token)
         else:

@@ -7,10 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from exo_cli.engine.core.tasks import EmbeddingParams, GenerationParams
+from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, OperationCancelledError
 from exo_cli.engine.inference.embedding.inputs import InputEncoder, TokenizedInput, check_request
 from exo_cli.engine.inference.embedding.scheduler import Array, EmbeddingRequest, EmbeddingScheduler
+from exo_cli.engine.inference.health_check import build_minimal_embedding, run_request
 from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
@@ -46,13 +47,18 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
         max_tokens = self._context_tokens - has_cache  # The server keeps a position of a cache free for output.
         try:
             self._encoder = _ServerInputEncoder(self._server, max_tokens, is_reranker=is_reranker)
-            inputs = self._encoder.encode(EmbeddingParams(inputs=("a",), query="a" if is_reranker else None))
+            inputs = self._encoder.encode(build_minimal_embedding(is_reranker=is_reranker))
             self._dimensions = self._forward(inputs).shape[1]
         except ConnectionError as error:
             raise self._server.explain(error) from error
         if cancelled():
             raise OperationCancelledError("warm-up")
         self._scheduler = EmbeddingScheduler(self._forward, _BATCH_TOKENS, normalize=not is_reranker)
+        self.check_health(cancelled)
+
+    def check_health(self, cancelled: Cancelled) -> None:
+        is_reranker = self._config.instance.model_card.supports("rerank")
+        run_request(self, build_minimal_embedding(is_reranker=is_reranker), cancelled)
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         card = self._config.instance.model_card
@@ -64,6 +70,7 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
         self._scheduler.add_request(task_id, EmbeddingRequest(inputs, cancelled, params.dimensions))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
+        self._mapped_files.check()
         try:
             yield from self._scheduler.step()
         except ConnectionError as error:

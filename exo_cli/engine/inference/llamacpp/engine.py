@@ -18,8 +18,7 @@ from exo_cli.engine.core.instance import Shard
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement.gguf_memory import count_cache_bytes, count_weight_bytes
-from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams
+from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.inference import (
     Cancelled,
     EngineConfig,
@@ -31,9 +30,11 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     Progress,
 )
+from exo_cli.engine.inference.health_check import MINIMAL_CHAT, run_request
 from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk
 from exo_cli.engine.inference.llamacpp.cache_setup import create_slot_pool
 from exo_cli.engine.inference.llamacpp.completion import Completion
+from exo_cli.engine.inference.llamacpp.mapped_files import MappedFiles
 from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
 from exo_cli.engine.inference.llamacpp.program import ProgramBackend
 from exo_cli.engine.inference.llamacpp.request import Request
@@ -73,7 +74,8 @@ class LlamaCppEngine:
         self._slots: SlotPool | None = None
         self._loss: GroupLostError | None = None
         self._tunnels: dict[int, Tunnel] = {}
-        self._split_resources = ExitStack()
+        self._open_resources = ExitStack()
+        self._mapped_files = MappedFiles((), self._open_resources)
         self._prefill_gate = PrefillGate()
         self._outputs: queue.SimpleQueue[tuple[str, EngineOutput]] = queue.SimpleQueue()
         self._running: dict[str, Request] = {}
@@ -117,7 +119,7 @@ class LlamaCppEngine:
         resources = self._config.resources
         for other in reversed(range(1, len(ring))):
             tunnel = open_tunnel(ring, rank, other, resources.ring_key, resources.is_interrupted)
-            self._tunnels[other] = self._split_resources.enter_context(closing(tunnel))
+            self._tunnels[other] = self._open_resources.enter_context(closing(tunnel))
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Prefetch the GGUF file into the page cache if it fits there, then start the server."""
@@ -144,6 +146,8 @@ class LlamaCppEngine:
             fits_in_ram=_count_ram_bytes(shard, model_bytes) < available_bytes,
             rpc_endpoints=[client.endpoint for client in clients],
         )
+        if settings.maps_file:
+            self._mapped_files = MappedFiles(parts, self._open_resources)
         if program:
             self._backend = ProgramBackend(settings, metadata, program, self._report_loss, network)
         else:
@@ -203,7 +207,7 @@ class LlamaCppEngine:
             return None, []
         if program is None:
             raise EngineError("the xllamacpp wheel cannot split a model: exo engine install", "no_backend")
-        resources = self._split_resources
+        resources = self._open_resources
         network = resources.enter_context(closing(open_network()))
         clients = (RpcClient(self._tunnels[rank], rank, network, self._report_loss) for rank in range(1, n_ranks))
         return network, [resources.enter_context(closing(client)) for client in clients]
@@ -214,18 +218,12 @@ class LlamaCppEngine:
         self._config.resources.on_failure(error)
 
     def warmup(self, cancelled: Cancelled) -> None:
-        params = ChatParams(
-            messages=(ChatMessage(role="user", content="Hello"),),
-            sampling=Sampling(temperature=0, max_tokens=2),
-            raw=True,
-        )
-        self.add_request("warm-up", params, cancelled)
-        while self._running:
-            for _, output in self.step():
-                if isinstance(output, Exception):
-                    raise output
+        self.check_health(cancelled)
         if cancelled():
             raise OperationCancelledError("warm-up")
+
+    def check_health(self, cancelled: Cancelled) -> None:
+        run_request(self, MINIMAL_CHAT, cancelled)
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         if not isinstance(params, ChatParams):
@@ -255,6 +253,7 @@ class LlamaCppEngine:
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Drain the output queue, waiting briefly if it is empty."""
+        self._mapped_files.check()
         try:
             task_id, output = self._outputs.get(timeout=self._poll_seconds)
         except queue.Empty:
@@ -286,7 +285,7 @@ class LlamaCppEngine:
         if (backend := self._backend) is not None:
             self._backend = None
             backend.close()
-        self._split_resources.close()
+        self._open_resources.close()
 
     def _run_request(self, backend: Backend, slots: SlotPool, task_id: str, request: Request, prefill: Prefill) -> None:
         queue_seconds = 0.0

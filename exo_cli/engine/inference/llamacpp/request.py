@@ -35,6 +35,7 @@ from exo_cli.engine.inference.llamacpp.backend import (
     Chunk,
     Payload,
     as_single_prompt,
+    check_logprob,
     count_step_tokens,
     max_prompt_tokens,
     parse_token_id,
@@ -469,6 +470,7 @@ def _parse_logprobs(choice: Chunk, top: int | None) -> tuple[SampledTokenLogprob
 
 
 def _parse_logprob_entry(entry: Chunk) -> dict[str, Any]:
+    check_logprob(entry)
     text = bytes(entry["bytes"]).decode("utf-8", "replace")
     data = tuple(entry["bytes"]) if "\N{REPLACEMENT CHARACTER}" in text else ()
     return {"token": entry["id"], "text": text, "data": data, "logprob": max(entry["logprob"], MIN_LOGPROB)}

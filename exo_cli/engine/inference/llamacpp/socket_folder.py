@@ -3,11 +3,35 @@
 import os
 import secrets
 import shutil
+import socket
 import subprocess
+from contextlib import suppress
 from pathlib import Path
+
+from exo_cli.engine.system.paths import SOCKETS_VARIABLE
 
 _REAPER_SCRIPT = 'trap "" HUP INT TERM; read -r _; rm -rf -- "$@" || rm -rf -- "$@"; kill -s KILL 0'
 """The second attempt removes a socket that was bound during the first."""
+_SOCKET_NAME = "s.sock"
+"""Its suffix tells llama.cpp that it is a socket."""
+
+
+def _choose_folder() -> Path:
+    """Return a new path in the node's folder for sockets, which no cleaner empties, or else in /tmp.
+
+    The node's may be too long for a socket, or on a disk that is full or holds no sockets. llama.cpp splits at commas.
+    """
+    name, parent = secrets.token_hex(8), os.environ.get(SOCKETS_VARIABLE)
+    if parent and "," not in parent:
+        folder = Path(parent, name)
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
+            try:
+                folder.mkdir(mode=0o700, parents=True)
+                probe.bind(str(folder / _SOCKET_NAME))
+            finally:
+                shutil.rmtree(folder, ignore_errors=True)
+            return folder
+    return Path(f"/tmp/exo-llama-{name}")
 
 
 class SocketFolder:
@@ -18,9 +42,8 @@ class SocketFolder:
     """
 
     def __init__(self) -> None:
-        # A socket's path must be short, so ignore TMPDIR. Its suffix tells llama.cpp that it is one.
-        self.path = Path(f"/tmp/exo-llama-{secrets.token_hex(8)}")  # mkdir fails if it exists
-        self.socket_path = self.path / "s.sock"
+        self.path = _choose_folder()  # mkdir fails if it exists
+        self.socket_path = self.path / _SOCKET_NAME
         self.shared_memory_path = Path("/dev/shm") / f"exo-llama-{secrets.token_hex(8)}"  # A slot file in transit.
         self._reaper = subprocess.Popen(
             ["/bin/sh", "-c", _REAPER_SCRIPT, "exo-reaper", self.shared_memory_path, self.path],

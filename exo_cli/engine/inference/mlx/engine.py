@@ -20,6 +20,7 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     Progress,
 )
+from exo_cli.engine.inference.health_check import MINIMAL_CHAT, is_suspect, run_request
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.mode_checks import check_device, check_kv_range
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
@@ -61,6 +62,7 @@ class MlxEngine:
 
     def _forget_tasks(self) -> None:
         self._tasks_received = self._tasks_finished = 0
+        self._awaits_health_check = False
         self._answers: list[tuple[str, EngineOutput]] = []
         self._grammar_queue = GrammarQueue(lambda params: self._loaded.tokenizer.precompile_grammar(params))
 
@@ -185,12 +187,25 @@ class MlxEngine:
             self._release_ranks_if_idle()
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
+        for task_id, output in self._step_tasks():
+            self._awaits_health_check |= is_suspect(output)
+            yield task_id, output
+        check_kv_range()
+        self._release_ranks_if_idle()
+
+    def _step_tasks(self) -> Iterator[tuple[str, EngineOutput]]:
         answers, self._answers = self._answers, []
         yield from answers
         yield from self._admit_compiled_requests()
         outputs, profiler = self._active_scheduler.step(), self._loaded.profiler
         yield from profiler.annotate(outputs) if profiler and profiler.task_ids else outputs
-        check_kv_range()
+
+    def check_health(self, cancelled: Cancelled) -> None:
+        """The other ranks take part because a suspect failure in a step has kept them following."""
+        if self._ring is not None and self._tasks_finished == self._tasks_received:
+            return  # The task failed before it reached them.
+        run_request(self._active_scheduler, MINIMAL_CHAT, cancelled)
+        self._awaits_health_check = False
         self._release_ranks_if_idle()
 
     def skip(self) -> None:
@@ -244,9 +259,11 @@ class MlxEngine:
                 yield task_id, error
 
     def _release_ranks_if_idle(self) -> None:
-        if not self._active_scheduler.has_unfinished_requests and not self._grammar_queue.count:
-            self._active_scheduler.prepare_idle()
-            self._loaded.model_runner.finish_tasks(self._tasks_received)
+        if self._active_scheduler.has_unfinished_requests or self._grammar_queue.count or self._awaits_health_check:
+            return
+        self._active_scheduler.prepare_idle()
+        self._loaded.model_runner.finish_tasks(self._tasks_received)
+        self._tasks_finished = self._tasks_received
 
     @property
     def _rank_cache(self) -> "RankCache | None":

@@ -19,7 +19,7 @@ class RequestProgress:
     """Passes a request's events to its client, and adds `waiting` events when there are none."""
 
     def __init__(self, node: RpcContext, emit: rpc.Emit[rpc.GenerationEvent]) -> None:
-        self._node, self._emit = node, emit
+        self._node = node
         self.notifier = WaitNotifier(emit, self._build_notice)
         self._status = "looking for an instance of the model"
         self._instance: Instance | None = None
@@ -37,7 +37,7 @@ class RequestProgress:
             self._has_output |= kind not in {"waiting", "prefill"}
             self._has_new_frame = False
             self.notifier.reset()
-        await self._emit(event)
+        await self.notifier.send(event)
 
     def start_task(self, task_id: str, instance: Instance) -> None:
         self._task_id, self._instance, self._frame = task_id, instance, None

@@ -13,6 +13,7 @@ class FakeBackend:
     """The part of a `Backend` that a `Completion` uses, with a token per byte. Subclasses implement `stream`."""
 
     enforces_grammars = aborts_on_repeat = False
+    logprob = -1.0
 
     def __init__(self, context_tokens):
         self.settings = SimpleNamespace(context_tokens=context_tokens)
@@ -25,6 +26,9 @@ class FakeBackend:
 
     def spell_prompt(self, _payload, tokens):
         return tokens
+
+    def sample_token(self, _payload):
+        return {"completion_probabilities": [{"logprob": self.logprob}]}
 
     def complete(self, payload, on_chunk, prefill=None):
         """Run a completion in a pool of its own."""

@@ -1,5 +1,8 @@
 """One stream out of several requests, on a fake server."""
 
+import pytest
+
+from exo_cli.engine.inference import EngineError
 from tests.engine.inference.llamacpp.fake_server import FakeBackend, make_choice, make_progress
 
 CONTEXT, PROMPT = 200, "hello"
@@ -53,6 +56,16 @@ def test_penalties_count_only_the_output():
     assert len({payload["seed"] for payload in payloads}) == 6, "retrying a partial character must reuse the seed"
 
 
+@pytest.mark.parametrize(("text", "max_tokens"), [("", -1), ("xxxx", 3), ("ab" + "x" * 40, -1)])
+def test_degenerate_output_fails_only_if_its_logits_are_nan(monkeypatch, text, max_tokens):
+    _, deltas, _ = run(text, max_tokens)
+    assert "".join(delta for delta, _ in deltas) == (text if max_tokens < 0 else text[:max_tokens])
+    monkeypatch.setattr(FakeBackend, "logprob", None)
+    assert run("abxx")[2] == "stop"
+    with pytest.raises(EngineError, match="NaN"):
+        run(text, max_tokens)
+
+
 def test_steps_stop_at_limits_and_on_cancel():
     assert run("abcdef", 3, **PENALTIES)[1:] == ([("a", 1), ("b", 2), ("c", 3), ("", 3)], "length")
     assert run("ab\u00e9", 3, **PENALTIES)[1:] == ([("a", 1), ("b", 2), ("", 3)], "length")
@@ -61,7 +74,7 @@ def test_steps_stop_at_limits_and_on_cancel():
 
 
 def test_long_response_continues_across_reservations_even_inside_a_character():
-    text = "x" * 63 + "\u00e9" + "y" * 80
+    text = "xy" * 31 + "x\u00e9" + "yz" * 40
     payloads, deltas, reason = run(text)
     assert ("".join(text for text, _ in deltas), deltas[-1][1], reason) == (text, len(text.encode()) + 1, "stop")
     assert [payload["n_predict"] for payload in payloads] == [64, 64, 64]

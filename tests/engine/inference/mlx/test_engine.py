@@ -110,8 +110,9 @@ def test_sampling_defaults_come_from_generation_config(tmp_path, folder):
         assert child.generated_text("greedy") == child.generated_text("default") != child.generated_text("explicit")
 
 
-def test_nan_logits_fail_only_affected_request(tmp_path, folder):
-    """The model produces NaN whenever the prompt contains "Z"."""
+@pytest.fixture
+def broken(tmp_path, folder):
+    """A model that produces NaN whenever the prompt contains "Z"."""
     broken = tmp_path / "m"
     shutil.copytree(folder, broken)
     weights = mx.load(str(broken / "model.safetensors"))
@@ -119,6 +120,20 @@ def test_nan_logits_fail_only_affected_request(tmp_path, folder):
     embedding = weights["model.embed_tokens.weight"]
     embedding[token_id] = mx.nan
     mx.save_safetensors(str(broken / "model.safetensors"), {**weights, "model.embed_tokens.weight": embedding})
+    return broken
+
+
+@pytest.mark.long
+def test_ranks_stay_in_step_through_a_health_check(broken):
+    with ExitStack() as stack:
+        group = RunnerGroup(stack, broken, 2)
+        for number, (text, codes) in enumerate([("Z", ["generation_failed", None]), ("hello", [None, None])] * 2):
+            group.submit(f"t-{number}", text, temperature=0, max_tokens=3)
+            assert [done.code for done in group.done(f"t-{number}")] == codes
+        group.stop()
+
+
+def test_nan_logits_fail_only_affected_request(broken):
     with RunnerProcess() as child:
         child.make_ready(model=broken, layers=LAYERS, context=CONTEXT)
         child.submit("bad", "Z", temperature=0)

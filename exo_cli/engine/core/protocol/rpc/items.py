@@ -289,7 +289,7 @@ class Runner(Outcome):
     """A runner process. `log_path`, and by default `pid` and `memory`, are set only for the connected node's runners.
 
     `process` marks a runner whose process and state differ: `paused` and `untracked` ones have a process but no
-    status, and a `missing` one has a status but no process.
+    status, and a `missing` one has a status but no process. `cause` classifies `error`, as in exo's log.
     """
 
     runner_id: str
@@ -307,6 +307,7 @@ class Runner(Outcome):
     last_error: str | None
     failures: int
     given_up: bool
+    cause: NotRequired[str]
     pending_reason: NotRequired[str]
     reservations: NotRequired[list[Reservation]]
     fallbacks: NotRequired[list[Fallback]]

@@ -23,6 +23,7 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.embedding.inputs import check_request
 from exo_cli.engine.inference.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
+from exo_cli.engine.inference.health_check import build_minimal_embedding, run_request
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.cpu import ops
 from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
@@ -88,6 +89,10 @@ class EmbeddingEngine:
             raise OperationCancelledError("warm-up")
         batch_tokens = ENGINES["mlx-embedding"].gpu_batch_tokens if device.on_gpu() else EMBEDDING_CPU_BATCH_TOKENS
         self._scheduler = EmbeddingScheduler(self._model.forward, batch_tokens, normalize=self._model.normalize)
+        self.check_health(cancelled)
+
+    def check_health(self, cancelled: Cancelled) -> None:
+        run_request(self, build_minimal_embedding(is_reranker=self._card.supports("rerank")), cancelled)
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         params = check_request(params, self._card, self._dimensions)

@@ -9,6 +9,7 @@ import mlx.core as mx
 
 from exo_cli.engine.core.chunks import FinishReason
 from exo_cli.engine.inference import EngineError, EngineOutput
+from exo_cli.engine.inference.health_check import NON_FINITE_LOGITS
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache_manager import KVCacheManager
 from exo_cli.engine.inference.mlx.generation.request import Request
@@ -61,9 +62,6 @@ def _sample_request(request: Request, logits: Array) -> SampledTokens:
     except Exception as error:  # Fail only this request.
         request.error = error
         return mx.zeros(1, mx.uint32), mx.full((1, 1), math.nan)
-
-
-_NON_FINITE_LOGITS_MESSAGE = "the model produced NaN or infinite logits"
 
 
 class DecodeBatch:
@@ -167,7 +165,7 @@ class DecodeBatch:
         for index, request in enumerate(self.requests[self._num_emitted :], self._num_emitted):
             try:
                 if not math.isfinite(normalizers[index][0]):
-                    raise request.error or EngineError(_NON_FINITE_LOGITS_MESSAGE)
+                    raise request.error or EngineError(NON_FINITE_LOGITS)
                 for output in request.append_token(tokens[index]):
                     yield request.task_id, output
             except Exception as error:  # Fail only this request.

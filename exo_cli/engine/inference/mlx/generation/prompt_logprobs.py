@@ -11,6 +11,7 @@ import mlx.core as mx
 
 from exo_cli.engine.core.chunks import SampledTokenLogprob, TokenLogprob
 from exo_cli.engine.inference import EngineError, TextDelta
+from exo_cli.engine.inference.health_check import NON_FINITE_LOGITS
 from exo_cli.engine.inference.mlx.generation.sampling_ops import localize, logsumexp, namespace
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB
@@ -56,7 +57,7 @@ class PromptScorer:
         rows = localize(logits.astype(mx.float32))
         xp, normalizers = namespace(rows), logsumexp(rows)
         if not xp.isfinite(normalizers).all():
-            raise EngineError("the model produced NaN or infinite logits")
+            raise EngineError(NON_FINITE_LOGITS)
         token_ids = xp.array(list(targets), xp.uint32)[:, None]
         if (num_top := min(self._num_top, rows.shape[-1])) == 1:
             token_ids = xp.concatenate([token_ids, rows.argmax(axis=-1, keepdims=True)], axis=-1)

@@ -1,0 +1,58 @@
+"""The minimal request with which an engine shows that it can still answer, and the failures that call for it."""
+
+from collections.abc import Iterable
+from typing import Protocol, TypeVar, runtime_checkable
+
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, EmbeddingParams
+from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult
+
+NON_FINITE_LOGITS = "the model produced NaN or infinite logits"
+MINIMAL_CHAT = ChatParams(
+    messages=(ChatMessage(role="user", content="Hello"),),
+    sampling=Sampling(temperature=0, max_tokens=2),
+    raw=True,
+    top_logprobs=0,
+    benchmark=True,
+)
+"""It needs no template and leaves the prefix cache alone. Its logprobs show whether the logits are finite."""
+_TASK_ID = "health-check"
+_EXPLAINED_CODES = frozenset({"bad_request", "bad_template", "context_overflow", "unsupported", "group_lost"})
+_ParamsT_contra = TypeVar("_ParamsT_contra", contravariant=True)
+
+
+@runtime_checkable
+class CheckableEngine(Protocol):
+    """An optional part of an `Engine`. After a suspect failure, rank 0 is checked as soon as no task runs."""
+
+    def check_health(self, cancelled: Cancelled) -> None:
+        """Run a minimal request, and raise its error. That fails the runner."""
+
+
+class _TaskScheduler(Protocol[_ParamsT_contra]):
+    def add_request(self, task_id: str, params: _ParamsT_contra, cancelled: Cancelled) -> None: ...
+
+    def step(self) -> Iterable[tuple[str, EngineOutput]]: ...
+
+
+def is_suspect(output: EngineOutput) -> bool:
+    """Return whether an output is an error that could be the engine's fault as well as the request's."""
+    if isinstance(output, EngineError):
+        return output.code not in _EXPLAINED_CODES
+    return isinstance(output, Exception)
+
+
+def build_minimal_embedding(*, is_reranker: bool) -> EmbeddingParams:
+    """Return the minimal request for an embedding or reranking model."""
+    return EmbeddingParams(inputs=("a",), query="a" if is_reranker else None)
+
+
+def run_request(scheduler: _TaskScheduler[_ParamsT_contra], params: _ParamsT_contra, cancelled: Cancelled) -> None:
+    """Run a request to its end and raise its error. What remains of tasks that have failed is ignored."""
+    scheduler.add_request(_TASK_ID, params, cancelled)
+    while True:
+        output = dict(scheduler.step()).get(_TASK_ID)
+        if isinstance(output, Exception):
+            raise output
+        if isinstance(output, GenerationResult):
+            return

@@ -1,0 +1,83 @@
+"""Decides whether a failed request was the runner's fault, by the runner's own results."""
+
+from collections.abc import Callable
+
+from exo_cli.engine.core.failure_causes import find_shortage
+from exo_cli.engine.inference import Cancelled, Engine, EngineError, EngineOutput, GroupLostError
+from exo_cli.engine.inference.health_check import CheckableEngine, is_suspect
+from exo_cli.engine.inference.panics import convert_panics
+from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED, Done
+
+MAX_SHORTAGES = 3
+"""Placement reserves enough for any valid request, so repeated shortages are the host's, however small the check."""
+
+
+class HealthCheckError(Exception):
+    """The runner cannot answer. Its cause, if any, is the error of the minimal request."""
+
+
+class HealthJudge:
+    """Holds back the result of a suspect failure until the engine has shown that it works.
+
+    A token of another request shows that. Otherwise the engine runs a minimal request once it is alone, so that no
+    other request can make it fail. If it does fail, the held requests end with the runner, and their nodes resume them.
+    """
+
+    def __init__(self, engine: Engine, rank: int, send: Callable[[Done], None]) -> None:
+        self._engine = engine if rank == 0 and isinstance(engine, CheckableEngine) else None
+        self._send = send
+        self._held: list[Done] = []
+        self._shortages: list[str] = []
+        self._is_check_due = False
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether a result is held. No request may start meanwhile, or the engine might never be alone."""
+        return bool(self._held)
+
+    def report(self, done: Done, error: Exception | None) -> None:
+        """Send a task's result, unless its `error` is suspect."""
+        if self._engine is None or error is None or not is_suspect(error):
+            if done.reason in {"stop", "length"} and (done.usage.tokens or done.embeddings):
+                self._shortages.clear()
+            self._send(done)
+            return
+        self._held.append(done)
+        # Other types of error may quote a request. Tasks that fail together count once.
+        is_system_error = isinstance(error, MemoryError | OSError | RuntimeError)
+        if is_system_error and len(self._held) == 1 and (shortage := find_shortage(done.error or "")):
+            self._shortages.append(shortage.evidence)
+        self._is_check_due = True
+
+    def note_late_output(self, output: EngineOutput) -> None:
+        """Take note of an output for a task that has already finished. The engine expects a check after it too."""
+        self._is_check_due |= is_suspect(output)
+
+    def release(self) -> None:
+        """Send the held results, because the engine works or has been lost."""
+        held, self._held = self._held, []
+        for done in held:
+            self._send(done)
+
+    def check_if_due(self, cancelled: Cancelled) -> None:
+        """Check the engine after a suspect failure. No task may be running.
+
+        Raises:
+            HealthCheckError: The engine does not work.
+            GroupLostError: A rank was lost.
+        """
+        if self._engine is None or not self._is_check_due:
+            return
+        self._is_check_due = False
+        if len(self._shortages) >= MAX_SHORTAGES:
+            raise HealthCheckError(f"{len(self._shortages)} requests in a row failed with {self._shortages[-1]}")
+        try:
+            with convert_panics():
+                self._engine.check_health(cancelled)
+        except GroupLostError:
+            self.release()
+            raise
+        except Exception as error:
+            reason = str(error) if isinstance(error, EngineError) else f"{type(error).__name__}: {error}"
+            raise HealthCheckError(f"{HEALTH_CHECK_FAILED}: {reason}") from error
+        self.release()
