@@ -18,11 +18,11 @@ from bench.speed import create_cpu_quota, supports_cpu_quota
 from exo_cli.engine.core.placement.instance_speed import predict_rates
 from exo_cli.engine.core.state import load
 from tests.e2e.cluster import Home, Item, wait_until
-from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models.model_cache import ModelCache
 
-QUOTAS = {"slow": 0.3, "fast": 0.9}
-MAX_ERROR_PERCENT, N_REQUESTS, N_CHECKS = 20.0, 10, 3
+QUOTAS = {"slow": 0.33, "fast": 0.99}
+MAX_ERROR_PERCENT, N_REQUESTS, N_CHECKS = 20.0, 10, 5
 _WORDS = ["river", "stone", "market", "winter", "letter", "garden", "engine", "yellow", "seven", "doctor"]
 
 
@@ -104,7 +104,7 @@ def run(engines: tuple[str, ...] = ("llamacpp", "mlx")) -> Iterator[Measurement]
         groups = {name: stack.enter_context(create_cpu_quota(share, name)) for name, share in QUOTAS.items()}
         for name, group in groups.items():
             home = stack.enter_context(closing(Home(root / name, root / f"{name}-scratch")))
-            home.environment |= require_llama_server_env()
+            home.environment |= require_llamacpp_env() if "llamacpp" in engines else {}
             home.start("--threads", 1, name=name, peer=homes.get("slow"))
             group.write_text(str(home.pid))
             homes[name] = home

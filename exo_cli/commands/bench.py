@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -20,7 +21,7 @@ from exo_cli.api import (
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.table import Role
-from exo_cli.ui.views import field_formatter
+from exo_cli.ui.views import field_formatter, format_cell
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 MAX_CONCURRENCY = 64
@@ -36,9 +37,9 @@ def _format_seconds(seconds: float | None) -> str:
     return f"{seconds * 1000:.1f}ms" if seconds < 1 else f"{seconds:.2f}s"
 
 
-def _format_range(item: rpc.Benchmark) -> str:
+def _format_range(item: rpc.Benchmark | rpc.TuningTrial, n_digits: int = 1) -> str:
     rates = [rate for rate in item["samples"] if rate is not None]
-    return f"{min(rates):.1f}-{max(rates):.1f}" if len(rates) > 1 else "-"
+    return f"{min(rates):.{n_digits}f}-{max(rates):.{n_digits}f}" if len(rates) > 1 else "-"
 
 
 def _format_acceptance(item: rpc.Benchmark) -> str:
@@ -67,6 +68,31 @@ BENCHMARK = Kind(
 )
 
 
+def _format_speedup(item: rpc.TuningTrial) -> str:
+    return "-" if item["speedup"] is None else f"{item['speedup']:.2f}x"
+
+
+def _format_result(item: rpc.TuningTrial) -> str:
+    return item["result"].replace("_", " ") + (", kept" if item["is_chosen"] else "")
+
+
+TRIAL = Kind(
+    "TuningTrial",
+    "instance",
+    "instance_id",
+    (
+        Column("OPTIONS", lambda item: format_cell(item["options"] or "(defaults)"), elastic=True),
+        Column("PREFILL", lambda item: _format_rate(item["prefill_tokens_per_second"])),
+        Column("DECODE", lambda item: _format_rate(item["decode_tokens_per_second"])),
+        Column("EDIT", lambda item: _format_rate(item["edit_tokens_per_second"]), role=Role.OPTIONAL),
+        Column("SPEEDUP", _format_speedup),
+        Column("RANGE", partial(_format_range, n_digits=2), role=Role.OPTIONAL),
+        Column("RESULT", _format_result),
+        Column("ERROR", field_formatter("error"), elastic=True, role=Role.MESSAGE),
+    ),
+)
+
+
 @app.command()
 def bench(
     ctx: typer.Context,
@@ -90,6 +116,9 @@ def bench(
         str, typer.Option(metavar="N,...", help="Numbers of concurrent streams, one decode test for each.")
     ] = "1,4",
     runs: Annotated[int, typer.Option(min=1, max=100, metavar="N", help="Runs per test, after one warm-up.")] = 3,
+    tune: Annotated[
+        bool, typer.Option("--tune", help="Try other threads, batch sizes and speculation, and keep the fastest.")
+    ] = False,
     timeout: Annotated[
         float | None, typer.Option(metavar="TIME", help="Time limit for all tests.", show_default="no limit")
     ] = None,
@@ -107,20 +136,24 @@ def bench(
 
     For a split model, a second table shows how long each rank computed and how long it waited for the network or other
     ranks. The rank that waits least is the bottleneck.
+
+    --tune reloads the model for each trial and times one stream. It keeps an option only if that is at least 10% faster
+    in two comparisons. Later placements of the model on the same nodes get it too, unless they set their own value.
     """
     host, streams = Host.of(ctx), _parse_concurrency(concurrency)
+    params: rpc.BenchParams = {
+        "instance": instance and normalize_model_name(instance.removeprefix("instance/")),
+        "prompt_tokens": prompt_tokens,
+        "output_tokens": output_tokens,
+        "concurrency": streams,
+        "runs": runs,
+    }
+    if tune:
+        _tune(host, params, timeout)
+        return
     with host.connect() as client:
-        stream = client.stream(
-            rpc.bench(
-                instance=instance and normalize_model_name(instance.removeprefix("instance/")),
-                prompt_tokens=prompt_tokens,
-                output_tokens=output_tokens,
-                concurrency=streams,
-                runs=runs,
-            ),
-            deadline_seconds=timeout,
-        )
-        reply = host.follow(stream, lambda event: host.console.progress(str(event.get("text", ""))))
+        stream = client.stream(rpc.bench(**params), deadline_seconds=timeout)
+        reply = host.follow(stream, partial(_show_progress, host))
     items = reply["items"]
     kind = BENCHMARK
     if host.truncates_lines and not any("draft" in item or item.get("draft_tokens") for item in items):
@@ -130,6 +163,23 @@ def bench(
         _show_ranks(host, items)
     for warning in dict.fromkeys(warning for item in items for warning in item["warnings"]):
         host.console.info(f"warning: {warning}")
+
+
+def _show_progress(host: Host, event: rpc.ProgressEvent) -> None:
+    host.console.progress(str(event.get("text", "")))
+
+
+def _tune(host: Host, params: rpc.BenchParams, timeout: float | None) -> None:
+    with host.connect() as client:
+        stream = client.stream(rpc.tune(**params, **host.command_metadata()), deadline_seconds=timeout)
+        reply = host.follow(stream, partial(_show_progress, host))
+    host.show_list(TRIAL, reply)
+    chosen = next(item for item in reply["items"] if item["is_chosen"])
+    model = format_cell(chosen["model"])
+    if chosen["result"] == "original":
+        host.console.info(f"no option is clearly faster, so {model} keeps its own")
+    else:
+        host.console.info(f"{model} now runs with {format_cell(chosen['options'] or 'the default options')}")
 
 
 def _parse_concurrency(text: str) -> list[int]:

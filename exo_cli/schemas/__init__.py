@@ -16,7 +16,7 @@ ERROR_KIND = "Error"
 # The document kinds each command prints. `--fields` and `-o value=PATH` select from their fields.
 KINDS_BY_COMMAND = {
     "apply": ("ChangeList",),
-    "bench": ("BenchmarkList",),
+    "bench": ("BenchmarkList", "TuningTrialList"),
     "cluster init": ("Invitation",),
     "cluster invite": ("Invitation",),
     "cluster join": ("Cluster",),

@@ -1,12 +1,111 @@
-"""Real nodes and weights: predictions after ten requests."""
+"""Real nodes and weights: predictions after ten requests, `exo bench --tune`, and a slow integrated GPU."""
+
+import json
+import signal
+from pathlib import Path
 
 import pytest
 
 from bench import observed
+from bench.measure import Measurement
+from exo_cli.engine.system.resources import usable_cpu_count
+from tests.e2e.cluster import wait_until
+from tests.engine.inference.llamacpp_env import require_lavapipe_env, require_llamacpp_env
+from tests.models.model_cache import ModelCache
+
+ENGINES = pytest.mark.parametrize("engine", ["llamacpp", "mlx"])
+SHORT = ("--prompt-tokens", 64, "--output-tokens", 12)
 
 
-@pytest.mark.parametrize("engine", ["llamacpp", "mlx"])
+def find_model(engine):
+    cache = ModelCache(Path(__file__).parents[2] / "build" / "test-models")
+    return cache.gguf("135m", "Q4_K_M") if engine == "llamacpp" else cache.checkpoint("135m")
+
+
+def start(home, engine, *options):
+    home.environment |= require_llamacpp_env() if engine == "llamacpp" else {}
+    home.start()
+    home.exo("place", find_model(engine), "--engine", engine, "--context", 1024, *options).ok()
+    return home
+
+
+def tune(home):
+    rows = home.exo("bench", "--tune", *SHORT, "-o", "json", seconds=280).ok().items
+    print(
+        *((row["options"], row["result"], row["error"], [round(x, 2) for x in row["samples"]]) for row in rows),
+        sep="\n",
+    )
+    return rows
+
+
+def list_threads(home):
+    return [instance.get("threads") for instance in home.call("instances")["items"]]
+
+
+@ENGINES
 def test_predictions_follow_requests(engine, assert_thresholds):
     if not (rows := list(observed.run((engine,)))):
         pytest.skip("needs a cgroup with a CPU quota")
     assert_thresholds(rows)
+
+
+@ENGINES
+def test_tuning_recovers_from_a_bad_node_option_and_lasts(engine, new_home, tmp_path, assert_thresholds):
+    home, model = new_home(), find_model(engine)
+    home.environment |= require_llamacpp_env() if engine == "llamacpp" else {}
+    home.start("--threads", 2 * usable_cpu_count())
+    file = tmp_path / "models.toml"
+    file.write_text(f'[models.{json.dumps(str(model))}]\nengine = "{engine}"\ncontext = 1024\n')
+    home.exo("apply", "-f", file).ok()
+    rows = tune(home)
+    [chosen] = [row for row in rows if row["is_chosen"]]
+    [threads] = list_threads(home)
+    assert threads <= usable_cpu_count()
+    assert home.exo("apply", "-f", file).ok().out.startswith("unchanged")
+    home.stop()
+    home.start("--threads", 2 * usable_cpu_count())
+    assert list_threads(home) == [threads]
+    file.write_text(file.read_text().replace("1024", "2048"))
+    assert "from exo bench --tune" in home.exo("apply", "-f", file).ok().err
+    assert list_threads(home) == [threads]
+    home.stop()
+    home.exo("replay", "--check").ok()
+    best = max(row["speedup"] or 0 for row in rows if row["options"] != chosen["options"])
+    assert_thresholds(
+        [
+            Measurement(f"{engine}: tuned / bad", chosen["speedup"]),
+            Measurement(f"{engine}: tuned / best other setting", chosen["speedup"] / best, 0.9),
+        ]
+    )
+
+
+@ENGINES
+def test_tuning_leaves_good_options_alone(engine, new_home):
+    home = start(new_home(), engine)
+    for _ in range(5):
+        assert [row["result"] for row in tune(home) if row["is_chosen"]] == ["original"]
+    assert (list_threads(home), home.events("TuningSaved")) == ([None], [])
+
+
+def test_interrupted_tuning_restores_the_options(new_home):
+    home = start(new_home(), "llamacpp")
+    command = home.spawn("bench", "--tune", *SHORT)
+    wait_until(lambda: any(list_threads(home)), "the first trial")
+    command.process.send_signal(signal.SIGINT)
+    assert command.wait().code != 0
+    wait_until(lambda: list_threads(home) == [None], "the original options")
+    home.exo("chat", "--max-tokens", 2, "hi").ok()
+
+
+def test_gpu_that_proves_slower_than_the_cpu_gets_no_layers(new_home):
+    home, model = new_home(), find_model("llamacpp")
+    home.environment |= require_lavapipe_env() | {"GGML_VK_VISIBLE_DEVICES": "0"}
+    home.start()
+    place = ("place", model, "--engine", "llamacpp", "--context", 256, "--draft", "none", "-o", "json")
+    assert home.exo(*place, seconds=250).ok().item["reservations"]
+    for index in range(3):
+        home.exo("chat", "--max-tokens", 10, "--temperature", 0, f"Count from {index} to 100.", seconds=250).ok()
+    home.clear()
+    item = home.exo(*place, "--dry-run").ok().item
+    assert not item.get("reservations")
+    assert "is slower (observed)" in item["gpu_warnings"][0]["message"]

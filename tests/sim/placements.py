@@ -60,5 +60,7 @@ def check_options_are_kept(world: World, events: list[Event]) -> None:
             options["context_tokens"] = max(default_tokens, instance.context_tokens)
         if instance.placement and instance.placement.is_auto:
             del options["strategy"]
+        if instance.replaces and instance.placement_id in world.tuned_placements:
+            first_options[instance.placement_id] = options
         if first_options.setdefault(instance.placement_id, options) != options:
             world.fail(f"instance {instance.instance_id} changed the options of its placement")

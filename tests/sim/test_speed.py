@@ -3,8 +3,9 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.instance import TunableOptions, Tuning
 from exo_cli.engine.core.models.tensor_split import TensorUnits
-from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance
+from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, ReconfigureInstance, SaveTuning
 from exo_cli.engine.core.topology import NodeSpeed
 from tests.sim.links import Links
 from tests.sim.test_placements import Cluster
@@ -93,3 +94,18 @@ def test_observed_speeds_decide_a_placement_after_the_master_restarts():
     cluster.run(15)
     cluster.place()
     assert [instance.node_ids for instance in cluster.settle()] == [("n1",)]
+
+
+def test_tuned_options_survive_a_node_loss():
+    cluster, options = start(1, 1, 1), TunableOptions(threads=3)
+    placement_id = cluster.place()
+    [instance] = cluster.nodes[0].replica.state.instances.values()
+    cluster.world.tuned_placements.add(placement_id)
+    cluster.submit(ReconfigureInstance(instance_id=placement_id, options=options), via=1)
+    tuning = Tuning(model_id="good", engine=instance.engine, node_ids=instance.node_ids, options=options)
+    cluster.submit(SaveTuning(tuning=tuning), via=1)
+    cluster.nodes[0].kill()
+    cluster.run(25)
+    cluster.nodes[0].start()
+    assert [(each.placement_id, each.threads) for each in cluster.settle()] == [(placement_id, 3)]
+    assert cluster.nodes[0].replica.state.tunings == (tuning,)

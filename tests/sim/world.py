@@ -47,6 +47,7 @@ class World:
         self._routes: dict[str, RouteTable] = {}
         self._published = 0
         self.partitions: set[tuple[str, str]] = set()
+        self.tuned_placements: set[str] = set()
         self.refusing: set[str] = set()
         """Nodes that accept no connections. Their own requests work, but nobody can subscribe to them."""
         self.small_mtu: set[tuple[str, str]] = set()

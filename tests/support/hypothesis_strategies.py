@@ -22,8 +22,10 @@ from exo_cli.engine.core.events import (
     TermStarted,
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
+    TuningSaved,
     VotersChanged,
 )
+from exo_cli.engine.core.instance import Tuning
 from exo_cli.engine.core.runners import TRANSITIONS
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.core.topology import Edge
@@ -57,6 +59,10 @@ EVENTS = st.one_of(
     st.builds(InstanceCreated, instance=PLACED_INSTANCE),
     st.builds(InstanceDeleted, instance_id=INSTANCE, reason=st.sampled_from(DeleteReason)),
     st.builds(KeepAliveChanged, instance_id=INSTANCE, keep_alive_seconds=st.sampled_from([None, 60])),
+    st.builds(
+        TuningSaved,
+        tuning=st.builds(Tuning, model_id=st.sampled_from(MODELS), engine=st.just("mlx"), node_ids=st.tuples(NODE)),
+    ),
     st.builds(RunnerStatusUpdated, runner_id=RUNNER, runner_status=STATUS, attempt=st.none() | st.integers(0, 3)),
     TASK.map(lambda task: TaskCreated(task_id=task.task_id, task=task)),
     st.builds(

@@ -19,7 +19,7 @@ def call_place(
 ) -> rpc.Placement:
     """Call `place`, repeating the call while a node hashes a large local model.
 
-    `on_progress` also learns which GGUF file a catalog name stands for.
+    `on_progress` also learns which GGUF file a catalog name stands for, and which tuned options apply.
     """
     require_option_support(client, request.params)
     while True:
@@ -32,8 +32,10 @@ def call_place(
             if on_progress is not None:
                 on_progress(error.message)
         else:
-            if on_progress is not None and (note := reply.get("item", {}).get("format_note")):
-                on_progress(note)
+            item = reply.get("item", {})
+            for note in (item.get("format_note"), item.get("tuning_note")):
+                if note and on_progress is not None:
+                    on_progress(note)
             return reply
 
 

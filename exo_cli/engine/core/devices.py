@@ -1,5 +1,6 @@
 """A node's host and GPUs, and the part of a shard that each GPU holds."""
 
+import re
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -10,6 +11,10 @@ MAX_DEVICES = 32
 Backend = Literal["cuda", "rocm", "vulkan", "metal", "sycl", "other"]
 DeviceId = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.:-]{1,64}$")]
 Bytes = Annotated[int, Field(ge=0, lt=1 << 60)]
+_BASIC_GPU_PATTERN = re.compile(
+    r"\bU?HD Graphics|Xe Graphics|Iris|RAPHAEL|MENDOCINO|Core Processor|Radeon.* 610M", re.IGNORECASE
+)
+"""Intel's integrated GPUs before Arc, and the two compute units in a Ryzen desktop or budget chip."""
 
 
 class Host(FrozenModel):
@@ -51,6 +56,16 @@ class Device(FrozenModel):
     max_memory_bytes: Bytes | None = None
     runs_mlx: bool = False
     llamacpp_name: DeviceId | None = None
+
+    @property
+    def is_integrated(self) -> bool:
+        """Whether it shares the RAM and may be slower than the CPU, as those of Apple and NVIDIA never are."""
+        return self.shares_ram and self.backend not in {"metal", "cuda"}
+
+    @property
+    def is_basic(self) -> bool:
+        """Whether it is an integrated GPU of a family that is usually slower than the CPU."""
+        return self.is_integrated and _BASIC_GPU_PATTERN.search(self.name) is not None
 
     @property
     def is_idle(self) -> bool:

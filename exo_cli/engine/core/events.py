@@ -9,7 +9,7 @@ from pydantic import Field
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.instance import Instance, Placement
+from exo_cli.engine.core.instance import Instance, Placement, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
 from exo_cli.engine.core.runners import RunnerStatus
@@ -100,6 +100,13 @@ class KeepAliveChanged(FrozenModel):
     type: Literal["KeepAliveChanged"] = "KeepAliveChanged"
     instance_id: Identifier
     keep_alive_seconds: int | None = Field(default=None, ge=1)
+
+
+class TuningSaved(FrozenModel):
+    """Later placements of a model on these nodes get these options by default."""
+
+    type: Literal["TuningSaved"] = "TuningSaved"
+    tuning: Tuning
 
 
 class RunnerStatusUpdated(FrozenModel):
@@ -321,6 +328,7 @@ Event = Annotated[
     InstanceCreated
     | InstanceDeleted
     | KeepAliveChanged
+    | TuningSaved
     | PlacementAdopted
     | PlacementBlocked
     | PlacementRestored

@@ -8,16 +8,16 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate, pairwise
 from operator import eq, not_
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, Field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import MAX_DEVICES, DeviceReservation, OffloadPlan
-from exo_cli.engine.core.ids import Identifier, NodeId, RunnerId
+from exo_cli.engine.core.ids import Identifier, ModelName, NodeId, RunnerId
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
-from exo_cli.engine.core.placement_options import InstanceOptions, Transport, option_values, options_of
+from exo_cli.engine.core.placement_options import InstanceOptions, ProcessorKind, Transport, option_values, options_of
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES, load_strategy
 
 
@@ -60,6 +60,38 @@ class ResolvedOptions(InstanceOptions, OptionsModel, FrozenModel):
 def display_value(value: object) -> object:
     """Return an option's value as users see and compare it: a model is shown by its ID."""
     return value.model_id if isinstance(value, ModelCard) else value
+
+
+class TunableOptions(FrozenModel):
+    """The options whose best values depend on the hardware. None stands for the default."""
+
+    processor: ProcessorKind | None = omitted_if_unset(None)
+    threads: Annotated[int, Field(ge=1, le=1024)] | None = omitted_if_unset(None)
+    batch_tokens: Annotated[int, Field(ge=32, le=8192)] | None = omitted_if_unset(None)
+    draft: Draft | None = omitted_if_unset(None)
+
+    @classmethod
+    def of(cls, options: ResolvedOptions) -> Self:
+        """Return those of a command or instance."""
+        return cls.model_validate({key: getattr(options, key) for key in cls.model_fields})
+
+    def format(self) -> str:
+        """Return the flags of `exo place` that set these options."""
+        options = options_of(InstanceOptions)
+        return " ".join(" ".join(options[key].format(display_value(value))) for key, value in self if value is not None)
+
+
+class Tuning(FrozenModel):
+    """The options that `exo bench --tune` found fastest for a model on some nodes."""
+
+    model_id: ModelName
+    engine: str = Field(max_length=4096)
+    node_ids: tuple[Identifier, ...]
+    options: TunableOptions = TunableOptions()
+
+    def has_same_subject(self, other: Self) -> bool:
+        """Return whether both are for the same model, engine and nodes."""
+        return (self.model_id, self.engine, {*self.node_ids}) == (other.model_id, other.engine, {*other.node_ids})
 
 
 class Shard(FrozenModel):

@@ -16,9 +16,7 @@ from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
 MAX_AGE = timedelta(days=14)
 MAX_ENTRIES = 64
-_MIN_SAMPLES, _MIN_SLOWER_SAMPLES = 3, 5
-"""Other load only ever slows a request down, so it takes more requests to lower a speed than to raise it."""
-_TOLERANCE = 1.1
+_MIN_SAMPLES, _MAX_SAMPLES, _TOLERANCE = 3, 9, 1.1
 
 Slowdown = Annotated[float, Field(ge=1e-6, le=1e6)]
 """The time that a phase took, divided by the predicted time."""
@@ -38,12 +36,14 @@ class ModelClass(FrozenModel):
 
     Attributes:
         is_small: Whether a token reads so few weights that fixed costs dominate.
+        batch_tokens: The prefill batch, if it is not the default.
     """
 
     engine: str
     bits: int | None = omitted_if_unset(None)
     has_experts: bool = omitted_if_unset(False)
     is_small: bool = omitted_if_unset(False)
+    batch_tokens: int | None = omitted_if_unset(None)
 
 
 class SpeedBasis(FrozenModel):
@@ -84,17 +84,15 @@ class SlowdownEstimate(FrozenModel):
     samples: tuple[Slowdown, ...] = ()
 
     def add(self, sample: float | None) -> "SlowdownEstimate":
-        """Return the estimate after a sample. Only several in a row move it, so that noise never changes a plan."""
+        """Return the estimate after a sample. It follows the median in steps, so that noise does not change plans."""
         if sample is None:
             return self
-        value, samples = self.value, (*self.samples, sample)[-_MIN_SLOWER_SAMPLES:]
-        latest = samples[-_MIN_SAMPLES:]
+        value, samples = self.value, (*self.samples, sample)[-_MAX_SAMPLES:]
+        median = median_low(samples)
         if value is None:
-            value = median_low(latest) if len(latest) == _MIN_SAMPLES else None
-        elif max(latest) < value / _TOLERANCE:
-            value = median_low(latest)
-        elif min(samples) > value * _TOLERANCE:
-            value = median_low(samples)
+            value = median if len(samples) >= _MIN_SAMPLES else None
+        elif median < value / _TOLERANCE or min(median, *samples[-2:]) > value * _TOLERANCE:
+            value = median  # A single slow request must not tip the median.
         return SlowdownEstimate(value=value, samples=samples)
 
 

@@ -17,6 +17,7 @@ from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 Transport = Literal["tls", "tcp", "rdma"]
 """How ranks exchange activations. Without a choice, they use TLS where they can."""
+ProcessorKind = Literal["cpu", "gpu"]
 DRAFT_KEYWORDS = ("lookup", "mtp", "none")
 HelpGroup = Literal["Model", "Sharding", "Scheduling"]
 
@@ -115,6 +116,39 @@ class InstanceOptions(EngineOptions):
             "Leave the experts that do not fit in memory on disk, which is much slower. Needs a GGUF file.",
             default=False,
             since_protocol=5,
+        ),
+    ]
+    threads: Annotated[
+        int | None,
+        Option(
+            "--cpu-threads",
+            "CPU threads of each of the model's runners.",
+            metavar="N",
+            default_help="the node's --threads",
+            minimum=1,
+            maximum=1024,
+            since_protocol=6,
+        ),
+    ]
+    batch_tokens: Annotated[
+        int | None,
+        Option(
+            "--prefill-batch",
+            "Prompt tokens that llama.cpp computes at once. Larger batches need more memory.",
+            metavar="N",
+            default_help="96 on a CPU, 512 to 2048 on a GPU",
+            minimum=32,
+            maximum=8192,
+            since_protocol=6,
+        ),
+    ]
+    processor: Annotated[
+        ProcessorKind | None,
+        Option(
+            "--processor",
+            "Run llama.cpp only on the CPU, or use a GPU even if it is a slow integrated one.",
+            default_help="any GPU that is faster than the CPU",
+            since_protocol=6,
         ),
     ]
 

@@ -39,6 +39,7 @@ from exo_cli.engine.core.events import (
     TermStarted,
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
+    TuningSaved,
     VotersChanged,
 )
 from exo_cli.engine.core.instance import Instance
@@ -62,6 +63,7 @@ from exo_cli.engine.core.state import (
     MAX_ENDED_PLACEMENTS,
     MAX_OUTCOMES,
     MAX_TOMBSTONES,
+    MAX_TUNINGS,
     Cordon,
     Ending,
     Failures,
@@ -224,6 +226,11 @@ def _touch_instance(state: State, instance_id: str, at: datetime | None) -> None
 
 def _on_keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at: datetime | None) -> None:
     _update_instance(state, event.instance_id, {"keep_alive_seconds": event.keep_alive_seconds})
+
+
+def _on_tuning_saved(state: State, event: TuningSaved, index: int, at: datetime | None) -> None:
+    others = (tuning for tuning in state.tunings if not tuning.has_same_subject(event.tuning))
+    state.tunings = (*others, event.tuning)[-MAX_TUNINGS:]
 
 
 def _update_instance(state: State, instance_id: str, updates: Mapping[str, object]) -> None:
@@ -413,6 +420,7 @@ def _on_successor_named(state: State, event: SuccessorNamed, index: int, at: dat
 _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None], None]]] = {
     InstanceCreated: _on_instance_created,
     InstanceDeleted: _on_instance_deleted,
+    TuningSaved: _on_tuning_saved,
     KeepAliveChanged: _on_keep_alive_changed,
     PlacementAdopted: _on_placement_adopted,
     PlacementBlocked: _on_placement_blocked,

@@ -17,7 +17,7 @@ from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingRe
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
-from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.instance import Instance, Shard, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.observed_speeds import ObservedSpeed
 from exo_cli.engine.core.runners import SERVING, RunnerStatus
@@ -27,6 +27,7 @@ from exo_cli.engine.core.topology import Edge, NodeFacts
 SCHEMA = 1
 MAX_OUTCOMES = 1000
 MAX_TOMBSTONES = 100
+MAX_TUNINGS = 100
 MAX_ENDED_PLACEMENTS = 1000
 
 
@@ -175,12 +176,13 @@ class State:
     ended_placements: dict[str, DeleteReason] = field(default_factory=dict[str, DeleteReason])
     conditions: tuple[Condition, ...] = ()
     speeds: tuple[ObservedSpeed, ...] = ()
+    tunings: tuple[Tuning, ...] = ()
 
     def copy(self) -> "State":
         """Return an independent copy of the state that shares only immutable values."""
         clone = State(self.index, self.term, self.cluster_id, self.master, self.voters)
         clone.successor, clone.is_strict, clone.conditions = self.successor, self.is_strict, self.conditions
-        clone.speeds = self.speeds
+        clone.speeds, clone.tunings = self.speeds, self.tunings
         for name in _DICT_FIELDS:
             setattr(clone, name, dict(cast("dict[str, object]", getattr(self, name))))
         clone.downloads = {node: dict(models) for node, models in self.downloads.items()}
@@ -285,7 +287,7 @@ _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "ending
 # Excluded from the hash while empty, so that older logs keep their hashes.
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
 # Omitted while empty, so that format 1 snapshots are reproduced exactly.
-_DUMPED_IF_SET = frozenset({"pending_placements", "ended_placements", "conditions", "speeds"})
+_DUMPED_IF_SET = frozenset({"pending_placements", "ended_placements", "conditions", "speeds", "tunings"})
 
 
 def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:

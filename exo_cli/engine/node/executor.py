@@ -203,7 +203,7 @@ class ActionExecutor:
 
     async def _supervise(self, process: _RunnerProcess) -> None:
         local = process.local
-        process.threads = self._threads()
+        process.threads = local.instance.threads or self._threads()
         node = self._state().nodes.get(self._node_id)
         # A shard placed at stored precision must not widen to float32, which would exceed its memory reservation.
         precision: Literal["stored", "auto"] = "stored" if local.shard.precision == "stored" else "auto"

@@ -22,6 +22,7 @@ from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
 from exo_cli.engine.rpc.handlers.status import EventLogHandlers, StatusHandlers
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.handlers.topology import TopologyHandlers
+from exo_cli.engine.rpc.handlers.tune import TuneHandlers
 from exo_cli.engine.rpc.handlers.watch import WatchHandlers
 from exo_cli.engine.rpc.server import RpcMethod, bind
 
@@ -60,6 +61,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.embed, generation.embed),
         **bind(rpc.image, generation.image),
         **bind(rpc.bench, BenchmarkHandlers(node, generation).bench),
+        **bind(rpc.tune, TuneHandlers(node, generation).tune),
         **bind(rpc.tasks, tasks.list_all),
         **bind(rpc.local_tasks, tasks.list_local),
         **bind(rpc.finished_tasks, FinishedTaskHandlers(node).list_finished),

@@ -186,6 +186,7 @@ class _Planner:
         # llama.cpp scales an image down to the batch, which is better than losing a layer, a cache or a second slot.
         if self._card.projector_bytes and count_image_tokens and self._settings.n_slots > 2:
             batch_tokens = max(batch_tokens, count_image_tokens(self._card.hidden_size))
+        batch_tokens = self._command.batch_tokens or batch_tokens
         if (layout := card.gguf_layout) and layout.pooling and not (layout.pooling == "last" and layout.has_cache):
             batch_tokens = self._context_tokens  # An input must fit in one batch.
         cache_tokens = self._settings.n_contexts * self._context_tokens

@@ -56,10 +56,14 @@ class PlacementProblem:
         self.ledger = ledger = Ledger(state)
         self.speed = SpeedModel(state, command, ledger)
         self.memory = {node_id: ledger.for_engine(node_id, command.engine, self.card) for node_id in node_ids}
-        self.pools = {node_id: ledger.list_pools(node_id, command.engine, self.card) for node_id in node_ids}
+        self.pools = {node_id: self._list_pools(node_id) for node_id in node_ids}
         self.node_ids = node_ids if command.nodes else tuple(sorted(node_ids, key=self._rate_node))
         self.positions = {node_id: position for position, node_id in enumerate(self.node_ids)}
         self._replicas = ReplicaCounter(state, command, ledger) if command.new else None
+
+    def _list_pools(self, node_id: str) -> list[str]:
+        unused = {device.device_id for device in self.speed.list_unwanted_gpus(node_id)}
+        return [pool for pool in self.ledger.list_pools(node_id, self.command.engine, self.card) if pool not in unused]
 
     def _rate_node(self, node_id: str) -> tuple[float, int, int]:
         memory_bucket = int(_BUCKETS_PER_DOUBLING * math.log2(1 + self.memory[node_id].usable_bytes))

@@ -13,7 +13,7 @@ from exo_cli.engine.core.placement.impairments import list_impairments
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT
 from exo_cli.engine.core.placement.replicas import Sharing
-from exo_cli.engine.core.placement.speed import MIN_SPEED_RATIO
+from exo_cli.engine.core.placement.speed import MAX_SHARED_ERROR, MIN_SPEED_RATIO
 
 LARGE_DOWNLOAD_BYTES = 1 << 30
 AUTO_TOLERANCE = 1.05
@@ -21,8 +21,6 @@ AUTO_TOLERANCE = 1.05
 _FASTER_LINK_RATIO = 4
 """Separates a cable from Wi-Fi, and is well above the measurement error."""
 _MAX_GPU_SLOWDOWN, _MIN_GPU_RATIO = 2, 0.9
-_MAX_SHARED_ERROR = 2
-"""A prediction may be optimistic by this factor for reasons that hold on any hardware."""
 _MIN_USEFUL_TOKENS = 2048
 
 
@@ -109,7 +107,7 @@ def _create_timer(candidates: Sequence[Candidate]) -> Callable[[Candidate], floa
     """
     plans = (candidate.plan for candidate in candidates if candidate.plan.problem.speed.has_observations)
     errors = [plan.expected_seconds / plan.unobserved_seconds for plan in plans if plan.speed_source == "observed"]
-    shared_error = min([*errors, _MAX_SHARED_ERROR])
+    shared_error = min([*errors, MAX_SHARED_ERROR])
 
     def time(candidate: Candidate) -> float:
         plan = candidate.plan

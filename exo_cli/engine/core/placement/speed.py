@@ -32,10 +32,15 @@ MIN_SPEED_RATIO = 1.25
 """Speeds that differ by less than this are within the error of a measurement."""
 _MIN_ESTIMATED_RATIO = 2.5
 """The same for the speed of nodes that have not been measured."""
+MAX_SHARED_ERROR = 2
+"""A prediction may be optimistic by this factor for reasons that hold on any hardware."""
+TYPICAL_PROMPT_TOKENS, TYPICAL_OUTPUT_TOKENS = 1024, 256
+"""The request by which prefill is weighed against decode."""
 _SMALL_MODEL_BYTES = 1 << 30
 
 # Assumed for memory that no node has timed: two channels of DDR4, a base Apple chip and a mid-range card.
 _RAM_BYTES_PER_SECOND, _METAL_BYTES_PER_SECOND, _CARD_BYTES_PER_SECOND = 30e9, 100e9, 250e9
+_BASIC_GPU_SLOWDOWN = 2
 _UNPACKED_BITS = 8.5
 """A CPU unpacks every quantized width but 4 bits as slowly as it reads 8 bits."""
 
@@ -50,7 +55,7 @@ _CPU_PREFILL_GAIN, _SHARED_GPU_PREFILL_GAIN, _CARD_PREFILL_GAIN = 5, 10, 25
 _MIN_PREFILL_SECONDS, _SHORT_CONTEXT_TOKENS = 1e-6, 256
 
 # Assumptions about speculation. A coding agent copies about a third of its output, in runs of a few full windows.
-_COPIED_FRACTION, _WINDOW_POSITIONS, _WINDOWS_PER_COPY = 1 / 3, 8, 4
+COPIED_FRACTION, _WINDOW_POSITIONS, _WINDOWS_PER_COPY = 1 / 3, 8, 4
 _MODEL_ACCEPTANCE = 0.75
 _DENSE_POSITION_COST, _MOE_POSITION_COST = 0.15, 0.55
 """What each further position adds to the compute time of a step. Each one reads its own experts."""
@@ -88,6 +93,16 @@ class Rate(NamedTuple):
     bytes_per_second: float
     source: SpeedSource = "estimated"
     overhead: float = 1.0
+
+
+class _WholeModel(NamedTuple):
+    """A rank that has every layer on one processor."""
+
+    node_id: str
+    layers: range
+    devices: Sequence[DeviceReservation] = ()
+    share: int = 1
+    offload: None = None
 
 
 class _Layer(NamedTuple):
@@ -152,11 +167,12 @@ class SpeedModel:
             bits=self._card.bits,
             has_experts=self._has_experts,
             is_small=self._active_bytes[-1] < _SMALL_MODEL_BYTES,
+            batch_tokens=self._command.batch_tokens,
         )
 
     def _identify(self, node_id: str, device: Device | None) -> Processor:
         if device is None:
-            return Processor(node_id=node_id, threads=self._state.nodes[node_id].facts.threads)
+            return Processor(node_id=node_id, threads=self._command.threads or self._state.nodes[node_id].facts.threads)
         return Processor(node_id=node_id, device_id=device.device_id, backend=device.backend)
 
     def _find_device(self, processor: Processor) -> Device | None:
@@ -235,7 +251,8 @@ class SpeedModel:
         if device.backend == "metal":
             return Rate(_METAL_BYTES_PER_SECOND)
         if device.shares_ram:
-            return self.cpu_rate(node_id)._replace(source="estimated")
+            cpu, slowdown = self.cpu_rate(node_id), _BASIC_GPU_SLOWDOWN if device.is_basic else 1
+            return Rate(cpu.bytes_per_second / slowdown, overhead=cpu.overhead * slowdown)
         return Rate(_CARD_BYTES_PER_SECOND)
 
     def best_rate(self, node_id: str) -> Rate:
@@ -249,6 +266,29 @@ class SpeedModel:
             return self.cpu_rate(node_id)
         device = next((device for device in devices if device.runs_mlx), None)
         return self.gpu_rate(node_id, device) if device else self._get_mlx_rate(node_id, on_gpu=True)
+
+    def list_unwanted_gpus(self, node_id: str) -> list[Device]:
+        """Return the GPUs that llama.cpp could use on a node, but is to leave idle."""
+        if not self._is_offloaded or self._command.processor == "gpu":
+            return []
+        devices = [device for device in self._state.nodes[node_id].facts.devices if device.llamacpp_name]
+        if self._command.processor == "cpu":
+            return devices
+        return [device for device in devices if device.is_integrated and not self._beats_cpu(node_id, device)]
+
+    def _beats_cpu(self, node_id: str, device: Device) -> bool:
+        """Judge an integrated GPU by the requests that it has served, or else by its name."""
+        if self.gpu_rate(node_id, device).source != "observed":
+            return not device.is_basic
+        on_cpu = _WholeModel(node_id, range(self._card.n_layers))
+        on_gpu = on_cpu._replace(devices=[DeviceReservation(device_id=device.device_id, memory_bytes=0, n_layers=0)])
+        cpu_seconds = self._request_seconds([on_cpu])
+        if self.cpu_rate(node_id).source != "observed" and not device.is_basic:
+            cpu_seconds *= MAX_SHARED_ERROR
+        return self._request_seconds([on_gpu]) < cpu_seconds
+
+    def _request_seconds(self, ranks: Sequence[Rank]) -> float:
+        return TYPICAL_PROMPT_TOKENS * self.prefill_seconds(ranks) + TYPICAL_OUTPUT_TOKENS * self.step_seconds(ranks)
 
     def list_distinct_speeds(self, node_ids: Sequence[str]) -> list[float] | None:
         """Return each node's best rate, or None if they differ by less than their error or only some are measured."""
@@ -481,7 +521,7 @@ class SpeedModel:
         copied = (latency + (_WINDOWS_PER_COPY - 1) * interval) / ((_WINDOWS_PER_COPY - 0.5) * _WINDOW_POSITIONS)
         if draft != "lookup":  # A model drafts new text too.
             plain = min(plain, self.step_seconds(ranks, 2) / (1 + _MODEL_ACCEPTANCE))
-        return (1 - _COPIED_FRACTION) * plain + _COPIED_FRACTION * min(plain, copied)
+        return (1 - COPIED_FRACTION) * plain + COPIED_FRACTION * min(plain, copied)
 
     def _is_sliced(self, ranks: Sequence[Rank]) -> bool:
         return len(ranks) > 1 and len(ranks[0].layers) == self._card.n_layers

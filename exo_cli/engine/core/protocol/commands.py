@@ -12,7 +12,7 @@ from pydantic import Field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress, PlacementRestored
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions
+from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.placement_options import PlacementOptions
 from exo_cli.engine.core.runners import RunnerStatus
@@ -58,6 +58,21 @@ class SetKeepAlive(FrozenModel):
     type: Literal["KeepInstance"] = "KeepInstance"
     instance_id: Identifier
     keep_alive_seconds: int | None = Field(default=None, ge=1)
+
+
+class ReconfigureInstance(FrozenModel):
+    """Replace a placement's instance by one with other options, on the same nodes."""
+
+    type: Literal["ReconfigureInstance"] = "ReconfigureInstance"
+    instance_id: Identifier
+    options: TunableOptions
+
+
+class SaveTuning(FrozenModel):
+    """Make some options the defaults of a model on some nodes."""
+
+    type: Literal["SaveTuning"] = "SaveTuning"
+    tuning: Tuning
 
 
 class UnloadInstance(FrozenModel):
@@ -203,6 +218,8 @@ Command = Annotated[
     PlaceInstance
     | DeleteInstance
     | SetKeepAlive
+    | ReconfigureInstance
+    | SaveTuning
     | UnloadInstance
     | CordonNode
     | UncordonNode

@@ -38,6 +38,7 @@ from exo_cli.engine.core.events import (
     TermStarted,
     TopologyEdgeCreated,
     TopologyEdgeDeleted,
+    TuningSaved,
     VotersChanged,
 )
 from exo_cli.engine.core.health import describe_condition
@@ -144,7 +145,7 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
             yield "node", event.master
         case VotersChanged():
             yield from (("node", node_id) for node_id in event.voters)
-        case MajorityRequired():
+        case MajorityRequired() | TuningSaved():
             pass
 
 
@@ -197,6 +198,8 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
             missing_note = "" if event.instance_id in state.instances else " (unknown instance)"
             reason = "" if event.reason is DeleteReason.UNKNOWN else f": {event.reason}"
             return f"instance {event.instance_id} deleted{reason}{missing_note}"
+        case TuningSaved(tuning=tuning):
+            return f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
         case KeepAliveChanged(keep_alive_seconds=seconds):
             duration = "until it is deleted" if seconds is None else f"for {seconds} s when idle"
             return f"instance {event.instance_id} kept alive {duration}"

@@ -38,6 +38,7 @@ from exo_cli.engine.core.protocol.commands import (
     Precondition,
     PromoteNode,
     ReconcilePlacement,
+    ReconfigureInstance,
     ReportDownload,
     ReportLinks,
     ReportNode,
@@ -46,12 +47,13 @@ from exo_cli.engine.core.protocol.commands import (
     ReportRunner,
     ReportTask,
     RestartInstance,
+    SaveTuning,
     SetKeepAlive,
     UncordonNode,
     UnloadInstance,
 )
 from exo_cli.engine.core.runners import RunnerShutdown, is_valid_transition
-from exo_cli.engine.core.scheduler import drainer, instances, link_tracker, partition_merge, pause, rescheduler
+from exo_cli.engine.core.scheduler import drainer, instances, link_tracker, partition_merge, pause, rescheduler, tuning
 from exo_cli.engine.core.scheduler.instances import Decision
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
@@ -122,6 +124,10 @@ def _dispatch(state: State, command: Command, command_id: str, busy: Collection[
             return instances.decide_delete(state, command)
         case SetKeepAlive():
             return instances.decide_keep_alive(state, command)
+        case ReconfigureInstance():
+            return tuning.decide_reconfigure(state, command, command_id)
+        case SaveTuning():
+            return tuning.decide_save(state, command)
         case UnloadInstance():
             return instances.decide_unload(state, command, busy)
         case CordonNode():

@@ -17,7 +17,7 @@ from exo_cli.engine.core.models.gguf_mlx import converted_card, list_requantized
 from exo_cli.engine.core.placement.adapter import validate_adapter
 from exo_cli.engine.core.placement.command_line import format_model_argument, format_place_command
 from exo_cli.engine.core.placement.draft import validate_draft
-from exo_cli.engine.core.placement.engines import install_hint, runs_on
+from exo_cli.engine.core.placement.engines import engine_profile, install_hint, runs_on
 from exo_cli.engine.core.placement.model_kind import EXAMPLE_MODELS, check_capabilities
 from exo_cli.engine.core.placement_options import EngineOptions
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -109,7 +109,20 @@ def resolve_command(
         _check_kv_bits(command)
     if command.mmap_experts:
         _check_mmap_experts(command)
+    _check_llamacpp_options(command)
     return resolve_transport(command, has_secret=has_secret)
+
+
+def _check_llamacpp_options(command: PlaceInstance) -> None:
+    card, hint = command.model_card, format_place_command(copy_with(command, {"batch_tokens": None, "processor": None}))
+    if card.gguf_layout is None and (command.batch_tokens or command.processor):
+        flag = "--prefill-batch" if command.batch_tokens else "--processor"
+        raise _unsupported(f"{flag} requires a GGUF file on the llamacpp engine", hint)
+    if command.batch_tokens and card.gguf_layout and card.gguf_layout.pooling:
+        raise _unsupported(f"--prefill-batch: {card.model_id} does not generate text", hint)
+    min_tokens = engine_profile("llamacpp").gpu_batch_tokens
+    if command.batch_tokens and card.projector_bytes and command.batch_tokens < min_tokens:
+        raise _unsupported(f"--prefill-batch: an image must fit in one batch, so use at least {min_tokens}", hint)
 
 
 def _check_kv_bits(command: PlaceInstance) -> None:

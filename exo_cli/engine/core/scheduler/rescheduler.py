@@ -30,6 +30,7 @@ from exo_cli.engine.core.placement import Plan, Scope, choose_plan, without_inst
 from exo_cli.engine.core.placement.connectivity import find_broken_links, ring_hops
 from exo_cli.engine.core.placement.disk import has_full_disk
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
+from exo_cli.engine.core.placement.refusal import reject_insufficient_memory
 from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
@@ -178,6 +179,16 @@ def _plan_fail_back(state: State, instance: Instance) -> Plan | None:
     """Plan an instance on its original nodes, if they have returned."""
     plan = _plan_layout(state, instance, _placement(instance).original_shards or ())
     return plan if isinstance(plan, Plan) and not plan.missing_bytes and not plan.shards_without_disk else None
+
+
+def replace_in_place(state: State, changed: Instance, command_id: str) -> Decision:
+    """Return the events that replace the instance with the ID of `changed` by one with its options and layout."""
+    plan = _plan_layout(without_instances(state, [changed]), changed, changed.shards)
+    if isinstance(plan, Rejection):
+        return plan
+    if plan.missing_bytes and not _placement(changed).force:
+        return reject_insufficient_memory(plan)
+    return _move_events(state, changed, plan, command_id)
 
 
 def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) -> tuple[Event, ...]:

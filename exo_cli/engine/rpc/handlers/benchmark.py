@@ -18,6 +18,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.benchmark import Phase, RequestTiming, Run, Workload, summarize_runs
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.scheduler.tuning import Profile, drafts_new_text
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.rpc.context import RpcContext
@@ -65,6 +66,10 @@ def _create_random_prompt(n_words: int) -> str:
     return "".join(f" {word}" for word in random.choices(_WORDS, k=n_words))
 
 
+def _create_short_prompt() -> str:
+    return _create_random_prompt(_SHORT_PROMPT_WORDS)
+
+
 class BenchmarkHandlers:
     """The handler that benchmarks an instance."""
 
@@ -74,37 +79,41 @@ class BenchmarkHandlers:
     async def bench(self, params: rpc.BenchParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ListResult[rpc.Benchmark]:
         """Benchmark `instance` (default: the only one) with the fields of `Workload`. Emits `progress`."""
         workload = Workload.model_validate({name: params.get(name) for name in Workload.model_fields})
-        instance = await self._select_instance(params.get("instance"))
-        results = await _BenchmarkSession(self._node, self._generation, instance, workload, emit).run()
+        instance = await select_instance(self._node, params.get("instance"))
+        results = await BenchmarkSession(self._node, self._generation, instance, workload, emit).run()
         return {"items": results}
 
-    async def _select_instance(self, query: str | None) -> Instance:
-        name = query and await resolve_model_name(self._node, query)
-        state = self._node.state
-        if not (items := instance_items(state)):
-            raise no_master_error(self._node) or NotFoundError(
-                "no model is placed", "exo place smollm2", code="no_instance"
-            )
-        non_text = {
-            key for key, each in state.instances.items() if "completion" not in instance_capabilities(state, each)
-        }
-        items = [item for item in items if item["instance_id"] not in non_text] or items
-        if name is None and len(items) > 1:
-            hints = (Hint(f"exo bench {item['instance_id']}", item["model"]) for item in items)
-            raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
-        item = items[0] if name is None else resolve_instance_or_host(name, state)
-        instance_id = item["instance_id"]
-        instance = state.instances.get(instance_id)
-        if instance is None or not is_serving(state, instance):
-            message = f"instance {instance_id} is not ready: {item['progress']}"
-            raise BadStateError(message, f"exo wait {instance_id}", code="not_ready")
-        if "completion" not in (served := instance_capabilities(state, instance)):
-            raise missing_capability_error(instance.model_card, instance.engine, served, "completion")
-        return instance
+
+async def select_instance(node: RpcContext, query: str | None) -> Instance:
+    """Return the ready instance that `query` names, or the only one that generates text."""
+    name = query and await resolve_model_name(node, query)
+    state = node.state
+    if not (items := instance_items(state)):
+        raise no_master_error(node) or NotFoundError("no model is placed", "exo place smollm2", code="no_instance")
+    non_text = {key for key, each in state.instances.items() if "completion" not in instance_capabilities(state, each)}
+    items = [item for item in items if item["instance_id"] not in non_text] or items
+    if name is None and len(items) > 1:
+        hints = (Hint(f"exo bench {item['instance_id']}", item["model"]) for item in items)
+        raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
+    item = items[0] if name is None else resolve_instance_or_host(name, state)
+    instance_id = item["instance_id"]
+    instance = state.instances.get(instance_id)
+    if instance is None or not is_serving(state, instance):
+        message = f"instance {instance_id} is not ready: {item['progress']}"
+        raise BadStateError(message, f"exo wait {instance_id}", code="not_ready")
+    if "completion" not in (served := instance_capabilities(state, instance)):
+        raise missing_capability_error(instance.model_card, instance.engine, served, "completion")
+    return instance
 
 
-class _BenchmarkSession:
-    """The tests of one `exo bench` command."""
+async def has_requests(node: RpcContext, instance: Instance) -> bool:
+    """Return whether any request is running on an instance."""
+    tasks = (await TaskHandlers(node).list_all({}, None))["items"]
+    return any(task["instance_id"] == instance.instance_id for task in tasks)
+
+
+class BenchmarkSession:
+    """The tests of one `exo bench` command. `was_shared` tells whether other requests disturbed any."""
 
     def __init__(
         self,
@@ -117,11 +126,12 @@ class _BenchmarkSession:
         self._node, self._generation, self._instance = node, generation, instance
         self._workload, self._emit = workload, emit
         self._always_speculates = instance.engine != "mlx"  # Other engines cannot switch drafts off for a request.
+        self.was_shared = False
         nodes = node.state.nodes
         self._node_names = [nodes[key].facts.name if key in nodes else key for key in instance.node_ids]
 
-    async def run(self) -> list[rpc.Benchmark]:
-        """Run the prefill test, a decode test for each concurrency, and those of speculation."""
+    async def _prepare(self) -> tuple[_Test, int]:
+        """Return the prefill test and the length of outputs."""
         workload, context_tokens = self._workload, self._instance.context_tokens
         prompt_tokens = workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
         output_tokens = workload.output_tokens or min(DEFAULT_OUTPUT_TOKENS, context_tokens // 2)
@@ -134,9 +144,27 @@ class _BenchmarkSession:
         self._check_length("--output-tokens", output_tokens, context_tokens - short)
         tokens_per_word = max(1, round((longer - short) / (_PROBE_WORDS - _SHORT_PROMPT_WORDS)))
         words = max(1, _PROBE_WORDS + (prompt_tokens - (longer or _PROBE_WORDS)) // tokens_per_word)
-        tests = [_Test("prefill", partial(_create_random_prompt, words), 1)]
-        create_short_prompt = partial(_create_random_prompt, _SHORT_PROMPT_WORDS)
-        tests += (_Test("decode", create_short_prompt, output_tokens, streams) for streams in workload.concurrency)
+        return _Test("prefill", partial(_create_random_prompt, words), 1), output_tokens
+
+    async def measure_profile(self) -> Profile:
+        """Time one stream with the speculation that the instance would give a real request."""
+        prefill, output_tokens = await self._prepare()
+        max_tokens, instance = min(output_tokens, _MAX_TEXT_TOKENS), self._instance
+        decode = _Test("prose", _create_short_prompt, max_tokens)
+        if drafts_new_text(instance):
+            decode = _Test("prose", lambda: _PROSE_PROMPT, max_tokens, allows_drafts=True)
+        tests = prefill, decode, _Test("edit", lambda: _EDIT_PROMPT, max_tokens, allows_drafts=True)
+        samples = [(await self._run_test(test))["samples"] for test in tests]
+        if any(None in rates for rates in samples):
+            raise BadStateError("the engine generated too few tokens to time", f"exo bench {instance.instance_id}")
+        return Profile(*(list(filter(None, rates)) for rates in samples))
+
+    async def run(self) -> list[rpc.Benchmark]:
+        """Run the prefill test, a decode test for each concurrency, and those of speculation."""
+        workload, context_tokens = self._workload, self._instance.context_tokens
+        prefill, output_tokens = await self._prepare()
+        tests = [prefill]
+        tests += (_Test("decode", _create_short_prompt, output_tokens, streams) for streams in workload.concurrency)
         results = [await self._run_test(test) for test in tests]
         # Only a lone stream speculates, and prompt lookup finds nothing in new prose.
         draft = self._instance.effective_draft if 1 in workload.concurrency else "none"
@@ -179,13 +207,14 @@ class _BenchmarkSession:
         # Engines compile kernels for each new input shape.
         await self._emit({"type": "progress", "text": f"{label}: warming up"})
         await self._time_run(test if test.allows_drafts else replace(test, max_tokens=min(max_tokens, _WARMUP_TOKENS)))
-        is_shared = await self._has_other_requests()
+        is_shared = await has_requests(self._node, self._instance)
         runs, warnings = list[Run](), list[str]()
         for index in range(n_runs):
             await self._emit({"type": "progress", "text": f"{label}: run {index + 1} of {n_runs}"})
             runs.append(await self._time_run(test))
-            is_shared = is_shared or await self._has_other_requests()
+            is_shared = is_shared or await has_requests(self._node, self._instance)
         if is_shared:
+            self.was_shared = True
             warnings.append("the instance served other requests during the benchmark")
         if test.phase != "prefill" and any(request.usage.tokens < max_tokens for run in runs for request in run):
             warnings.append(f"the engine reported fewer than the {max_tokens} tokens requested per stream")
@@ -211,10 +240,6 @@ class _BenchmarkSession:
         if errors:
             raise errors[0]
         return timings
-
-    async def _has_other_requests(self) -> bool:
-        tasks = (await TaskHandlers(self._node).list_all({}, None))["items"]
-        return any(task["instance_id"] == self._instance.instance_id for task in tasks)
 
     async def _time_request(self, test: _Test, start: float) -> RequestTiming:
         first_output_at: float | None = None

@@ -2,9 +2,10 @@
 
 from collections.abc import Iterator
 
-from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.engines import engine_profile
+from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.state import State
 from exo_cli.engine.system.host import read_host_id
@@ -27,7 +28,15 @@ def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarni
                 "message": prefix + message,
                 "hints": [*commands] if is_local else [Hint("exo doctor", f"on {facts.name}")],
             }
-        usable = [device.device_id for device in facts.devices if device.llamacpp_name]
-        if usable and shard.offload and not shard.devices:
+        if not shard.offload or shard.devices or instance.processor == "cpu":
+            continue
+        speed = create_speed_model(state, instance)
+        unwanted = speed.list_unwanted_gpus(shard.node_id)
+        for device in unwanted:
+            source = speed.gpu_rate(shard.node_id, device).source
+            message = f"{instance.served_card.model_id} runs on the CPU: {device.device_id} is slower ({source})"
+            hint = Hint(f"exo bench --tune {quote(instance.served_card.model_id)}", "compares them")
+            yield {"message": prefix + message, "hints": [hint]}
+        if usable := [each.device_id for each in facts.devices if each.llamacpp_name and each not in unwanted]:
             message = f"{instance.served_card.model_id} runs on the CPU: there is no room on {', '.join(usable)}"
             yield {"message": prefix + message, "hints": [Hint("exo top", "shows what is reserved there")]}

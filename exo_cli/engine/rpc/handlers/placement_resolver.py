@@ -53,6 +53,7 @@ from exo_cli.engine.core.scheduler.placement_request import (
     choose_variant,
     plan_request,
 )
+from exo_cli.engine.core.scheduler.tuning import apply_tuning
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import (
     ResolvedName,
@@ -229,7 +230,10 @@ class PlacementResolver:
                 resolved.notes["unmeasured_nodes"] = unmeasured
         if loss := await plan_in_thread(self._node, _describe_conversion, resolved):
             resolved.notes["conversion_warning"] = loss
-        return resolved._replace(preset=preset)
+        command, note = await plan_in_thread(self._node, apply_tuning, resolved.command)
+        if note:
+            resolved.notes["tuning_note"] = note
+        return resolved._replace(command=command, preset=preset)
 
     async def _resolve_model(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Choose a format by the catalog's estimates, and then an engine by that format's real files."""

@@ -16,7 +16,7 @@ from exo_cli.engine.core.tasks import RequestTiming, TaskStatus, TextGeneration
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import make_place_command
-from tests.support.households import make_household, make_pc
+from tests.support.households import make_gpu, make_household, make_pc
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 CARD = load_catalog()["qwen3-8b"].card
@@ -71,10 +71,11 @@ def test_three_requests_set_both_rates(nodes, rate):
     ("samples", "value"),
     [
         ([9, 1, 1], 1),
-        ([1, 1, 1, 9, 9, 9, 9, 1, 9], 1),
-        ([1, 1, 1, 3, 2, 9, 4, 5], 4),
-        ([1, 1, 1, 0.1, 0.1, 1, 0.1], 1),
-        ([1, 1, 1, 0.5, 0.1, 0.6], 0.5),
+        ([*[1] * 9, 9, 9, 9, 9], 1),
+        ([*[1] * 9, 2, 2, 9, 2, 2], 2),
+        ([1, 1, 1.2, 1.2, 1, 1.2, 1, 9], 1),
+        ([*[1] * 9, 0.1, 0.1, 1, 0.1], 1),
+        ([1, 1, 1, 0.5, 0.1, 0.6], 0.6),
         ([1, 1, 1, *[1.09] * 9], 1),
     ],
 )
@@ -147,3 +148,36 @@ def test_speeds_survive_snapshots_and_redaction():
     assert load(state.dump()).speeds == state.copy().speeds == state.speeds
     redacted = Redactor().redact_state(state)
     assert {processor.node_id for processor in redacted.speeds[0].basis.processors} == redacted.nodes.keys()
+
+
+def make_laptop(gpu_name):
+    gpu = make_gpu(16, "igpu", llamacpp="vulkan", shares_ram=True).model_copy(update={"name": gpu_name})
+    return make_household(make_pc("a", 32, gpu))
+
+
+def plan_gguf(state, **options):
+    return plan(state, load_catalog()["qwen3-8b"].gguf_card, engine="llamacpp", **options)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_used"),
+    [
+        ("Intel(R) UHD Graphics 620 (KBL GT2)", False),
+        ("Intel(R) Iris(R) Xe Graphics (ADL GT2)", False),
+        ("AMD Ryzen 9 7950X 16-Core Processor (RADV RAPHAEL_MENDOCINO)", False),
+        ("Radeon 8060S Graphics (RADV GFX1151)", True),
+        ("Intel(R) Arc(TM) 140V GPU", True),
+    ],
+)
+def test_untried_integrated_gpu_is_judged_by_its_name(name, is_used):
+    state = make_laptop(name)
+    assert [plan_gguf(state, processor=kind).uses_gpu for kind in (None, "cpu", "gpu")] == [is_used, False, True]
+
+
+@pytest.mark.parametrize("name", ["Intel(R) UHD Graphics 770", "Radeon 780M Graphics"])
+@pytest.mark.parametrize(("decode", "prefill", "is_used"), [(8, 50, False), (9, 200, True), (12, 20, False)])
+def test_tried_integrated_gpu_must_beat_the_cpu(name, decode, prefill, is_used):
+    state = make_laptop(name)
+    finish(state, plan_gguf(state, processor="cpu").to_instance("x"), 10, 50, times=3)
+    finish(state, plan_gguf(state, processor="gpu").to_instance("y"), decode, prefill, times=3)
+    assert plan_gguf(state).uses_gpu == is_used

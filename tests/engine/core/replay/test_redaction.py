@@ -24,6 +24,7 @@ from tests.support.hypothesis_strategies import LOGS
 SECRET = "Secret"
 DIGEST = "5ec2e7" + "0" * 58
 CONSTRAINED_FIELDS = {"strategy": "pipeline", "digest": DIGEST, "pattern": (0,), "cuts": (), "native_bytes": (1, 1)}
+CONSTRAINED_FIELDS |= {"batch_tokens": 32}
 
 
 def get_union_members(union):

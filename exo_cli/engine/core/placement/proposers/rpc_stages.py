@@ -79,7 +79,7 @@ class StagePlanner:
 
     def enlarge_batch(self, plan: Plan, layout: Layout, settings: Settings) -> Plan:
         """Return the plan with the largest batch that is worth the experts that its buffers move from a card to RAM."""
-        if len(plan.shards) > 1 or not self._streams_experts(plan.shards[0]):
+        if len(plan.shards) > 1 or self._problem.command.batch_tokens or not self._streams_experts(plan.shards[0]):
             return plan
         for batch_tokens in EXPERT_BATCH_TOKENS:
             # A prompt that stays cached saves more than a faster prefill does.
@@ -115,8 +115,8 @@ class StagePlanner:
         return any(pool != RAM for node_id in node_ids for pool in self._problem.pools[node_id])
 
     def _read_budget(self, node_id: str, budget: Budget) -> MachineBudget:
-        devices = (device for device in self._problem.state.nodes[node_id].facts.devices if device.llamacpp_name)
-        usable = tuple((device, budget[device.device_id]) for device in devices)
+        devices, pools = self._problem.state.nodes[node_id].facts.devices, self._problem.pools[node_id]
+        usable = tuple((device, budget[device.device_id]) for device in devices if device.device_id in pools)
         return MachineBudget(budget[RAM], usable, budget.get(NODE_LIMIT))
 
     def divide(self, node_ids: NodeSet, context_tokens: int, settings: Settings) -> list[range] | None:

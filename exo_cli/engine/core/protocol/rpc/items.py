@@ -409,6 +409,7 @@ class PlacementNotes(Warned, total=False):
     conversion_warning: str
     storage_warning: str
     format_note: str
+    tuning_note: str
 
 
 class Residency(TypedDict, total=False):
@@ -803,6 +804,27 @@ class Benchmark(TypedDict):
 
 SelfTestStatus = Literal["ok", "failed", "skipped"]
 SelfTestMode = Literal["alone", "batched", "speculative"]
+
+
+class TuningTrial(TypedDict):
+    """One load of a model with `options`, which are flags of `exo place`. `instance_id` is the one after tuning.
+
+    `speedup` is that of a typical request over the first trial, and `samples` has it for each run. `result` is
+    `original`, `repeated` or `failed`, or compares with the best trial so far: `faster`, `slower` or `within_noise`.
+    `is_chosen` marks the options that the instance now has.
+    """
+
+    instance_id: str
+    model: str
+    options: str
+    result: str
+    is_chosen: bool
+    prefill_tokens_per_second: float | None
+    decode_tokens_per_second: float | None
+    edit_tokens_per_second: float | None
+    speedup: float | None
+    samples: list[float]
+    error: str | None
 
 
 class SelfTestBaseline(TypedDict):

@@ -483,6 +483,10 @@ class BenchParams(TypedDict, total=False):
     runs: int
 
 
+class TuneParams(BenchParams, CommandMetadata, total=False):
+    """The same, except that `concurrency` is ignored."""
+
+
 class TaskParams(TypedDict, total=False):
     """A running request."""
 
@@ -501,6 +505,7 @@ chat = Method("chat", ChatRequest, ItemResult[items.Generation], GenerationEvent
 image = Method("image", ImageRequest, ItemResult[items.Generation], GenerationEvent)
 embed = Method("embed", EmbeddingRequest, ItemResult[items.Generation], GenerationEvent)
 bench = Method("bench", BenchParams, ListResult[items.Benchmark], ProgressEvent)
+tune = Method("tune", TuneParams, ListResult[items.TuningTrial], ProgressEvent)
 tasks = Method("tasks", Empty, ListResult[items.Task], Never)
 local_tasks = Method("own_tasks", Empty, ListResult[items.Task], Never)
 finished_tasks = Method("finished_tasks", FinishedTasksParams, ListResult[items.FinishedTask], Never)

@@ -1,0 +1,154 @@
+"""Tuning: the options worth trying on an instance, how trials compare, and the winners' reuse by later placements."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from statistics import median
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.desired_state import placement_status
+from exo_cli.engine.core.errors import ExitCode, Rejection
+from exo_cli.engine.core.events import TuningSaved
+from exo_cli.engine.core.instance import Instance, TunableOptions
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement import Plan
+from exo_cli.engine.core.placement.draft import validate_draft
+from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
+from exo_cli.engine.core.placement.speed import COPIED_FRACTION, TYPICAL_OUTPUT_TOKENS, TYPICAL_PROMPT_TOKENS
+from exo_cli.engine.core.protocol.commands import PlaceInstance, ReconfigureInstance, SaveTuning
+from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance
+from exo_cli.engine.core.scheduler.rescheduler import replace_in_place
+from exo_cli.engine.core.state import State
+
+TUNED_KEYS = ("processor", "threads", "batch_tokens", "draft")
+"""In the order in which they are tried. Each can change which values of the later ones matter."""
+MIN_TUNING_RUNS, _MIN_TUNING_GAIN = 3, 1.1
+_GPU_BATCH_TOKENS = (512, 1024, 2048, 4096)
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """The tokens per second of one stream in each run: for a prompt, for new text, and for an edit of a text."""
+
+    prefill: Sequence[float]
+    decode: Sequence[float]
+    edit: Sequence[float]
+
+    @property
+    def rates(self) -> tuple[float, float, float]:
+        """The median of each."""
+        return median(self.prefill), median(self.decode), median(self.edit)
+
+    @property
+    def seconds(self) -> list[float]:
+        """The time that a typical request would take at the rates of each run."""
+        n_copied = COPIED_FRACTION * TYPICAL_OUTPUT_TOKENS
+        return [
+            TYPICAL_PROMPT_TOKENS / prefill + (TYPICAL_OUTPUT_TOKENS - n_copied) / decode + n_copied / edit
+            for prefill, decode, edit in zip(self.prefill, self.decode, self.edit, strict=True)
+        ]
+
+    @property
+    def median_seconds(self) -> float:
+        return median(self.seconds)
+
+    def is_clearly_faster(self, other: "Profile") -> bool:
+        """Return whether every run beats every run of `other`, and the median does so by a margin."""
+        return max(self.seconds) < min(other.seconds) and _MIN_TUNING_GAIN * self.median_seconds <= other.median_seconds
+
+
+def list_trial_values(state: State, instance: Instance, key: str) -> list[object]:
+    """Return the other values of an option that may be faster for an instance. None stands for the default."""
+    values = {
+        "processor": _list_processors,
+        "threads": _list_threads,
+        "batch_tokens": _list_batches,
+        "draft": _list_drafts,
+    }
+    return list(values[key](state, instance))
+
+
+def _list_processors(state: State, instance: Instance) -> Iterator[object]:
+    """Only a GPU that shares the RAM can be slower than the CPU."""
+    shard, *others = instance.shards
+    devices = [device for device in state.nodes[shard.node_id].facts.devices if device.llamacpp_name]
+    if shard.offload and not others and devices and all(device.is_integrated for device in devices):
+        yield "cpu" if shard.devices else "gpu"
+
+
+def _list_threads(state: State, instance: Instance) -> Iterator[object]:
+    """The nodes of a split would all get the same count, so it only tries their defaults."""
+    if not any(shard.uses_cpu for shard in instance.shards):
+        return
+    if len(instance.shards) > 1:
+        yield from [None] if instance.threads else []
+        return
+    facts = state.nodes[instance.node_ids[0]].facts
+    default = facts.threads or facts.cores
+    for count in dict.fromkeys((default, max(1, default // 2), facts.cores, max(1, facts.cores // 2))):
+        if count != (instance.threads or default):
+            yield None if count == default else count
+
+
+def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
+    """A CPU keeps its small default, since a large batch delays cancellation and other streams by seconds."""
+    if (offload := instance.shards[0].offload) is None:
+        return
+    if instance.batch_tokens:
+        yield None
+    if any(shard.devices for shard in instance.shards):
+        min_tokens = offload.batch_tokens if instance.model_card.projector_bytes else 0  # Less would shrink images.
+        sizes = (size for size in _GPU_BATCH_TOKENS if min_tokens <= size <= instance.context_tokens // 2)
+        yield from (size for size in sizes if size != offload.batch_tokens)
+
+
+def _list_drafts(_state: State, instance: Instance) -> Iterator[object]:
+    card = instance.model_card
+    has_own_head = instance.engine == "llamacpp" and len(instance.shards) == 1
+    for draft in ("none", "lookup", "mtp") if has_own_head else ("none", "lookup"):
+        if draft != instance.effective_draft and validate_draft(card, draft, instance.engine) is None:
+            yield draft
+
+
+def drafts_new_text(instance: Instance) -> bool:
+    """Return whether a model or head drafts for an instance. Prompt lookup only repeats."""
+    return instance.draft == "mtp" or isinstance(instance.draft, ModelCard)
+
+
+def decide_reconfigure(state: State, command: ReconfigureInstance, command_id: str) -> Decision:
+    """Return the events that load an instance again with other options; none if it has them."""
+    if (instance := placement_status(state, command.instance_id).instance) is None:
+        return Rejection("not_found", f"instance {command.instance_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
+    if TunableOptions.of(instance) == command.options:
+        return ()
+    return replace_in_place(state, copy_with(instance, dict(command.options)), command_id)
+
+
+def decide_save(state: State, command: SaveTuning) -> Decision:
+    """Return the event that saves a tuning; none if it is saved."""
+    return () if command.tuning in state.tunings else (TuningSaved(tuning=command.tuning),)
+
+
+def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, str | None]:
+    """Give a command's unset options the values that were fastest on the nodes that it would get.
+
+    Return the command, and a note for the user if there are such values.
+    """
+    subject = command.model_card.model_id, command.engine
+    tunings = [each for each in state.tunings if (each.model_id, each.engine) == subject]
+    if not tunings or find_existing_instance(state, command):
+        return command, None
+    node_ids = _find_nodes(state, command)
+    saved = next((each.options for each in tunings if {*each.node_ids} == node_ids), TunableOptions())
+    options = {key: value for key, value in saved if value is not None and getattr(command, key) is None}
+    if not options:
+        return command, None
+    tuned, flags = copy_with(command, options), TunableOptions.model_validate(options).format()
+    is_valid = validate_draft(tuned.model_card, tuned.draft, tuned.engine) is None
+    if not is_valid or _find_nodes(state, tuned) != node_ids:
+        return command, f"not using {flags} from exo bench --tune, which would not fit on the same nodes now"
+    return tuned, f"using {flags} from exo bench --tune"
+
+
+def _find_nodes(state: State, command: PlaceInstance) -> set[str]:
+    plan = choose_plan_with_evictions(state, command)[1]
+    return {*plan.node_ids} if isinstance(plan, Plan) and not plan.missing_bytes else set()

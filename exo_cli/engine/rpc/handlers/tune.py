@@ -1,0 +1,204 @@
+"""The RPC handler of `exo bench --tune`: loads one instance with other options in turn, and keeps the fastest."""
+
+import trio
+
+from exo_cli.engine.core.desired_state import placement_status
+from exo_cli.engine.core.errors import BadStateError, ExoError, UsageError
+from exo_cli.engine.core.instance import Instance, TunableOptions, Tuning
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.benchmark import Workload
+from exo_cli.engine.core.protocol.commands import Command, ReconfigureInstance, SaveTuning
+from exo_cli.engine.core.protocol.instance_json import instance_status
+from exo_cli.engine.core.scheduler.tuning import MIN_TUNING_RUNS, TUNED_KEYS, Profile, list_trial_values
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.benchmark import BenchmarkSession, has_requests, select_instance
+from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+
+_LOAD_SECONDS, _RESTORE_SECONDS = 1800.0, 20.0
+_PROMPT_TOKENS = 256
+
+
+class TuneHandlers:
+    """The handler that tunes an instance."""
+
+    def __init__(self, node: RpcContext, generation: GenerationHandlers) -> None:
+        self._node, self._generation = node, generation
+
+    async def tune(self, params: rpc.TuneParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ListResult[rpc.TuningTrial]:
+        """Time `instance` with each option that depends on hardware, and keep clear winners. Emits `progress`.
+
+        After an error or a cancellation, the instance gets its original options back.
+        """
+        fields = {name: params.get(name) for name in Workload.model_fields}
+        workload = Workload.model_validate(fields | {"concurrency": (1,)})
+        if workload.runs < MIN_TUNING_RUNS:
+            raise UsageError(f"--runs: --tune needs at least {MIN_TUNING_RUNS} to judge noise", "exo bench --tune")
+        instance = await select_instance(self._node, params.get("instance"))
+        if instance.engine not in {"mlx", "llamacpp"}:
+            message = f"--tune: the {instance.engine!a} engine has no options to tune"
+            raise UsageError(message, f"exo bench {instance.instance_id}")
+        session = _TuningSession(self._node, self._generation, instance, workload, params, emit)
+        try:
+            return {"items": await session.run()}
+        except BaseException:
+            with trio.move_on_after(_RESTORE_SECONDS, shield=True):
+                await session.restore()
+            raise
+
+
+class _InterruptedError(BadStateError):
+    """Something else used or changed the instance, so no further trial would be valid."""
+
+
+class _TuningSession:
+    """A search along one option at a time. A winner must beat the best options twice, on separate loads."""
+
+    def __init__(
+        self,
+        node: RpcContext,
+        generation: GenerationHandlers,
+        instance: Instance,
+        workload: Workload,
+        params: rpc.TuneParams,
+        emit: rpc.Emit[rpc.ProgressEvent],
+    ) -> None:
+        self._node, self._generation, self._emit = node, generation, emit
+        self._origin: rpc.CommandMetadata = {"client": params.get("client"), "user": params.get("user")}
+        self._original, self._best = instance, instance
+        self._workload = copy_with(workload, {"prompt_tokens": workload.prompt_tokens or self._size_prompt()})
+        self._rows = list[rpc.TuningTrial]()
+        self._baseline: Profile | None = None
+
+    def _size_prompt(self) -> int:
+        """Return a length that fills the largest batch to try."""
+        instance = self._original
+        batches = list_trial_values(self._node.state, instance, "batch_tokens")
+        largest = max((size for size in batches if isinstance(size, int)), default=0)
+        return min(max(_PROMPT_TOKENS, largest, instance.batch_tokens or 0), instance.context_tokens // 2)
+
+    async def run(self) -> list[rpc.TuningTrial]:
+        original = TunableOptions.of(self._original)
+        profile, best_row = await self._measure(original, "original")
+        for key in TUNED_KEYS:
+            if winner := await self._tune_option(key, profile):
+                profile, best_row = winner
+        best = TunableOptions.of(self._best)
+        best_row["is_chosen"] = True
+        instance = await self._load(best)
+        if best != original:
+            await self._save({key: value for key, value in best if value != getattr(original, key)})
+        return [{**row, "instance_id": instance.instance_id} for row in self._rows]
+
+    async def _tune_option(self, key: str, profile: Profile) -> tuple[Profile, rpc.TuningTrial] | None:
+        """Try the values of one option against the best options, which have `profile`. Return a confirmed winner."""
+        best, leaders = TunableOptions.of(self._best), list[tuple[Profile, TunableOptions]]()
+        for value in list_trial_values(self._node.state, self._best, key):
+            options = copy_with(best, {key: value})
+            if (trial := await self._try(options, profile)) and trial[0].is_clearly_faster(profile):
+                leaders.append((trial[0], options))
+        if not leaders:
+            return None
+        options = min(leaders, key=lambda leader: leader[0].median_seconds)[1]
+        profile, _ = await self._measure(best, "repeated")  # Other load may have slowed its first runs.
+        if not (trial := await self._try(options, profile)) or not trial[0].is_clearly_faster(profile):
+            return None
+        self._best = self._find_instance()
+        return trial
+
+    async def _try(self, options: TunableOptions, rival: Profile) -> tuple[Profile, rpc.TuningTrial] | None:
+        """Measure options and judge them against a rival. Return None if they do not fit, load or run."""
+        try:
+            profile, row = await self._measure(options, "within_noise")
+        except _InterruptedError:
+            raise
+        except ExoError as error:
+            self._add_row(options, "failed")["error"] = error.message
+            return None
+        if profile.is_clearly_faster(rival):
+            row["result"] = "faster"
+        elif rival.is_clearly_faster(profile):
+            row["result"] = "slower"
+        return profile, row
+
+    async def _measure(self, options: TunableOptions, result: str) -> tuple[Profile, rpc.TuningTrial]:
+        async def emit_progress(event: rpc.ProgressEvent) -> None:
+            await self._emit({"type": "progress", "text": f"{options.format() or 'defaults'}: {event.get('text')}"})
+
+        self._require_idle(is_shared=await has_requests(self._node, self._find_instance()))
+        await emit_progress({"type": "progress", "text": "loading"})
+        session = BenchmarkSession(
+            self._node, self._generation, await self._load(options), self._workload, emit_progress
+        )
+        profile = await session.measure_profile()
+        self._require_idle(is_shared=session.was_shared)
+        self._baseline = self._baseline or profile
+        row = self._add_row(options, result)
+        row["prefill_tokens_per_second"], row["decode_tokens_per_second"], row["edit_tokens_per_second"] = profile.rates
+        row["speedup"] = self._baseline.median_seconds / profile.median_seconds
+        row["samples"] = [self._baseline.median_seconds / seconds for seconds in profile.seconds]
+        return profile, row
+
+    def _require_idle(self, *, is_shared: bool) -> None:
+        if is_shared:
+            message = "cannot tune an instance that is serving other requests; it keeps its options"
+            raise _InterruptedError(message, "exo tasks", code="busy")
+
+    def _add_row(self, options: TunableOptions, result: str) -> rpc.TuningTrial:
+        row: rpc.TuningTrial = {
+            "instance_id": self._original.instance_id,
+            "model": self._original.served_card.model_id,
+            "options": options.format(),
+            "result": result,
+            "is_chosen": False,
+            "prefill_tokens_per_second": None,
+            "decode_tokens_per_second": None,
+            "edit_tokens_per_second": None,
+            "speedup": None,
+            "samples": [],
+            "error": None,
+        }
+        self._rows.append(row)
+        return row
+
+    # The instance
+
+    def _find_instance(self) -> Instance:
+        instance = placement_status(self._node.state, self._original.placement_id).instance
+        if instance is None or instance.node_ids != self._original.node_ids:
+            model_id = self._original.served_card.model_id
+            raise _InterruptedError(f"{model_id} was deleted or moved during tuning", "exo runners", code="not_ready")
+        return instance
+
+    async def _submit(self, command: Command) -> None:
+        handlers = InstanceHandlers(self._node)
+        await handlers.wait_applied(await handlers.submit(command, self._origin))
+
+    async def _load(self, options: TunableOptions) -> Instance:
+        """Return the instance once it serves with these options. Its first failure to load is an error."""
+        await self._submit(ReconfigureInstance(instance_id=self._find_instance().instance_id, options=options))
+        with trio.move_on_after(_LOAD_SECONDS):
+            while True:
+                instance, state = self._find_instance(), self._node.state
+                status, progress = instance_status(state, instance)
+                if status == "ready" and TunableOptions.of(instance) == options:
+                    return instance
+                if status == "failed" or instance.instance_id in state.failures:
+                    reason = progress.removeprefix("restarting after: ")
+                    raise BadStateError(f"cannot load the model: {reason}", "exo runners", code="not_ready")
+                await self._node.wait_changed(1.0)
+        raise BadStateError("the model did not load in time", "exo runners", code="not_ready")
+
+    async def _save(self, changes: dict[str, object]) -> None:
+        instance = self._original
+        tuning = Tuning(model_id=instance.model_card.model_id, engine=instance.engine, node_ids=instance.node_ids)
+        earlier = next((each for each in self._node.state.tunings if each.has_same_subject(tuning)), tuning)
+        await self._submit(SaveTuning(tuning=copy_with(tuning, {"options": copy_with(earlier.options, changes)})))
+
+    async def restore(self) -> None:
+        """Give the instance its original options, if it still exists. Raises ExoError if they no longer fit."""
+        instance = placement_status(self._node.state, self._original.placement_id).instance
+        original = TunableOptions.of(self._original)
+        if instance is not None:  # Even if the state shows no change, one may be on its way.
+            await self._submit(ReconfigureInstance(instance_id=instance.placement_id, options=original))

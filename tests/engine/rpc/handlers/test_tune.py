@@ -1,0 +1,138 @@
+"""`exo bench --tune` on the real planner and decider, with invented timings."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from exo_cli.engine.core.errors import BadStateError, InfeasibleError, UsageError
+from exo_cli.engine.core.instance import TunableOptions
+from exo_cli.engine.core.protocol.commands import DeleteInstance
+from exo_cli.engine.core.scheduler.tuning import Profile
+from exo_cli.engine.rpc.handlers import tune
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.store.catalogue import load_catalog
+from tests.support.households import make_gpu, make_household, make_pc
+from tests.support.stand_in_node import StandInNode
+
+MOE, DENSE = (load_catalog()[name].gguf for name in ("qwen3-30b-a3b", "qwen3-8b"))
+
+
+def make_node(*gpus):
+    return StandInNode(make_household(make_pc("pc", 64, *gpus, cores=16, threads=8), make_pc("other", 32)))
+
+
+def find_instance(node):
+    [instance] = node.state.instances.values()
+    return instance
+
+
+def delete(node):
+    trio.run(InstanceHandlers(node).submit, DeleteInstance(instance_id=find_instance(node).instance_id), {})
+
+
+@pytest.fixture
+def run_tune(monkeypatch):
+    """Tune a node's instance. `speed(instance)` returns the rate of every test, or one for each run."""
+
+    def run(node, speed, *, is_shared=lambda instance: False, **params):
+        async def select_instance(*_):
+            return find_instance(node)
+
+        async def ignore(*_):
+            await trio.lowlevel.checkpoint()
+
+        def create_session(_node, _generation, instance, *_):
+            async def measure_profile():
+                rates = rate if isinstance(rate := speed(instance), list) else [rate] * 3
+                return Profile(rates, rates, rates)
+
+            return SimpleNamespace(measure_profile=measure_profile, was_shared=is_shared(instance))
+
+        monkeypatch.setattr(tune, "select_instance", select_instance)
+        monkeypatch.setattr(tune, "has_requests", ignore)
+        monkeypatch.setattr(tune, "instance_status", lambda *_: ("ready", ""))
+        monkeypatch.setattr(tune, "BenchmarkSession", create_session)
+        return trio.run(tune.TuneHandlers(node, None).tune, {"runs": 3, **params}, ignore)["items"]
+
+    return run
+
+
+def test_winners_are_kept_and_become_the_defaults_on_those_nodes(run_tune):
+    node = make_node(make_gpu(12, llamacpp="cuda"))
+    placement_id = node.place(MOE, context_tokens=16384, draft="lookup")["item"]["instance_id"]
+    rows = run_tune(node, lambda each: 10 * (1 + (each.threads == 4)) * (1 + (each.batch_tokens == 4096)))
+    [chosen] = [row for row in rows if row["is_chosen"]]
+    assert (chosen["options"], chosen["speedup"]) == ("--cpu-threads 4 --prefill-batch 4096 --draft lookup", 4)
+    instance = find_instance(node)
+    assert (instance.placement_id, instance.shards[0].offload.batch_tokens) == (placement_id, 4096)
+    assert node.place(MOE, dry_run=True)["item"]["matching_instances"] == [chosen["instance_id"]]
+    delete(node)
+    assert "threads" not in node.place(MOE, dry_run=True, nodes=["other"])["item"]
+    item = node.place(MOE, threads=2)["item"]
+    assert item["tuning_note"] == "using --prefill-batch 4096 from exo bench --tune"
+    assert TunableOptions.of(find_instance(node)) == TunableOptions(threads=2, batch_tokens=4096)
+
+
+def test_tuning_again_can_return_to_the_default(run_tune):
+    node = make_node()
+    node.place(DENSE, nodes=["pc"])
+    run_tune(node, lambda each: 20 if each.threads == 16 else 10)
+    run_tune(node, lambda each: 10 if each.threads else 20)
+    delete(node)
+    assert "tuning_note" not in node.place(DENSE, nodes=["pc"])["item"]
+    assert find_instance(node).threads is None
+
+
+@pytest.mark.parametrize(
+    "rates",
+    [[10, 10.9, 10], [10, [9, 20, 20], 10], [5, 10, 10, 10, 10], [10, 20, 10, 10, 10]],
+    ids=["small gain", "overlapping runs", "slow first trial", "lucky trial"],
+)
+def test_noise_changes_nothing(run_tune, rates):
+    node, remaining = make_node(), iter(rates)
+    node.place(DENSE, nodes=["pc"])
+    rows = run_tune(node, lambda _: next(remaining, 10))
+    assert [row["result"] for row in rows if row["is_chosen"]] == ["original"]
+    assert (TunableOptions.of(find_instance(node)), node.state.tunings) == (TunableOptions(), ())
+
+
+def test_integrated_gpu_is_compared_with_the_cpu(run_tune):
+    node = make_node(make_gpu(16, "amd", llamacpp="vulkan", shares_ram=True))
+    assert node.place(DENSE)["item"]["reservations"]
+    run_tune(node, lambda each: 10 if each.shards[0].devices else 20)
+    delete(node)
+    assert "gpu_warnings" not in node.place(DENSE)["item"]
+    assert find_instance(node).shards[0].devices == ()
+
+
+def test_failed_trial_is_reported_and_skipped(run_tune):
+    def speed(instance):
+        if instance.threads == 4:
+            raise BadStateError("the runner crashed")
+        return 20 if instance.threads else 10
+
+    node = make_node()
+    node.place(DENSE, nodes=["pc"])
+    rows = json.loads(json.dumps(run_tune(node, speed)))
+    assert [(row["options"], row["error"]) for row in rows if row["result"] == "failed"] == [
+        ("--cpu-threads 4", "the runner crashed")
+    ]
+    assert find_instance(node).threads == 16
+
+
+def test_other_requests_end_the_tuning_and_restore_the_options(run_tune):
+    node = make_node()
+    node.place(DENSE, nodes=["pc"], threads=3)
+    with pytest.raises(BadStateError, match="serving other requests"):
+        run_tune(node, lambda each: 10 if each.threads == 3 else 20, is_shared=lambda each: each.draft == "none")
+    assert (TunableOptions.of(find_instance(node)), node.state.tunings) == (TunableOptions(threads=3), ())
+    with pytest.raises(UsageError, match="at least 3"):
+        run_tune(node, lambda _: 10, runs=2)
+
+
+@pytest.mark.parametrize("option", [{"batch_tokens": 64}, {"processor": "cpu"}])
+def test_llamacpp_options_are_refused_on_mlx(option):
+    with pytest.raises(InfeasibleError, match="requires a GGUF file on the llamacpp engine"):
+        make_node().place("qwen3-8b", engine="mlx", **option)
