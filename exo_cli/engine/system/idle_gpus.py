@@ -24,7 +24,7 @@ def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Ad
     """Return advice by device ID for the GPUs that no engine can use, and for those that `engine` cannot.
 
     `engine` is `mlx` or `llamacpp`. It needs no advice if it has a GPU, and an integrated GPU needs none if there is a
-    discrete one. MLX is emulated on a system that has no Metal.
+    discrete one, or if it is slower than the CPU. MLX is emulated on a system that has no Metal.
     """
     has_discrete = any(not device.shares_ram for device in devices)
     relevant = [
@@ -36,7 +36,7 @@ def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Ad
     return {
         device.device_id: _advise_device(device, engine, is_mlx_taken=any(other.runs_mlx for other in devices))
         for device in relevant
-        if device.is_idle or (engine is not None and not has_gpu)
+        if not device.is_basic and (device.is_idle or (engine is not None and not has_gpu))
     }
 
 
