@@ -26,7 +26,10 @@ from exo_cli.engine.core.tasks import (
     TaskStatus,
 )
 from exo_cli.engine.core.topology import address_host
+from exo_cli.engine.inference import EngineError
 from exo_cli.engine.node.executor import SPARE_SECONDS
+from exo_cli.engine.runner.health import HealthCheckError, HealthJudge
+from exo_cli.engine.runner.protocol import Done
 from tests.support.builders import make_download, make_status
 
 if TYPE_CHECKING:
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
 STALL_SECONDS = 8.0
 POLL_SECONDS = 0.25
 GRACE_SECONDS = 3.0
+_STALE_ERROR = "No such file or directory"
 
 
 @dataclass
@@ -55,6 +59,11 @@ class SimRunner:
     is_stale: bool = False
     """The process lives, but every request fails, as after a cleaner has removed its socket."""
     n_failures: int = 0
+
+    def check_health(self, _cancelled: object) -> None:
+        """Run the minimal request of a `CheckableEngine`."""
+        if self.is_stale:
+            raise EngineError(_STALE_ERROR)
 
 
 class SimExecutor:
@@ -322,12 +331,17 @@ class SimExecutor:
         process.n_failures += 1
         if process.n_failures >= MAX_CONSECUTIVE_FAILURES:
             self.world.fail(f"{process.runner_id} is {process.status} after {process.n_failures} failures of its own")
-        self.judge_failure(process, task)
+        self._judge_failure(process, task)
 
-    def judge_failure(self, process: SimRunner, task: GenerationTask) -> None:
-        """Behave like the runner's health check, whose minimal request fails too. The task ends with the runner."""
-        cause = {"error_message": "health check failed", "cause": FailureCause.HEALTH_CHECK}
-        self.report_status(process, "Failed", phase=process.status, **cause)
+    def _judge_failure(self, process: SimRunner, task: GenerationTask) -> None:
+        """Pass an engine error to the real judge. If it fails the runner, the task ends with that."""
+        judge = HealthJudge(process, process.rank, lambda done: self.node.end_chat(done.task_id, TaskStatus.FAILED))
+        judge.report(Done(task_id=task.task_id, reason="error"), EngineError(_STALE_ERROR))
+        try:
+            judge.check_if_due(lambda: False)
+        except HealthCheckError as error:
+            cause = {"error_message": str(error), "cause": FailureCause.HEALTH_CHECK}
+            self.report_status(process, "Failed", phase=process.status, **cause)
 
     def _cancel_task(self, runner_id: str, task_id: str) -> None:
         process = self.processes[runner_id]

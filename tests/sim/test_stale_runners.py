@@ -4,8 +4,9 @@ import pytest
 
 from exo_cli.engine.core.events import TaskStatusUpdated
 from exo_cli.engine.core.tasks import TaskStatus
-from tests.sim import executor
+from exo_cli.engine.runner import health
 from tests.sim.chats import SimChat
+from tests.sim.executor import SimExecutor
 from tests.sim.invariants import check_logs_converged
 from tests.sim.test_placements import Cluster
 from tests.sim.world import InvariantViolationError
@@ -36,13 +37,17 @@ def test_stale_runner_restarts_and_every_request_completes(n_nodes, interval_sec
     assert chat_with_stale_runner(n_nodes, interval_seconds) == ({TaskStatus.COMPLETE}, n_marked)
 
 
-@pytest.mark.parametrize(("limit", "violation"), [(5, "after 5 failures of its own"), (100, "stayed ready after")])
-def test_simulator_and_log_check_each_detect_a_runner_that_stays_ready(monkeypatch, limit, violation):
+def test_simulator_detects_a_judge_that_suspects_nothing(monkeypatch):
+    monkeypatch.setattr(health, "is_suspect", lambda _: False)
+    with pytest.raises(InvariantViolationError, match="after 5 failures of its own"):
+        chat_with_stale_runner(1, 2)
+
+
+def test_log_check_detects_a_runner_that_outlives_its_marked_failures(monkeypatch):
     def fail_only_the_task(self, _process, task):
         self.node.task_outcomes[task.task_id] = "runner_failed"
         self.node.end_chat(task.task_id, TaskStatus.FAILED)
 
-    monkeypatch.setattr(executor.SimExecutor, "judge_failure", fail_only_the_task)
-    monkeypatch.setattr(executor, "MAX_CONSECUTIVE_FAILURES", limit)
-    with pytest.raises(InvariantViolationError, match=violation):
+    monkeypatch.setattr(SimExecutor, "_fail_task", fail_only_the_task)
+    with pytest.raises(InvariantViolationError, match="stayed ready after"):
         chat_with_stale_runner(1, 2)
