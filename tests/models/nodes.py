@@ -64,6 +64,11 @@ class Node:
         document = json.loads(result.stdout)
         return document["item"] if "item" in document else document["items"]
 
+    def spawn(self, *args):
+        """Start a command whose stderr is a pipe."""
+        command = [str(arg) for arg in (self._program, *args)]
+        return subprocess.Popen(command, cwd=self._home, env=self._env, stderr=subprocess.PIPE, text=True)
+
     @contextmanager
     def serve(self):
         """Run `exo serve` on a free port and yield its URL."""

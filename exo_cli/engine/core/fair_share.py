@@ -12,6 +12,9 @@ from pydantic import Field
 
 ClientId = tuple[Annotated[str, Field(max_length=32)], ...]
 """Opaque IDs of an account and of one of its users. It is empty for a node's own requests."""
+MAX_WAITING_TASKS = 64
+MLX_SEATS = 16
+"""Up to this batch size, a decode step takes little longer than for a single request."""
 BACKGROUND_ACCOUNT = "background"
 """The account that all background requests share. It gets the seats that nobody else wants."""
 DECODE_SECONDS_PER_PREFILL_SECOND = 0.5

@@ -15,7 +15,7 @@ from typing import cast
 
 from pydantic import TypeAdapter, ValidationError
 
-from exo_cli.engine.core.fair_share import FairQueue
+from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, FairQueue
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.lib.frozen import FrozenModel
@@ -45,7 +45,6 @@ from exo_cli.engine.runner.protocol import (
 )
 from exo_cli.engine.system.cpu_threads import thread_limit
 
-MAX_WAITING_TASKS = 64
 _CHUNK_BYTES = 1 << 16
 _RESOURCE_ERROR = re.compile(r"malloc\]|out of memory|Failed to open|Unable to read|\(os error")
 """How MLX and tokenizers report memory and I/O errors, which they do not raise as MemoryError or OSError."""

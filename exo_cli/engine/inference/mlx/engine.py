@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from exo_cli.engine.core.fair_share import MLX_SEATS
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.inference import (
@@ -34,8 +35,6 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, LeaderRank, Ring
 
 _CPU_WARMUP_CHUNK_TOKENS = 2
-MAX_CONCURRENT_REQUESTS = 16
-"""Up to this batch size, a decode step takes little longer than for a single request."""
 
 
 class MlxEngine:
@@ -157,7 +156,7 @@ class MlxEngine:
         if cancelled():
             raise OperationCancelledError("warm-up")
         if can_batch(model_runner, leader.supports_batching):
-            self.max_concurrent_requests, self.spare_seats = MAX_CONCURRENT_REQUESTS, 1
+            self.max_concurrent_requests, self.spare_seats = MLX_SEATS, 1
         check_kv_range()
         self._scheduler = Scheduler(model_runner, leader.tokenizer, leader.scheduler_config)
         self._scheduler.set_spare_bytes(self._spare_bytes)

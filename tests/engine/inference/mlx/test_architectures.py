@@ -5,10 +5,11 @@ import json
 import mlx.core as mx
 import pytest
 
+from exo_cli.engine.core.fair_share import MLX_SEATS
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.vision import VISION_FAMILIES
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
-from exo_cli.engine.inference.mlx.engine import MAX_CONCURRENT_REQUESTS, MlxEngine
+from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.generation.batching_check import decodes_batches_correctly
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
@@ -107,7 +108,7 @@ def test_unlisted_architecture_is_batched(tmp_path):
     engine.load(folder, lambda loaded, _total: progress.append(loaded), lambda: False)
     engine.warmup(lambda: False)
     assert "lfm2" not in ARCHITECTURES
-    assert engine.max_concurrent_requests == MAX_CONCURRENT_REQUESTS
+    assert engine.max_concurrent_requests == MLX_SEATS
     assert {*progress} == {*range(1, LAYERS + 1)}
 
 
