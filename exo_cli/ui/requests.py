@@ -75,6 +75,20 @@ def _format_miss_report(report: "RequestReport") -> Iterator[str]:
         yield from (f"  {line}" for line in format_hint(explanation["remedy"]))
 
 
+def _format_routing(report: "RequestReport") -> Iterator[str]:
+    if (routing := report["routing"]) is None:
+        return
+    yield ""
+    yield f"routed to {report['task']['instance_id']}: {routing['why']}"
+    if routing["replicas"]:
+        yield f"  {'REPLICA':<16}{'QUEUE':>10}{'PREFILL':>10}{'DECODE':>10}{'REQUESTS':>10}{'CACHED':>8}  HOSTS"
+    for replica in routing["replicas"]:
+        phases = replica["queue_seconds"], replica["prefill_seconds"], replica["decode_seconds"]
+        times = "".join(f"{format_latency(seconds):>10}" for seconds in phases)
+        counts = f"{replica['n_requests']:>10}{replica['cached_tokens']:>8}"
+        yield f"  {replica['instance_id']:<16}{times}{counts}  {', '.join(replica['hosts'])}"
+
+
 def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Iterator[str]:
     task = report["task"]
     subject = " on ".join(filter(None, (name(task["model"] or ""), ", ".join(task["hosts"])))) or task["instance_id"]
@@ -92,6 +106,7 @@ def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Itera
             yield f"  {phase['phase']:<8}{seconds:>11}{usual:>11}  {phase['detail']}"
         if n_compared := report["compared_requests"]:
             yield f"  (medians of {format_count(n_compared, 'other request')}, scaled to these token counts)"
+    yield from _format_routing(report)
     yield from _format_miss_report(report)
     yield from _format_overlaps(report)
 

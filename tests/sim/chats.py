@@ -9,6 +9,7 @@ from exo_cli.engine.core.scheduler.request_migration import (
     Wait,
 )
 from exo_cli.engine.core.state import is_serving
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, Routing
 from tests.sim.node import SimNode
 from tests.support.builders import make_task
 
@@ -26,7 +27,7 @@ class SimChat:
         self._admit(instance)
         self._world.call_later(POLL_SECONDS, self._poll)
 
-    def _admit(self, instance: Instance) -> None:
+    def _admit(self, instance: Instance, routing: Routing | None = None) -> None:
         target = self._target = self._world.nodes[instance.shards[0].node_id]
         self._target_incarnation, self.waiting_for = target.incarnation, ""
         if not self._is_target_reachable():
@@ -39,7 +40,8 @@ class SimChat:
                 self._world.fail(f"{self.name} ran {self._attempts} times")
             self._task_id = f"{self.name}-{self._attempts}"
             self._world.log_trace("cli", f"{self._task_id} on {instance.instance_id} at {target.name}")
-            target.open_chat(make_task(self._task_id, instance.instance_id, client="sim"))
+            task = make_task(self._task_id, instance.instance_id, client="sim")
+            target.open_chat(task.model_copy(update={"routing": routing}))
 
     def _is_target_reachable(self) -> bool:
         target = self._target
@@ -73,6 +75,8 @@ class SimChat:
         elif isinstance(decision, Resume):
             if state.ended_placements.get(self._policy.instance.placement_id) == "requested":
                 self._world.fail(f"{self.name} resumed after its placement was deleted")
-            self._policy.start(state, decision.instances[0])
-            self._admit(decision.instances[0])
+            request = ChatParams(messages=(ChatMessage(role="user", content=self.name),))
+            instance, routing = node.routing_table.choose(state, decision.instances, request, node.now().at)
+            self._policy.start(state, instance)
+            self._admit(instance, routing)
         return isinstance(decision, Wait | Resume)

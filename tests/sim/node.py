@@ -42,6 +42,7 @@ from exo_cli.engine.core.protocol.messages import (
     decode_envelope,
 )
 from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.routing import RoutingTable
 from exo_cli.engine.core.tasks import GenerationTask, RequestTiming, TaskStatus
 from exo_cli.engine.dataplane.timing import add_speed_sample
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request
@@ -103,7 +104,7 @@ class SimNode:
         self._inflight_requests, self.data_queues = set(), {}
         self._inbox, self._pending_effects, self._is_busy, self.is_frozen = deque(), deque(), False, False
         state = self.disk.replay_log()
-        self.executor, self.monitors = SimExecutor(self), Monitors(self)
+        self.executor, self.monitors, self.routing_table = SimExecutor(self), Monitors(self), RoutingTable()
         if self.world.links:
             self.world.links.probe_endpoints(self)
         self.replica = Replica(
@@ -210,6 +211,7 @@ class SimNode:
             self.world.log_trace(self.name, f"resets its log at {effects.reset_log.base_index}")
         for record in effects.records:
             self.world.log_trace(self.name, "append", record.index, record.event)
+            self.routing_table.observe(record.event, self.now().at)
             if isinstance(record.event, InstanceCreated):
                 self.world.placement_ids[record.event.instance.instance_id] = record.event.instance.placement_id
             if isinstance(record.event, InstanceDeleted):

@@ -2,14 +2,17 @@
 
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 
 from exo_cli.engine.core import runners
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.consensus.effects import Now
 from exo_cli.engine.core.events import By, DownloadKind, DownloadProgress, Event, Record
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.scheduler.planner import LocalRunner, LocalState
+from exo_cli.engine.core.scheduler.routing import RoutingTable
 from exo_cli.engine.core.state import Node, Runner, State
 from exo_cli.engine.core.tasks import TaskStatus, TextGeneration
 from exo_cli.engine.core.topology import NodeFacts
@@ -175,3 +178,16 @@ def make_local_state(node_id: str, state: State, runners: Mapping[str, str | Run
             if runner.status_name == "RunnerConnecting" or state.runners[sibling_id].status.type != "RunnerIdle"
         }
     return local
+
+
+class RoutingNode:
+    """The members of a node that the router needs to choose a replica."""
+
+    secret = None
+
+    @cached_property
+    def routing_table(self) -> RoutingTable:
+        return RoutingTable()
+
+    def now(self) -> Now:
+        return Now(0.0, wall_time(0))

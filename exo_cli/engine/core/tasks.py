@@ -80,6 +80,46 @@ class RequestTiming(FrozenModel):
     speed: SpeedSample | None = omitted_if_unset(None)
 
 
+MAX_PREDICTED_SECONDS = 1e6
+_PredictedSeconds = Annotated[float, Field(ge=0, le=MAX_PREDICTED_SECONDS)]
+
+
+class ReplicaPrediction(FrozenModel):
+    """How long a request would take on a replica. Zeros are not stored.
+
+    Attributes:
+        n_requests: The requests that were running or waiting there.
+        cached_tokens: An estimate of the prompt tokens that it held.
+        is_observed: Whether its rates came from recent requests.
+    """
+
+    instance_id: Identifier
+    n_requests: int = omitted_if_unset(0)
+    cached_tokens: int = omitted_if_unset(0)
+    queue_seconds: _PredictedSeconds = omitted_if_unset(0.0)
+    prefill_seconds: _PredictedSeconds = omitted_if_unset(0.0)
+    decode_seconds: _PredictedSeconds = omitted_if_unset(0.0)
+    is_observed: bool = omitted_if_unset(False)
+
+    @property
+    def seconds(self) -> float:
+        return self.queue_seconds + self.prefill_seconds + self.decode_seconds
+
+
+class Routing(FrozenModel):
+    """Why a task went to its instance, and what that instance has cached since.
+
+    Attributes:
+        prefixes: Short digests of the system prompt and of all messages, keyed with any cluster secret.
+        predictions: One for each candidate if there were several, the chosen one first.
+        n_excluded: The ready replicas that were no candidates, because of their nodes' health or capabilities.
+    """
+
+    prefixes: tuple[str, ...] = omitted_if_unset(())
+    predictions: tuple[ReplicaPrediction, ...] = omitted_if_unset(())
+    n_excluded: int = omitted_if_unset(0)
+
+
 def _is_none(value: object) -> bool:
     return value is None
 
@@ -98,6 +138,7 @@ class _GenerationBase(FrozenModel):
     error_message: str | None = None
     migration: Migration | None = Field(default=None, exclude_if=_is_none)
     timing: RequestTiming | None = omitted_if_unset(None)
+    routing: Routing | None = omitted_if_unset(None)
     is_runner_fault: bool = omitted_if_unset(False)
 
 

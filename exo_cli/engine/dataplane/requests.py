@@ -34,6 +34,7 @@ from exo_cli.engine.core.tasks import (
     GenerationParams,
     GenerationTask,
     Migration,
+    Routing,
     TaskStatus,
 )
 from exo_cli.engine.dataplane.forwarding import PeerRequester, RemoteRequests
@@ -94,6 +95,7 @@ class RequestManager:
         migration: Migration | None = None,
         load_seconds: float = 0.0,
         previous_turn: PreviousTurn | None = None,
+        routing: Routing | None = None,
     ) -> Stream:
         """Admit a request as rank 0 and return its output stream. It has waited `load_seconds` for the instance.
 
@@ -112,7 +114,12 @@ class RequestManager:
         stream.previous_turn = previous_turn
         kind = GENERATION_TYPES_BY_KIND[params.kind]
         task = kind(
-            task_id=task_id, instance_id=instance_id, client=client, sampling=params.sampling, migration=migration
+            task_id=task_id,
+            instance_id=instance_id,
+            client=client,
+            sampling=params.sampling,
+            migration=migration,
+            routing=routing,
         )
         self._lone_task_id = None if self._tasks else task_id
         self.params[task_id], self._tasks[task_id], self._admitted_streams[task_id] = params, task, stream
@@ -294,6 +301,7 @@ class RequestManager:
                         body.migration,
                         body.load_seconds,
                         body.previous_turn,
+                        body.routing,
                     )
                     stream.polled_at = trio.current_time()
                 except BadStateError as error:

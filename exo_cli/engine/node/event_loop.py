@@ -50,6 +50,7 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.routing import RoutingTable
 from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request, verify_repair
@@ -160,7 +161,7 @@ class EventLoop:
         """
         self._state_machine = recorder or replica
         self.replica, self.log, self.diagnostics, self.transport = replica, log, diagnostics, transport
-        self.network = PeerNetwork(replica, transport)
+        self.network, self.routing_table = PeerNetwork(replica, transport), RoutingTable()
         self.write_error, self.write_failed_at = "", float("-inf")
         self._pending_reset: SegmentHeader | None = None
         self._pending_repair: LogRepair | None = None
@@ -254,6 +255,9 @@ class EventLoop:
             self.log.append(effects.records)
 
         if await self._try_write(write_records):
+            now = self.now().at
+            for record in effects.records:
+                self.routing_table.observe(record.event, now)
             return Appended(effects.records[-1].index)
         return AppendFailed(self.write_error)
 

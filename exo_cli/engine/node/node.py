@@ -29,6 +29,7 @@ from exo_cli.engine.core.protocol.messages import (
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.routing import RoutingTable
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import RING_PORTS
 from exo_cli.engine.dataplane.requests import RequestManager
@@ -324,6 +325,10 @@ class Node:
     def dropped(self) -> dict[str, int]:
         """Counts of dropped messages and rejected connections, by reason."""
         return {**self.event_loop.diagnostics.dropped, **self.transport.rejection_counts}
+
+    @property
+    def routing_table(self) -> RoutingTable:
+        return self.event_loop.routing_table
 
     @property
     def runner_log_dir(self) -> Path:

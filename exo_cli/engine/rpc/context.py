@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.protocol.commands import Submission
     from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message
     from exo_cli.engine.core.protocol.secret import Secret
+    from exo_cli.engine.core.scheduler.routing import RoutingTable
     from exo_cli.engine.core.state import State
     from exo_cli.engine.dataplane.requests import RequestManager
     from exo_cli.engine.log.contract import EventLog
@@ -86,6 +87,8 @@ class RpcContext(ModelHost, Protocol):
     def open_streams(self) -> int: ...
     @property
     def refused_protocols(self) -> dict[str, int]: ...
+    @property
+    def routing_table(self) -> "RoutingTable": ...
     @property
     def runner_log_dir(self) -> "Path": ...
     @property

@@ -16,7 +16,7 @@ from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter
 from exo_cli.engine.store import ModelStore
-from tests.support.builders import make_card, make_instance, make_node_facts, make_state
+from tests.support.builders import RoutingNode, make_card, make_instance, make_node_facts, make_state
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,8 @@ async def test_image_request_is_not_routed_to_text_engine(engines, code, message
 
 async def test_router_resolves_short_model_name():
     instance = make_instance("i", card=make_card("mlx-community/Qwen3-4B-4bit"))
-    node = SimpleNamespace(state=make_state(instances=[instance], runners={"i-0": "Ready"}), node_id="a")
+    node = RoutingNode()
+    node.state, node.node_id = make_state(instances=[instance], runners={"i-0": "Ready"}), "a"
     node.replica = SimpleNamespace(membership=FailureDetector())
     for name in ("qwen3-4b", "mlx-community/Qwen3-4B-4bit", None):
         rank_0 = await RequestRouter(node).route(name, ChatParams(messages=({"role": "user", "content": "hi"},)), None)

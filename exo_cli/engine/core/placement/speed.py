@@ -57,7 +57,7 @@ _MIN_PREFILL_SECONDS, _SHORT_CONTEXT_TOKENS = 1e-6, 256
 # Assumptions about speculation. A coding agent copies about a third of its output, in runs of a few full windows.
 COPIED_FRACTION, _WINDOW_POSITIONS, _WINDOWS_PER_COPY = 1 / 3, 8, 4
 _MODEL_ACCEPTANCE = 0.75
-_DENSE_POSITION_COST, _MOE_POSITION_COST = 0.15, 0.55
+DENSE_POSITION_COST, _MOE_POSITION_COST = 0.15, 0.55
 """What each further position adds to the compute time of a step. Each one reads its own experts."""
 
 
@@ -364,7 +364,7 @@ class SpeedModel:
         return seconds * self._find_position_factor(n_positions) + launch_seconds
 
     def _find_position_factor(self, n_positions: float) -> float:
-        return 1 + (n_positions - 1) * (_MOE_POSITION_COST if self._has_experts else _DENSE_POSITION_COST)
+        return 1 + (n_positions - 1) * (_MOE_POSITION_COST if self._has_experts else DENSE_POSITION_COST)
 
     @cached_property
     def _layers(self) -> list[_Layer]:

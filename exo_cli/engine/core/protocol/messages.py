@@ -18,7 +18,7 @@ from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.model_sharing import FetchStatus
-from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration
+from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration, Routing
 from exo_cli.engine.core.topology import NodeFacts
 
 PROTOCOL_VERSION = 6
@@ -267,6 +267,7 @@ class StartGeneration(FrozenModel):
     migration: Migration | None = Field(default=None, exclude_if=lambda value: value is None)
     load_seconds: float = Field(default=0.0, ge=0, allow_inf_nan=False, exclude_if=lambda value: not value)
     previous_turn: PreviousTurn | None = Field(default=None, exclude_if=lambda value: value is None)
+    routing: Routing | None = Field(default=None, exclude_if=lambda value: value is None)
 
 
 class AdmitTask(FrozenModel):

@@ -35,7 +35,7 @@ _EXPLANATIONS: Mapping[MissCause, tuple[str, Hint]] = {
     ),
     "other_replica": (
         "the request went to another replica than {previous}",
-        Hint("exo runners", "a conversation leaves a replica that is busy, impaired, draining, too small or gone"),
+        Hint("exo runners", "a conversation leaves a replica that is slower, impaired, draining, too small or gone"),
     ),
 }
 _LARGER_DISK_CACHE = Hint(

@@ -151,6 +151,26 @@ class MissReport(TypedDict):
     remedy: str
 
 
+class ReplicaReport(TypedDict):
+    """The router's prediction for a replica. `is_observed` says whether recent requests had shown its speed."""
+
+    instance_id: str
+    hosts: list[str]
+    n_requests: int
+    cached_tokens: int
+    queue_seconds: float
+    prefill_seconds: float
+    decode_seconds: float
+    is_observed: bool
+
+
+class RoutingReport(TypedDict):
+    """Why the router chose the task's replica, which is the first of the candidates."""
+
+    why: str
+    replicas: list[ReplicaReport]
+
+
 class RequestReport(TypedDict):
     """Where a request's time went. `overlaps` has at most 100 of the `overlapping_requests`."""
 
@@ -162,6 +182,7 @@ class RequestReport(TypedDict):
     overlapping_requests: int
     resumed_as: str | None
     cache_miss: MissReport | None
+    routing: RoutingReport | None
 
 
 class History(TypedDict):

@@ -17,6 +17,7 @@ from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.miss_report import explain_miss
 from exo_cli.engine.core.replay.overlaps import Span, SpanTracker
 from exo_cli.engine.core.replay.reports import Overlap, Phase, RequestReport
+from exo_cli.engine.core.replay.routing_report import explain_routing
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, RequestTiming, TaskStatus
 
@@ -39,6 +40,7 @@ class LoggedRequest:
     node_ids: tuple[str, ...]
     admitted_at: datetime
     neighbor_ids: frozenset[str] = frozenset()
+    candidate_node_ids: tuple[tuple[str, tuple[str, ...]], ...] = ()
     saves_prefixes: bool = False
     is_first_since_load: bool = False
     end: TaskStatusUpdated | None = None
@@ -51,6 +53,10 @@ class LoggedRequest:
         return _subtract(
             self.admitted_at, load_seconds + (self.task.migration.pause_seconds if self.task.migration else 0)
         )
+
+    def name_candidate_hosts(self, format_host: Callable[[str], str]) -> dict[str, list[str]]:
+        """Return the hosts of each instance that the router considered."""
+        return {instance_id: [*map(format_host, node_ids)] for instance_id, node_ids in self.candidate_node_ids}
 
     def to_span(self) -> Span:
         what = f"{self.task.task_id} on {self.model or self.task.instance_id}"
@@ -120,8 +126,10 @@ class RequestAnalyzer:
             self.matches.clear()
             self._spans.period = None
         if self._is_subject(task.task_id) and len(self.matches) < _MAX_MATCHES:
+            candidate_ids = [each.instance_id for each in task.routing.predictions] if task.routing else []
             request = self.matches[task.task_id] = replace(
                 request,
+                candidate_node_ids=tuple((key, find_model_and_nodes(state, key)[1]) for key in candidate_ids),
                 neighbor_ids=_find_neighbors(state, request.node_ids),
                 saves_prefixes=_saves_prefixes(state, request.node_ids),
             )
@@ -175,6 +183,7 @@ class RequestAnalyzer:
             "overlapping_requests": n_requests,
             "resumed_as": self._successor_id,
             "cache_miss": explain_miss(miss, saves_prefixes=request.saves_prefixes) if miss else None,
+            "routing": explain_routing(task.routing, request.name_candidate_hosts(format_host)),
         }
 
 

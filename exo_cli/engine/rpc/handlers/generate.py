@@ -169,7 +169,7 @@ class _Generation:
         if not (self._truncates and isinstance(request, ChatParams)):
             return await self._run_attempts(route)
         while True:
-            count_tokens = partial(self._count_tokens, route)
+            count_tokens = partial(self._count_tokens, self._router.route_to(route.instance))
             fitted = await fit_conversation(request, route.instance.context_tokens, count_tokens)
             n_dropped = len(request.messages) - len(fitted.messages)
             larger_context = self._router.next_larger_context(route.instance)
@@ -201,7 +201,7 @@ class _Generation:
         while True:
             task_id = random_id("t")
             try:
-                with self._router.balancer.track_request(task_id, route.instance.instance_id):
+                with self._router.track_request(task_id, route):
                     return await self.stream_task(task_id, route, response)
             except ExoError as error:
                 if not response.can_resume or (error.code == "node_stopping" and route.address is None):
@@ -279,7 +279,14 @@ class _Generation:
         requests, instance_id = self._node.requests, route.instance.instance_id
         if route.address is None:
             await requests.admit(
-                task_id, instance_id, request, self._client, self._migration, self._load_seconds, previous_turn
+                task_id,
+                instance_id,
+                request,
+                self._client,
+                self._migration,
+                self._load_seconds,
+                previous_turn,
+                route.routing,
             )
         else:
             open_message = StartGeneration(
@@ -290,6 +297,7 @@ class _Generation:
                 migration=self._migration,
                 load_seconds=self._load_seconds,
                 previous_turn=previous_turn,
+                routing=route.routing,
             )
             await requests.remote.open(route.address, open_message)
         self._load_seconds = 0.0  # A later attempt's wait is its migration's pause.

@@ -1,15 +1,14 @@
-"""Request routing: find, await or place an instance of a model, and balance load across its replicas."""
+"""Request routing: find, await or place an instance of a model, and choose among its replicas."""
 
 import shlex
-from collections import OrderedDict
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import cast
 
 import trio
 
-from exo_cli.engine.core.conversations import ConversationHistory, digest_conversation
+from exo_cli.engine.core.conversations import ConversationHistory
 from exo_cli.engine.core.desired_state import describe_pending
 from exo_cli.engine.core.errors import (
     BadStateError,
@@ -23,6 +22,7 @@ from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.health import Condition, Impact, impact_of
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capability
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import prefer_not_draining
@@ -34,7 +34,12 @@ from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
-from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, ChatParams, GenerationParams, ImageParams
+from exo_cli.engine.core.tasks import (
+    ChatParams,
+    GenerationParams,
+    ImageParams,
+    Routing,
+)
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
@@ -47,60 +52,6 @@ from exo_cli.engine.rpc.wait_notices import affects, require_enabled
 from exo_cli.engine.store.presets import Preset
 
 MIGRATION_POLL_SECONDS = 0.25
-MAX_AFFINITY_ENTRIES = 4096
-MAX_LOAD_IMBALANCE = 2
-"""Beyond this many extra requests, repeating the prefill elsewhere is faster than waiting for the cached prefix."""
-
-
-class LoadBalancer:
-    """Least-loaded instance selection with prefix cache affinity.
-
-    Affinity is a bounded LRU map of conversation digests; no text is kept. Requests started here are tracked locally
-    because they reach the replicated state with a delay.
-    """
-
-    def __init__(self) -> None:
-        self._affinity = OrderedDict[bytes, str]()
-        self._in_flight = dict[str, str]()
-
-    def choose(self, ready: Sequence[Instance], request: GenerationParams, state: State) -> Instance:
-        """Select the instance that served the longest prefix, unless it is much busier than the least loaded one."""
-        load = self._count_requests(ready, state)
-        selected = min(ready, key=lambda instance: load[instance.instance_id])
-        digests = digest_conversation(request).digest_prefixes() if isinstance(request, ChatParams) else []
-        affinity_id = next(
-            (self._affinity[digest] for digest in reversed(digests) if self._affinity.get(digest) in load), None
-        )
-        if affinity_id is not None and load[affinity_id] <= load[selected.instance_id] + MAX_LOAD_IMBALANCE:
-            selected = next(instance for instance in ready if instance.instance_id == affinity_id)
-        if digests:
-            self._record_affinity(digests[-1], selected.instance_id)
-        return selected
-
-    @contextmanager
-    def track_request(self, task_id: str, instance_id: str) -> Iterator[None]:
-        """Count a request toward an instance's load for the duration of the block."""
-        self._in_flight[task_id] = instance_id
-        try:
-            yield
-        finally:
-            del self._in_flight[task_id]
-
-    def _count_requests(self, ready: Sequence[Instance], state: State) -> dict[str, int]:
-        """Count the running requests of each instance, including those routed by other nodes."""
-        instance_by_task = {
-            task_id: task.instance_id
-            for task_id, task in state.tasks.items()
-            if task.task_status in ACTIVE_TASK_STATUSES and type(task) in GENERATION_TYPES
-        }
-        instances = [*(instance_by_task | self._in_flight).values()]
-        return {instance.instance_id: instances.count(instance.instance_id) for instance in ready}
-
-    def _record_affinity(self, digest: bytes, instance_id: str) -> None:
-        self._affinity[digest] = instance_id
-        self._affinity.move_to_end(digest)
-        if len(self._affinity) > MAX_AFFINITY_ENTRIES:
-            self._affinity.popitem(last=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +60,7 @@ class Route:
 
     instance: Instance
     address: str | None
+    routing: Routing | None = None
 
 
 class RequestRouter:
@@ -116,7 +68,6 @@ class RequestRouter:
 
     def __init__(self, node: RpcContext) -> None:
         self._node, self._commands = node, InstanceHandlers(node)
-        self.balancer = LoadBalancer()
         self.conversations = ConversationHistory()
 
     async def route(
@@ -214,6 +165,11 @@ class RequestRouter:
                 last_reason = decision.reason
                 await emit({"type": "waiting", "text": decision.reason})
             await self._node.wait_changed(MIGRATION_POLL_SECONDS)
+
+    def track_request(self, task_id: str, route: Route) -> AbstractContextManager[None]:
+        """Count a request toward its instance's load for the duration of the block."""
+        node = self._node
+        return node.routing_table.track_request(task_id, route.instance.instance_id, route.routing, node.now().at)
 
     def next_larger_context(self, current: Instance) -> int | None:
         """Return the next larger context size among ready instances of the same model, or None."""
@@ -316,18 +272,20 @@ class RequestRouter:
         return {key for key in node.state.nodes if key != node.node_id and node.replica.membership.is_suspect(key, now)}
 
     def _choose(self, ready: Sequence[Instance], request: GenerationParams) -> Route:
-        state, suspects = self._node.state, self._suspects()
+        node, state, suspects, n_ready = self._node, self._node.state, self._suspects(), len(ready)
         if isinstance(request, ChatParams) and request.images:
             ready = [instance for instance in ready if "vision" in instance_capabilities(state, instance)] or ready
         ready = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)] or ready
         if len(ready) > 1:
             ready = _prefer_unimpaired(ready, self._node.list_conditions())
-        return self.route_to(self.balancer.choose(prefer_not_draining(state, ready), request, state))
+        ready, key = prefer_not_draining(state, ready), node.secret.key if node.secret else b""
+        instance, routing = node.routing_table.choose(state, ready, request, node.now().at, key)
+        return self.route_to(instance, copy_with(routing, {"n_excluded": n_ready - len(ready)}))
 
-    def route_to(self, instance: Instance) -> Route:
+    def route_to(self, instance: Instance, routing: Routing | None = None) -> Route:
         """Return the route to an instance. Raises UnavailableError if its rank 0 has no known address."""
         node_id = instance.shards[0].node_id
-        return Route(instance, None if node_id == self._node.node_id else peer_address(self._node, node_id))
+        return Route(instance, None if node_id == self._node.node_id else peer_address(self._node, node_id), routing)
 
 
 def _prefer_unimpaired(instances: Sequence[Instance], conditions: Sequence[Condition]) -> list[Instance]:

@@ -23,7 +23,7 @@ from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route
 from exo_cli.engine.rpc.server import discard_event
-from tests.support.builders import make_card, make_instance, make_node_facts, make_record, make_state
+from tests.support.builders import RoutingNode, make_card, make_instance, make_node_facts, make_record, make_state
 
 CHAT_PARAMS = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}]}
 DELETED = Finish(task_id="t", sequence=9, reason="error", error="instance i was deleted", code="instance_deleted")
@@ -37,7 +37,7 @@ async def no_warning(_card):
     return None
 
 
-class FakeNode:
+class FakeNode(RoutingNode):
     """A node with one instance that applies one queued event per `wait_changed` call."""
 
     node_id, store = "a", SimpleNamespace(names=set, presets={}, corruption_warning=no_warning)
@@ -51,7 +51,7 @@ class FakeNode:
     async def wait_changed(self, _seconds):
         apply(self.state, make_record(self._events.pop(0), self.state.index + 1))
 
-    async def admit(self, _task_id, instance_id, params, _client, migration, _load_seconds, previous_turn):
+    async def admit(self, _task_id, instance_id, params, _client, migration, _load_seconds, previous_turn, _routing):
         self.params, self.migration, self.previous_turn = params, migration, previous_turn
         self.admitted.append(instance_id)
 

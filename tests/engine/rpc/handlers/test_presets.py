@@ -7,6 +7,7 @@ import pytest
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UsageError
 from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.scheduler.routing import RoutingTable
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers, ModelImportHandlers
@@ -16,7 +17,7 @@ from exo_cli.engine.rpc.handlers.status import StatusHandlers
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.store.presets import Preset, PresetStore
 from tests.engine.store.test_locations import make_store
-from tests.support.builders import INVALID_MODEL_NAMES, make_card, make_instance, make_state
+from tests.support.builders import INVALID_MODEL_NAMES, RoutingNode, make_card, make_instance, make_state
 from tests.support.fake_hub import CONFIG, write_stub_model
 
 MAX_CONTEXT = CONFIG["max_position_embeddings"]
@@ -38,7 +39,14 @@ def node(tmp_path):
     )
     replica = SimpleNamespace(membership=FailureDetector())
     return SimpleNamespace(
-        node_id="a", secret=None, state=state, replica=replica, store=make_store(tmp_path), list_conditions=list
+        routing_table=RoutingTable(),
+        now=RoutingNode().now,
+        node_id="a",
+        secret=None,
+        state=state,
+        replica=replica,
+        store=make_store(tmp_path),
+        list_conditions=list,
     )
 
 

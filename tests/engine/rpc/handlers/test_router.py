@@ -1,4 +1,4 @@
-"""Request routing: load balancing, prefix affinity and on-demand placement."""
+"""Request routing: on-demand placement, and the replicas to choose from."""
 
 from types import SimpleNamespace
 
@@ -13,9 +13,8 @@ from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, ImageParams
-from exo_cli.engine.rpc.handlers import router
-from exo_cli.engine.rpc.handlers.router import MAX_LOAD_IMBALANCE, LoadBalancer, RequestRouter
-from tests.support.builders import make_card, make_instance, make_record, make_state, make_task
+from exo_cli.engine.rpc.handlers.router import RequestRouter
+from tests.support.builders import RoutingNode, make_card, make_instance, make_record, make_state, make_task
 
 LAYER_MIB = 600  # At this layer size, only one model fits on the node.
 
@@ -27,66 +26,11 @@ def make_chat(*turns, **params):
     return ChatParams(messages=messages, **params)
 
 
-# Load balancing
-
-
-@pytest.fixture
-def state():
-    return make_state(instances=[make_instance(name) for name in "ij"])
-
-
-@pytest.fixture
-def choose(state):
-    """A function that returns the ID of the instance selected for a request."""
-    balancer = LoadBalancer()
-    return lambda request: balancer.choose([*state.instances.values()], request, state).instance_id
-
-
 def start_tasks(state, instance_id, count):
     """Add `count` tasks for the instance to the cluster state."""
     for _ in range(count):
         task = make_task(f"t{state.index}", instance_id)
         apply(state, make_record(TaskCreated(task_id=task.task_id, task=task), state.index + 1))
-
-
-def test_least_loaded_instance_is_selected(state, choose):
-    start_tasks(state, "i", 1)
-    assert [choose(make_chat("hi")), choose(make_chat("hello")), choose(ImageParams(prompt="a cat"))] == ["j"] * 3
-
-
-def test_conversation_sticks_to_its_instance(state, choose):
-    start_tasks(state, "i", 1)
-    assert choose(make_chat("hi")) == "j"
-    start_tasks(state, "j", 1 + MAX_LOAD_IMBALANCE)
-    assert choose(make_chat("hi", "hello", "and?")) == "j"
-    # Different tools change the prompt prefix.
-    assert choose(make_chat("hi", "hello", "and?", tools=({"name": "weather"},))) == "i"
-
-
-def test_load_imbalance_overrides_affinity(state, choose):
-    assert choose(make_chat("hi")) == "i"
-    start_tasks(state, "i", 1 + MAX_LOAD_IMBALANCE)
-    assert choose(make_chat("hi", "hello", "and?")) == "j"
-    start_tasks(state, "j", 1 + MAX_LOAD_IMBALANCE)
-    assert choose(make_chat("hi", "hello", "and?", "yes", "so?")) == "j", "the longest prefix wins"
-
-
-def test_in_flight_requests_count_toward_load(state):
-    balancer, instances = LoadBalancer(), [*state.instances.values()]
-    with balancer.track_request("t-1", "i"):
-        start_tasks(state, "i", 1)
-        apply(state, make_record(TaskCreated(task_id="t-1", task=make_task("t-1", "i")), state.index + 1))
-        with balancer.track_request("t-2", "j"):
-            assert balancer.choose(instances, make_chat("hi"), state).instance_id == "j"
-    assert balancer._in_flight == {}
-
-
-def test_affinity_table_is_bounded_and_stores_only_hashes(state, choose, monkeypatch):
-    monkeypatch.setattr(router, "MAX_AFFINITY_ENTRIES", 2)
-    balancer, instances = LoadBalancer(), [*state.instances.values()]
-    for number in range(5):
-        balancer.choose(instances, make_chat(f"secret {number}"), state)
-    assert [len(digest) for digest in balancer._affinity] == [16, 16]
 
 
 # On-demand placement
@@ -100,7 +44,7 @@ async def return_none(_card):
     return None
 
 
-class FakeNode:
+class FakeNode(RoutingNode):
     """A single-node master whose instances become ready on `wait_changed`."""
 
     node_id, secret = "a", None

@@ -1,0 +1,49 @@
+"""Put the router's logged choice of a replica into words."""
+
+from collections.abc import Mapping
+
+from exo_cli.engine.core.lib.units import format_count, format_latency
+from exo_cli.engine.core.replay.reports import ReplicaReport, RoutingReport
+from exo_cli.engine.core.tasks import ReplicaPrediction, Routing
+
+
+def explain_routing(routing: Routing | None, hosts: Mapping[str, list[str]]) -> RoutingReport | None:
+    """Describe a choice, or return None if there was none. `hosts` has the host names of each candidate."""
+    if routing is None:
+        return None
+    reasons = [_compare(*routing.predictions[:2])] if len(routing.predictions) > 1 else []
+    if routing.n_excluded:
+        excluded = format_count(routing.n_excluded, "other replica")
+        reasons.append(f"{excluded} could not take it: silent, impaired, draining or without image input")
+    replicas = [_describe_replica(each, hosts[each.instance_id]) for each in routing.predictions]
+    return {"why": "; ".join(reasons), "replicas": replicas} if reasons else None
+
+
+def _compare(chosen: ReplicaPrediction, next_best: ReplicaPrediction) -> str:
+    if chosen.seconds == next_best.seconds:
+        return f"it was predicted to be as quick as {next_best.instance_id}"
+    if chosen.seconds > next_best.seconds:
+        return f"the queue of {next_best.instance_id} was full"
+    speed = "it is faster" if chosen.is_observed or not next_best.is_observed else "it had not been timed yet"
+    prefill = "it held more of the prompt" if chosen.cached_tokens > next_best.cached_tokens else speed
+    decode = "it was less busy" if chosen.n_requests < next_best.n_requests else speed
+    _, reason = max(
+        (next_best.queue_seconds - chosen.queue_seconds, "its queue was shorter"),
+        (next_best.prefill_seconds - chosen.prefill_seconds, prefill),
+        (next_best.decode_seconds - chosen.decode_seconds, decode),
+    )
+    times = f"{format_latency(chosen.seconds)} against {format_latency(next_best.seconds)} on {next_best.instance_id}"
+    return f"{reason} (predicted {times})"
+
+
+def _describe_replica(prediction: ReplicaPrediction, hosts: list[str]) -> ReplicaReport:
+    return {
+        "instance_id": prediction.instance_id,
+        "hosts": hosts,
+        "n_requests": prediction.n_requests,
+        "cached_tokens": prediction.cached_tokens,
+        "queue_seconds": prediction.queue_seconds,
+        "prefill_seconds": prediction.prefill_seconds,
+        "decode_seconds": prediction.decode_seconds,
+        "is_observed": prediction.is_observed,
+    }

@@ -1,0 +1,213 @@
+"""Choose the replica on which a request is predicted to finish first.
+
+The prediction adds the wait behind other requests, the prefill of what the replica has not cached, and the decode in
+its batch. Rates come from the speed model. Every node learns from the log which replica holds which prefix.
+"""
+
+import hmac
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import datetime, timedelta
+from statistics import fmean
+from typing import NamedTuple
+
+from exo_cli.engine.core.conversations import digest_conversation
+from exo_cli.engine.core.events import Event, RunnerStatusUpdated, TaskCreated, TaskStatusUpdated
+from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, MLX_SEATS
+from exo_cli.engine.core.ids import instance_id_from_runner_id
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.placement.instance_speed import InstanceRates, predict_rates
+from exo_cli.engine.core.placement.speed import DENSE_POSITION_COST, MIN_SPEED_RATIO
+from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.state import State
+from exo_cli.engine.core.tasks import (
+    ACTIVE_TASK_STATUSES,
+    MAX_PREDICTED_SECONDS,
+    ChatParams,
+    EmbeddingParams,
+    GenerationParams,
+    GenerationTask,
+    ReplicaPrediction,
+    Routing,
+)
+
+MAX_PREFIXES = 4096
+MAX_SPEED_AGE = timedelta(days=1)
+"""A replica that was found slow gets no request that could show otherwise, so it is tried again after this time."""
+_CHARS_PER_TOKEN = 4
+_DEFAULT_OUTPUT_TOKENS, _RECENT_OUTPUTS = 256, 32
+_UNKNOWN_RATES = InstanceRates(100.0, 10.0, "estimated", "estimated")
+
+
+class _Demand(NamedTuple):
+    """The estimated size of a request.
+
+    Attributes:
+        prefixes: The digest of each prefix of the messages, shortest first, and the tokens that a hit saves.
+        new_prefixes: The digests of the system prompt and of all messages, which the chosen replica will hold.
+    """
+
+    prompt_tokens: int
+    output_tokens: float = 0
+    prefixes: Sequence[tuple[str, int]] = ()
+    new_prefixes: tuple[str, ...] = ()
+
+
+class _Prefill(NamedTuple):
+    instance_id: str
+    ends_at: datetime
+
+
+class RoutingTable:
+    """What a node knows about the caches and the load of all replicas. It keeps no text."""
+
+    def __init__(self) -> None:
+        self._prefixes = OrderedDict[tuple[str, str], None]()
+        self._output_tokens = deque[int](maxlen=_RECENT_OUTPUTS)
+        self._prefills = dict[str, _Prefill]()
+        self._in_flight = dict[str, str]()
+
+    def observe(self, event: Event, now: datetime) -> None:
+        """Learn from an event of the log."""
+        if isinstance(event, TaskCreated) and isinstance(event.task, GenerationTask):
+            if event.task.routing and event.task_id not in self._in_flight:
+                self._record(event.task_id, event.task.instance_id, event.task.routing, now)
+        elif isinstance(event, TaskStatusUpdated) and event.task_status not in ACTIVE_TASK_STATUSES:
+            self._prefills.pop(event.task_id, None)
+            if event.tokens:
+                self._output_tokens.append(event.tokens)
+        elif isinstance(event, RunnerStatusUpdated) and event.runner_status.type not in SERVING:
+            instance_id = instance_id_from_runner_id(event.runner_id)
+            self._prefixes = OrderedDict.fromkeys(key for key in self._prefixes if key[0] != instance_id)
+
+    @contextmanager
+    def track_request(self, task_id: str, instance_id: str, routing: Routing | None, now: datetime) -> Iterator[None]:
+        """Count one of this node's requests at once, since it reaches the log only after a second."""
+        self._in_flight[task_id] = instance_id
+        if routing is not None:
+            self._record(task_id, instance_id, routing, now)
+        try:
+            yield
+        finally:
+            del self._in_flight[task_id]
+            self._prefills.pop(task_id, None)
+
+    def _record(self, task_id: str, instance_id: str, routing: Routing, now: datetime) -> None:
+        for digest in routing.prefixes:
+            self._prefixes[instance_id, digest] = None
+            self._prefixes.move_to_end((instance_id, digest))
+        while len(self._prefixes) > MAX_PREFIXES:
+            self._prefixes.popitem(last=False)
+        self._prefills = {key: prefill for key, prefill in self._prefills.items() if prefill.ends_at > now}
+        if routing.predictions:
+            seconds = routing.predictions[0].prefill_seconds
+            self._prefills[task_id] = _Prefill(instance_id, now + timedelta(seconds=seconds))
+
+    def choose(
+        self, state: State, replicas: Sequence[Instance], request: GenerationParams, now: datetime, key: bytes = b""
+    ) -> tuple[Instance, Routing]:
+        """Return the quickest replica and the record of the choice. `key` keeps the digests from being guessed."""
+        demand = self._estimate_demand(request, key)
+        if len(replicas) == 1:
+            return replicas[0], Routing(prefixes=demand.new_prefixes)
+        load, by_id = self._count_requests(state), {replica.instance_id: replica for replica in replicas}
+        predictions = [
+            self._predict(replica, rates, demand, load[replica.instance_id], now)
+            for replica, rates in zip(replicas, _list_rates(state, replicas, now), strict=True)
+        ]
+
+        def rank(prediction: ReplicaPrediction) -> tuple[bool, float, int]:
+            is_full = prediction.n_requests >= _count_seats(by_id[prediction.instance_id]) + MAX_WAITING_TASKS - 1
+            return is_full, prediction.seconds, prediction.n_requests
+
+        predictions.sort(key=rank)
+        return by_id[predictions[0].instance_id], Routing(prefixes=demand.new_prefixes, predictions=tuple(predictions))
+
+    def _count_requests(self, state: State) -> Counter[str]:
+        logged = {
+            task_id: task.instance_id
+            for task_id, task in state.tasks.items()
+            if isinstance(task, GenerationTask) and task.task_status in ACTIVE_TASK_STATUSES
+        }
+        return Counter((logged | self._in_flight).values())
+
+    def _estimate_demand(self, request: GenerationParams, key: bytes) -> _Demand:
+        if isinstance(request, EmbeddingParams):
+            return _Demand(1 + sum(map(len, request.inputs)) // _CHARS_PER_TOKEN)
+        if not isinstance(request, ChatParams):
+            return _Demand(1, _DEFAULT_OUTPUT_TOKENS)
+        conversation, prefixes = digest_conversation(request), list[tuple[str, int]]()
+        reply_sizes = {index: conversation.sizes[index] for index, _ in conversation.replies}
+        n_chars = len(repr(request.listed_tools))
+        for index, digest in enumerate(conversation.digest_prefixes()):
+            n_chars += conversation.sizes[index]
+            # The replica that answered a prefix has also cached its answer.
+            n_tokens = (n_chars + reply_sizes.get(index + 1, 0)) // _CHARS_PER_TOKEN
+            prefixes.append((hmac.digest(key, digest, "sha256")[:6].hex(), n_tokens))
+        new_prefixes = [*prefixes[: conversation.n_system][-1:], prefixes[-1]]
+        usual_tokens = fmean(self._output_tokens or [_DEFAULT_OUTPUT_TOKENS])
+        return _Demand(
+            prompt_tokens=1 + (len(request.prompt_token_ids or ()) or n_chars // _CHARS_PER_TOKEN),
+            output_tokens=min(usual_tokens, request.sampling.max_tokens or usual_tokens),
+            prefixes=prefixes,
+            new_prefixes=() if request.count_only else tuple(digest for digest, _ in new_prefixes),
+        )
+
+    def _predict(
+        self, replica: Instance, rates: InstanceRates, demand: _Demand, n_requests: int, now: datetime
+    ) -> ReplicaPrediction:
+        instance_id, n_seats = replica.instance_id, _count_seats(replica)
+        hits = (n_tokens for digest, n_tokens in demand.prefixes if (instance_id, digest) in self._prefixes)
+        cached_tokens = max(hits, default=0)
+        prefill_seconds = (demand.prompt_tokens - cached_tokens) / rates.prefill_tokens_per_second
+        batch_slowdown = 1 + DENSE_POSITION_COST * min(n_requests, n_seats - 1)
+        decode_seconds = demand.output_tokens * batch_slowdown / rates.decode_tokens_per_second
+        # A seat frees up `n_seats` times per response, if the requests ahead are like this one.
+        queue_seconds = max(0, n_requests + 1 - n_seats) * (prefill_seconds + decode_seconds) / n_seats
+        for prefill in self._prefills.values():
+            if prefill.instance_id == instance_id:
+                queue_seconds += max(0, (prefill.ends_at - now).total_seconds())
+        return ReplicaPrediction(
+            instance_id=instance_id,
+            n_requests=n_requests,
+            cached_tokens=cached_tokens,
+            queue_seconds=_round(queue_seconds),
+            prefill_seconds=_round(prefill_seconds),
+            decode_seconds=_round(decode_seconds),
+            is_observed=rates.decode_source == "observed",
+        )
+
+
+def _round(seconds: float) -> float:
+    return min(float(f"{seconds:.3g}"), MAX_PREDICTED_SECONDS)
+
+
+def _count_seats(instance: Instance) -> int:
+    if offload := instance.shards[0].offload:
+        return offload.n_slots
+    return MLX_SEATS if instance.engine == "mlx" else 1
+
+
+def _list_rates(state: State, replicas: Sequence[Instance], now: datetime) -> list[InstanceRates]:
+    """Return each replica's rates, with optimism for those that no request has timed, so that they are tried.
+
+    Such a replica is assumed to beat its estimate by a little more than any of the timed ones does.
+    """
+    recent = replace(state, speeds=tuple(each for each in state.speeds if now - each.last_at < MAX_SPEED_AGE))
+    rates = [predict_rates(recent, replica) or _UNKNOWN_RATES for replica in replicas]
+    observed = [index for index, each in enumerate(rates) if each.decode_source == "observed"]
+    if len(observed) in (0, len(replicas)):
+        return rates
+    unobserved = replace(state, speeds=())
+    estimates = [predict_rates(unobserved, replica) or _UNKNOWN_RATES for replica in replicas]
+    prefill_gain = max(rates[i].prefill_tokens_per_second / estimates[i].prefill_tokens_per_second for i in observed)
+    decode_gain = max(rates[i].decode_tokens_per_second / estimates[i].decode_tokens_per_second for i in observed)
+    for index, estimate in enumerate(estimates):
+        if index not in observed:
+            rates[index] = estimate._replace(
+                prefill_tokens_per_second=estimate.prefill_tokens_per_second * prefill_gain,
+                decode_tokens_per_second=estimate.decode_tokens_per_second * decode_gain * MIN_SPEED_RATIO,
+            )
+    return rates

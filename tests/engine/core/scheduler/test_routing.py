@@ -1,0 +1,123 @@
+"""The choice of a replica by predicted time, and its explanation."""
+
+from collections import Counter
+from contextlib import ExitStack
+
+import pytest
+
+from exo_cli.engine.core.events import RunnerStatusUpdated, TaskCreated
+from exo_cli.engine.core.observed_speeds import SpeedSample, add_sample
+from exo_cli.engine.core.placement.instance_speed import create_speed_model
+from exo_cli.engine.core.replay.routing_report import explain_routing
+from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.scheduler import routing
+from exo_cli.engine.core.scheduler.routing import MAX_SPEED_AGE, RoutingTable
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, EmbeddingParams, ImageParams
+from tests.engine.rpc.handlers.test_router import make_chat, start_tasks
+from tests.support.builders import make_instance, make_state, make_task, wall_time
+
+NOW, LONG_TEXT = wall_time(0), "word " * 20_000
+
+
+class Cluster:
+    """The replicas `i` and `j` on two equal nodes, and the routing table of a third."""
+
+    def __init__(self, **slowdowns):
+        instances = [make_instance(name, (node,)).model_copy(update={"engine": "mlx"}) for name, node in ("ia", "jb")]
+        self.state, self.table = make_state(nodes="ab", instances=instances), RoutingTable()
+        for name, slowdown in slowdowns.items():
+            instance = self.state.instances[name]
+            basis = create_speed_model(self.state, instance).find_basis(instance.shards)
+            sample = SpeedSample(basis=basis, prefill=slowdown, decode=slowdown)
+            for _ in range(3):
+                self.state.speeds = add_sample(self.state.speeds, sample, NOW)
+
+    def choose(self, request, now=NOW):
+        instance, self.routing = self.table.choose(self.state, [*self.state.instances.values()], request, now)
+        return instance.instance_id
+
+    @property
+    def reason(self):
+        return explain_routing(self.routing, {"i": [], "j": []})["why"].partition(" (")[0]
+
+    def log_request(self, instance_id, request):
+        """Log a request that entered through another node."""
+        _, choice = RoutingTable().choose(self.state, [self.state.instances[instance_id]], request, NOW)
+        task = make_task("t", instance_id).model_copy(update={"routing": choice})
+        self.table.observe(TaskCreated(task_id="t", task=task), NOW)
+
+
+@pytest.mark.parametrize("params", [make_chat("hi"), ImageParams(prompt="a cat"), EmbeddingParams(inputs=("a",))])
+def test_equal_replicas_share_the_load(params):
+    cluster = Cluster()
+    start_tasks(cluster.state, "i", 1)
+    assert cluster.choose(params) == "j"
+
+
+def test_faster_replica_wins_until_it_is_busy_enough():
+    cluster = Cluster(i=3, j=1)
+    start_tasks(cluster.state, "j", 4)
+    assert (cluster.choose(make_chat("hi")), cluster.reason) == ("j", "it is faster")
+    start_tasks(cluster.state, "j", 20)
+    assert cluster.choose(make_chat("hi")) == "i"
+
+
+@pytest.mark.parametrize("slowdown", [0.1, 10])
+def test_replica_is_tried_if_it_has_no_recent_measurement(slowdown):
+    cluster = Cluster(i=slowdown)
+    assert (cluster.choose(make_chat("hi")), cluster.reason) == ("j", "it had not been timed yet")
+    cluster = Cluster(i=3, j=1)
+    assert cluster.choose(make_chat("hi"), NOW + MAX_SPEED_AGE) == "i"
+
+
+def test_conversation_moves_only_if_that_is_quicker():
+    cluster = Cluster(i=3, j=1)
+    cluster.log_request("i", make_chat("hi"))
+    cluster.log_request("i", make_chat(LONG_TEXT))
+    assert cluster.choose(make_chat("hi", "hello", "and?")) == "j"
+    start_tasks(cluster.state, "i", 4)
+    follow_up = make_chat(LONG_TEXT, "hello", "and?")
+    assert (cluster.choose(follow_up), cluster.reason) == ("i", "it held more of the prompt")
+    assert cluster.choose(make_chat(LONG_TEXT, "hello", "and?", tools=({"name": "weather"},))) == "j"
+    cluster.table.observe(RunnerStatusUpdated(runner_id="i-0", runner_status=RunnerFailed()), NOW)
+    assert cluster.choose(follow_up) == "j", "a restart loses the cache"
+
+
+def test_new_conversation_follows_a_long_system_prompt():
+    def start(question):
+        messages = ChatMessage(role="system", content=LONG_TEXT), ChatMessage(role="user", content=question)
+        return ChatParams(messages=messages)
+
+    cluster = Cluster()
+    cluster.log_request("j", start("one"))
+    start_tasks(cluster.state, "j", 3)
+    assert cluster.choose(start("two")) == "j"
+
+
+def test_short_request_avoids_a_long_prefill():
+    cluster = Cluster(i=2, j=1)
+    assert cluster.choose(make_chat(LONG_TEXT)) == "j"
+    with cluster.table.track_request("t", "j", cluster.routing, NOW):
+        assert (cluster.choose(make_chat("hi")), cluster.reason) == ("i", "its queue was shorter")
+    assert cluster.choose(make_chat("hi")) == "j"
+
+
+@pytest.mark.parametrize(("slowdown", "n_rows", "slow_rows"), [(3, 64, range(12, 20)), (1000, 90, range(11, 12))])
+def test_burst_is_divided_by_speed_and_overflows_no_queue(slowdown, n_rows, slow_rows):
+    cluster, counts = Cluster(i=slowdown, j=1), Counter()
+    with ExitStack() as stack:
+        for number in range(n_rows):
+            counts[chosen := cluster.choose(make_chat(f"row {number}"))] += 1
+            stack.enter_context(cluster.table.track_request(f"t{number}", chosen, cluster.routing, NOW))
+    assert counts["i"] in slow_rows
+
+
+def test_table_is_bounded_and_digests_depend_on_the_key(monkeypatch):
+    monkeypatch.setattr(routing, "MAX_PREFIXES", 2)
+    cluster = Cluster()
+    for text in (LONG_TEXT, "b", "c"):
+        cluster.log_request("j", make_chat(text))
+    assert cluster.choose(make_chat(LONG_TEXT, "hello", "and?")) == "i"
+    replicas = [cluster.state.instances["i"]]
+    choices = {cluster.table.choose(cluster.state, replicas, make_chat("hi"), NOW, key)[1] for key in (b"a", b"b")}
+    assert len(choices) == 2
