@@ -116,7 +116,8 @@ def batch(
         embedding_defaults={name: ctx.params[name] for name in ("dimensions", "prompt_name") if ctx.params[name]},
     )
     host.interrupt_message = "interrupted; run the same command to continue"
-    run_job(host, file, read_rows(file, input_format, template), builder, out, ReplicaOptions(start, place, spread))
+    rows = read_rows(file, input_format, template, host.console.info)
+    run_job(host, file, rows, builder, out, ReplicaOptions(start, place, spread))
 
 
 def _build_chat_defaults(ctx: typer.Context, warn: Callable[[str], None]) -> JsonObject:

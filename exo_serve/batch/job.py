@@ -44,7 +44,7 @@ def run_job(
             path = Path(os.path.realpath(out)) if out.is_file() else out
             stack.enter_context(lock_target(path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB))
             journal = stack.enter_context(closing(Journal(path, columns if is_csv else None)))
-            index.add_records(journal.recover())
+            index.add_records(journal.recover(host.console.info))
             n_failed = _run_pending(host, file, index, journal, options)
             if orphans := index.list_orphans():
                 host.console.info(

@@ -5,7 +5,7 @@ import io
 import json
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +15,7 @@ KEY_PREFIX = "row_"
 _JSONL_START = f'{{"id": "{KEY_PREFIX}'.encode()
 _RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
 _FORMULA = re.compile(r"(?![-+]\d+(\.\d+)?\Z)(\s*[-+=@]|[\t\r])")
+_CSV_KEY = re.compile(rf',"{KEY_PREFIX}\w+"\r\n'.encode())
 # A CSV record ends with these cells. Every cell is quoted, so no text can imitate them.
 _CSV_END = re.compile(rf',"(?P<reason>\w+)","(?:[^"]|"")*","(?P<key>{KEY_PREFIX}\w+)"\r\n\Z'.encode())
 
@@ -55,25 +56,32 @@ class Journal:
     def close(self) -> None:
         self._file.close()
 
-    def recover(self) -> Iterator[tuple[str, Extent]]:
+    def recover(self, warn: Callable[[str], None]) -> Iterator[tuple[str, Extent]]:
         """Yield the key and extent of each result, skipping errors and damage. Then cut off a torn last record."""
-        record = bytearray()
-        with self._path.open("rb") as file:
-            n_quotes = 0
-            for line in file:
-                record += line
-                n_quotes += line.count(b'"') if self._columns is not None else 0
-                if n_quotes % 2 == 0 and line.endswith(b"\n"):
-                    if key := self._parse_key(bytes(record)):
-                        yield key, Extent(self._size, len(record))
-                    self._size += len(record)
-                    record.clear()
-        if record.count(KEY_PREFIX.encode()) > 1:  # Damage has unbalanced the quotes, so these are many records.
-            self.set_aside([Extent(self._size, len(record))])
-        if record:
-            self._file.truncate(self._size)
+        file_size = self._path.stat().st_size
+        if self._header.startswith(self._read(Extent(0, len(self._header)))):
+            for record in self._split_records():
+                if key := self._parse_key(record):
+                    yield key, Extent(self._size, len(record))
+                self._size += len(record)
+        rest = Extent(self._size, file_size - self._size)
+        if self._columns is not None and _CSV_KEY.search(self._read(rest)):
+            warn(f"moved the records that are damaged or have other columns to {self.set_aside([rest])}")
+        self._file.truncate(self._size)
         if not self._size:
             self._write(self._header)
+
+    def _split_records(self) -> Iterator[bytes]:
+        """Yield each complete record. A line break between quotes does not end a CSV record."""
+        lines, n_quotes = list[bytes](), 0
+        with self._path.open("rb") as file:
+            for line in file:
+                lines.append(line)
+                if self._columns is not None:
+                    n_quotes += line.count(b'"')
+                if n_quotes % 2 == 0 and line.endswith(b"\n"):
+                    yield b"".join(lines)
+                    lines.clear()
 
     def _parse_key(self, record: bytes) -> str | None:
         if self._columns is not None:

@@ -3,7 +3,7 @@
 import csv
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, dropwhile, islice
 from pathlib import Path
 from typing import NamedTuple, cast
@@ -39,7 +39,9 @@ def format_position(file: str, line: int) -> str:
     return f"{'<stdin>' if file == '-' else file}:{line}"
 
 
-def read_rows(file: str, input_format: InputFormat | None, template: str | None) -> Iterator[Row | BadDataError]:
+def read_rows(
+    file: str, input_format: InputFormat | None, template: str | None, warn: Callable[[str], None]
+) -> Iterator[Row | BadDataError]:
     """Yield each row that is not blank, or its error. Raises ExoError if the rest of the file cannot be read."""
     names = _list_placeholders("{prompt}" if template is None else template)
     if not names:
@@ -48,7 +50,10 @@ def read_rows(file: str, input_format: InputFormat | None, template: str | None)
     if not (head := list(islice(lines, _MAX_TITLE_LINES))):
         return
     lines = chain(head, lines)
-    input_format = input_format or _detect_format(file, head, names)
+    input_format = input_format or _FORMAT_BY_SUFFIX.get(Path(file).suffix.lower())
+    if input_format is None:
+        input_format = _guess_format(head[0], names)
+        warn(f"reading the input as {input_format}")
     rows: Iterable[tuple[int, JsonObject] | BadDataError]
     if input_format == "csv":
         rows = _read_csv(file, head, lines, names)
@@ -69,13 +74,11 @@ def _list_placeholders(template: str) -> set[str]:
     return {_normalize(double or single) for double, single in _PLACEHOLDER.findall(template) if double or single}
 
 
-def _detect_format(file: str, head: list[Line], names: set[str]) -> InputFormat:
-    if input_format := _FORMAT_BY_SUFFIX.get(Path(file).suffix.lower()):
-        return input_format
-    if re.match(r"\s*(\{|\[\s*(\{|$))", head[0][1]):
+def _guess_format(first: Line, names: set[str]) -> InputFormat:
+    if re.match(r'\s*(\{\s*("|$)|\[\s*(\{|$))', first[1]):
         return "jsonl"
     has_columns = names not in ({"prompt"}, {"line"})
-    return "csv" if has_columns or _find_header(head[:1], names) else "lines"
+    return "csv" if has_columns or _find_header([first], names) else "lines"
 
 
 def _build_row(file: str, line: int, fields: JsonObject, template: str | None) -> Row | BadDataError:

@@ -12,7 +12,7 @@ from exo_serve.batch.rows import read_rows
 
 def read(tmp_path, name, text, template=None, encoding="utf-8"):
     (tmp_path / name).write_bytes(text.encode(encoding))
-    rows = read_rows(str(tmp_path / name), None, template)
+    rows = read_rows(str(tmp_path / name), None, template, print)
     return [row.details["line"] if isinstance(row, BadDataError) else (row.line, row.prompt) for row in rows]
 
 
@@ -52,7 +52,7 @@ def build_record(number, text):
 
 def write_journal(path, columns, texts):
     journal = Journal(path, columns)
-    keys = [key for key, _ in journal.recover()]
+    keys = [key for key, _ in journal.recover(print)]
     extents = [journal.append(build_record(number, text)) for number, text in enumerate(texts) if number >= len(keys)]
     journal.close()
     return extents
@@ -67,6 +67,13 @@ def test_file_torn_at_any_byte_is_completed_to_the_same_content(tmp_path, column
         path.write_bytes(whole[:size])
         write_journal(path, columns, texts)
         assert path.read_bytes() == whole, size
+
+
+def test_csv_with_other_columns_is_set_aside(tmp_path):
+    write_journal(tmp_path / "out", ["output", "b"], ["a"])
+    before = (tmp_path / "out").read_bytes()
+    assert len(write_journal(tmp_path / "out", ["b", "output"], ["a"])) == 1
+    assert (tmp_path / "out.old").read_bytes() == before
 
 
 def test_failed_write_leaves_no_part_of_a_record(tmp_path):
