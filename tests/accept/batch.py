@@ -1,9 +1,13 @@
-"""`exo batch` under faults, with a real model, and its memory. The environment variable ROWS sets the job's size."""
+"""`exo batch` under faults, with a real model, and its memory.
+
+The environment variable ROWS sets the job's size, and REFERENCE a file that keeps the undisturbed output between runs.
+"""
 
 import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import psutil
 import pytest
@@ -34,15 +38,17 @@ def read_jsonl(path):
 
 @pytest.mark.model
 def test_output_is_the_same_after_a_node_the_master_and_the_command_are_killed(new_home, tmp_path, record_metric):
-    prompts, reference, out = write_prompts(tmp_path / "in", N_ROWS), tmp_path / "reference", tmp_path / "out"
+    prompts, out = write_prompts(tmp_path / "in", N_ROWS), tmp_path / "out"
+    reference = Path(os.environ.get("REFERENCE") or tmp_path / "reference")
     command = ("batch", tmp_path / "in", "-m", "smollm2", "--seed", 1, "--temperature", 0.8, "--max-tokens", 8)
     master, worker, entry = homes = [new_home() for _ in range(3)]
     master.start("--threads", 1)
-    master.exo("place", "smollm2", "--engine", "mlx", "--context", 1024, seconds=TIMEOUT_SECONDS).ok()
+    place = ("place", "smollm2", "--engine", "mlx", "--context", 1024)
+    master.exo(*place, seconds=TIMEOUT_SECONDS).ok()
     master.exo(*command, "--out", reference, seconds=TIMEOUT_SECONDS).ok()
-    for home in (worker, entry):
-        node_id = home.start("--threads", 1, peer=master)["node_id"]
-        master.exo("place", "smollm2", "--engine", "mlx", "--context", 1024, "--new", "--nodes", node_id).ok()
+    node_ids = [home.start("--threads", 1, peer=master)["node_id"] for home in (worker, entry)]
+    for placing in [master.spawn(*place, "--new", "--nodes", node_id) for node_id in node_ids]:
+        placing.wait(TIMEOUT_SECONDS).ok()
     job = entry.spawn(*command, "--out", out)
 
     def wait_for_rows(fraction):
@@ -50,13 +56,12 @@ def test_output_is_the_same_after_a_node_the_master_and_the_command_are_killed(n
         assert job.process.poll() is None, job.wait()
 
     wait_for_rows(0.1)
-    entry.exo(*command, "--out", out).failed(11, "another exo batch")
     worker.kill()
-    worker.start("--threads", 1, peer=master)
+    entry.exo(*command, "--out", out).failed(11, "another exo batch")
     wait_for_rows(0.4)
-    assert master.show()["master"]
+    assert entry.call("status")["item"]["master"] == master.show()["node_id"]
     master.kill()
-    wait_for_rows(0.7)
+    wait_for_rows(0.8)
     job.process.kill()
     job.process.wait()
     os.truncate(out, out.stat().st_size - 20)
