@@ -172,10 +172,7 @@ def chat(
         keep_alive_seconds=parse_keep_alive(keep_alive),
         request_options=chat_options.build_request_options(ctx, host.console.info),
     )
-    if top_logprobs is not None:
-        if conversation.format == AnswerFormat.TEXT:
-            raise UsageError("--top-logprobs requires -o json or -o jsonl", "exo chat --top-logprobs 3 -o json")
-        conversation.request_options["top_logprobs"] = top_logprobs
+    _request_logprobs(conversation, top_logprobs)
     if system_prompt := chat_options.read_system_prompt(ctx):
         conversation.set_system_prompt(system_prompt)
     if prompt and model is None and is_model_name(name := prompt[0], load_last_model(host)):
@@ -189,6 +186,14 @@ def chat(
     _run_single_prompt(host, conversation, start, text or "")
     if resume and history:
         save_last_chat(host, conversation)
+
+
+def _request_logprobs(conversation: Conversation, count: int | None) -> None:
+    if count is None:
+        return
+    if conversation.format == AnswerFormat.TEXT:
+        raise UsageError("--top-logprobs requires -o json or -o jsonl", "exo chat --top-logprobs 3 -o json")
+    conversation.request_options["top_logprobs"] = count
 
 
 def _is_stdin_unclaimed(files: Sequence[str | None]) -> bool:

@@ -160,7 +160,7 @@ class RoutingTable:
     ) -> ReplicaPrediction:
         instance_id, n_seats = replica.instance_id, _count_seats(replica)
         hits = (n_tokens for digest, n_tokens in demand.prefixes if (instance_id, digest) in self._prefixes)
-        cached_tokens = max(hits, default=0)
+        cached_tokens = min(max(hits, default=0), demand.prompt_tokens)
         prefill_seconds = (demand.prompt_tokens - cached_tokens) / rates.prefill_tokens_per_second
         batch_slowdown = 1 + DENSE_POSITION_COST * min(n_requests, n_seats - 1)
         decode_seconds = demand.output_tokens * batch_slowdown / rates.decode_tokens_per_second
