@@ -10,7 +10,7 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import cycle
 from pathlib import Path
@@ -56,14 +56,22 @@ def time_follow_ups(first: Send, send: Send, seed: str, n_notes: int, max_tokens
     return time.perf_counter() - start
 
 
-def compare_conversations(label: str, slow: Send, fast: Send, routed: Send, bar: float | None) -> Iterator[Measurement]:
-    """A conversation begins on the slow replica. With a long history it should stay, and with a long answer move."""
+def compare_conversations(
+    label: str, senders: Sequence[Send], find_fast_share: Callable[[int], float], bar: float | None
+) -> Iterator[Measurement]:
+    """A conversation begins on the slow replica. With a long history it should stay, and with a long answer move.
+
+    `senders` reach the slow replica, the fast one and the router. `find_fast_share(n)` covers the last `n` requests.
+    """
     for name, n_notes, max_tokens in (("long history", 60, 4), ("long answer", 1, 48)):
-        sides = {"stay": slow, "move": fast, "routed": routed}
-        seconds = {key: time_follow_ups(slow, send, name + key, n_notes, max_tokens) for key, send in sides.items()}
-        best = min(seconds["stay"], seconds["move"])
-        yield Measurement(f"{label}: {name}, routed / better choice", seconds["routed"] / best, bar, False)
-        yield Measurement("  staying / moving", seconds["stay"] / seconds["move"])
+        stay, move, routed = (
+            time_follow_ups(senders[0], send, f"{name} {index}", n_notes, max_tokens)
+            for index, send in enumerate(senders)
+        )
+        share = find_fast_share(2) if move < stay else 1 - find_fast_share(2)
+        yield Measurement(f"{label}: {name}, turns on the quicker replica", share, bar)
+        yield Measurement("  time, staying / moving", stay / move)
+        yield Measurement("  time, routed / quicker", routed / min(stay, move))
 
 
 def create_sender(model: str, *urls: str) -> Send:
@@ -90,16 +98,19 @@ def measure_exo(gguf: Path) -> Iterator[Measurement]:
         for node, cpus in ((slow_node, SLOW_CPUS), (fast_node, FAST_CPUS)):
             [runner] = filter_by_argument(node.process.children(recursive=True), "exo_cli.engine.runner.child")
             stack.enter_context(cpu_quota([runner.pid], cpus))
+
+        def find_fast_share(count: int) -> float:
+            time.sleep(1)
+            return (
+                sum(task["instance_id"] == fast_id for task in entry.exo("tasks", "--finished", "--last", count))
+                / count
+            )
+
         send_lone_requests(server.url, server.model)
-        time.sleep(1)
-        tasks = entry.exo("tasks", "--finished", "--last", N_LONE_REQUESTS)
-        yield Measurement(
-            "exo: lone requests to the faster", sum(t["instance_id"] == fast_id for t in tasks) / len(tasks), 0.95
-        )
+        yield Measurement("exo: lone requests to the faster", find_fast_share(N_LONE_REQUESTS), 0.95)
         routed = create_sender(server.model, stack.enter_context(server.nodes[1].serve()), server.url)
-        yield from compare_conversations(
-            "exo", create_sender(slow_id, server.url), create_sender(fast_id, server.url), routed, 1.25
-        )
+        senders = create_sender(slow_id, server.url), create_sender(fast_id, server.url), routed
+        yield from compare_conversations("exo", senders, find_fast_share, 1)
         rates = [
             measure_batch_rate(server, make_notes(model, share * N_SLOW_ROWS), model)
             for model, share in ((slow_id, 1), (fast_id, 3), (server.model, 4))
@@ -137,11 +148,15 @@ def measure_nginx(gguf: Path) -> Iterator[Measurement]:
             stack.enter_context(cpu_quota([servers[-1].processes[0].pid], cpus))
         slow, fast = servers
         url = stack.enter_context(start_nginx(slow, fast, folder))
+
+        def find_fast_share(count: int) -> float:
+            time.sleep(1)
+            return sum(map(fast.url.endswith, (folder / "access").read_text().split()[-count:])) / count
+
         send_lone_requests(url, "model")
-        upstreams = (folder / "access").read_text().split()[-N_LONE_REQUESTS:]
-        yield Measurement("nginx: lone requests to the faster", sum(map(fast.url.endswith, upstreams)) / len(upstreams))
-        senders = (create_sender("model", each) for each in (slow.url, fast.url, url))
-        yield from compare_conversations("nginx", *senders, None)
+        yield Measurement("nginx: lone requests to the faster", find_fast_share(N_LONE_REQUESTS))
+        senders = [create_sender("model", each) for each in (slow.url, fast.url, url)]
+        yield from compare_conversations("nginx", senders, find_fast_share, None)
         rates = [
             measure_client_rate(each, make_notes(each, share * N_SLOW_ROWS // 2), n_threads)
             for each, share, n_threads in ((slow.url, 1, STREAMS), (fast.url, 3, STREAMS), (url, 4, 2 * STREAMS))
