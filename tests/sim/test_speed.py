@@ -97,7 +97,7 @@ def test_observed_speeds_decide_a_placement_after_the_master_restarts():
 
 
 def test_tuned_options_survive_a_node_loss():
-    cluster, options = start(1, 1, 1), TunableOptions(threads=3)
+    cluster, options = start(1, 1, 1), TunableOptions(threads=1)
     placement_id = cluster.place()
     [instance] = cluster.nodes[0].replica.state.instances.values()
     cluster.world.tuned_placements.add(placement_id)
@@ -107,5 +107,5 @@ def test_tuned_options_survive_a_node_loss():
     cluster.nodes[0].kill()
     cluster.run(25)
     cluster.nodes[0].start()
-    assert [(each.placement_id, each.threads) for each in cluster.settle()] == [(placement_id, 3)]
+    assert [(each.placement_id, each.threads) for each in cluster.settle()] == [(placement_id, 1)]
     assert cluster.nodes[0].replica.state.tunings == (tuning,)

@@ -264,8 +264,15 @@ class Plan:
             shards=shards,
             keep_alive_seconds=self.problem.command.keep_alive_seconds,
             defaults_to_tls=self._defaults_to_tls(predecessor),
-            **option_values(self.problem.command, InstanceOptions),
+            **option_values(self.problem.command, InstanceOptions) | {"threads": self._select_threads(predecessor)},
         )
+
+    def _select_threads(self, predecessor: Instance | None) -> int | None:
+        """Drop a thread count that was chosen for other nodes, if one of these has fewer cores."""
+        threads, nodes = self.problem.command.threads, self.problem.state.nodes
+        if threads is None or predecessor is None or predecessor.node_ids == self.node_ids:
+            return threads
+        return threads if all(threads <= nodes[node_id].facts.cores for node_id in self.node_ids) else None
 
     def _defaults_to_tls(self, predecessor: Instance | None) -> bool:
         """Encrypt a tensor split on CPUs, where that costs little. A GPU would have to stop for each all-reduce."""

@@ -9,6 +9,7 @@ import trio
 from exo_cli.engine.core.errors import BadStateError, InfeasibleError, UsageError
 from exo_cli.engine.core.instance import TunableOptions
 from exo_cli.engine.core.protocol.commands import DeleteInstance
+from exo_cli.engine.core.scheduler.drainer import plan_replacement
 from exo_cli.engine.core.scheduler.tuning import Profile
 from exo_cli.engine.rpc.handlers import tune
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
@@ -136,3 +137,12 @@ def test_other_requests_end_the_tuning_and_restore_the_options(run_tune):
 def test_llamacpp_options_are_refused_on_mlx(option):
     with pytest.raises(InfeasibleError, match="requires a GGUF file on the llamacpp engine"):
         make_node().place("qwen3-8b", engine="mlx", **option)
+
+
+@pytest.mark.parametrize(("threads", "kept"), [(4, 4), (16, None)])
+def test_replacement_on_a_smaller_machine_drops_too_many_threads(threads, kept):
+    node = make_node()
+    node.place(DENSE, nodes=["pc"], threads=threads)
+    instance = find_instance(node)
+    del node.state.nodes["pc"]
+    assert plan_replacement(node.state, instance).to_instance("x", instance).threads == kept
