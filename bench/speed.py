@@ -62,8 +62,10 @@ def create_cpu_quota(share: float, name: str = "") -> Iterator[Path]:
         if is_v1:
             (group / "cpu.cfs_period_us").write_text(str(QUOTA_PERIOD_MICROSECONDS))
             (group / "cpu.cfs_quota_us").write_text(str(quota))
+            (group / "cpu.shares").write_text("100000")  # Other load must not keep it below the quota.
         else:
             (group / "cpu.max").write_text(f"{quota} {QUOTA_PERIOD_MICROSECONDS}")
+            (group / "cpu.weight").write_text("10000")
         yield group / "cgroup.procs"
     finally:
         wait_until(lambda: not (group / "cgroup.procs").read_text(), "the throttled processes to exit")
