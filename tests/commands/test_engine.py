@@ -82,6 +82,7 @@ def list_builds():
     return sorted(entry.name for entry in find_paths().llama_builds.iterdir() if not entry.is_symlink())
 
 
+@pytest.mark.long
 def test_installs_cuda_with_its_runtime_and_is_undone(exo, install, mirror):
     planned = install("--dry-run").out
     assert [line.rpartition("/")[2].split()[0] for line in planned.splitlines() if line.startswith(" ")] == [
@@ -160,6 +161,7 @@ def fails(install):
     return assert_failure
 
 
+@pytest.mark.long
 def test_unsafe_entries_are_refused(fails, mirror, make_archive, tmp_path):
     for member in (
         make_member(f"{TOP}/../../../escaped"),
@@ -174,6 +176,7 @@ def test_unsafe_entries_are_refused(fails, mirror, make_archive, tmp_path):
     assert not [*tmp_path.rglob("escaped"), *find_paths().home.rglob("escaped")]
 
 
+@pytest.mark.long
 def test_bad_downloads_are_refused(fails, mirror):
     path, metadata = f"/{PINNED_RELEASE}/{name_archive('vulkan')}", f"/{PINNED_RELEASE}/release.json"
     content = mirror.files[path]
@@ -205,6 +208,7 @@ def test_download_follows_a_redirect_and_resumes(install, mirror):
     assert mirror.requests.count("/storage.gz") > 1
 
 
+@pytest.mark.long
 def test_unfit_builds_are_refused(fails, mirror, make_archive, wrong_devices):
     for variant, files, cause in (
         ("vulkan", {"llama-server": "#!/bin/sh\necho 'no libgomp.so.1' >&2; exit 127"}, "no libgomp.so.1"),
@@ -218,6 +222,7 @@ def test_unfit_builds_are_refused(fails, mirror, make_archive, wrong_devices):
     fails(ExitCode.FAILED, "the self-test failed on vulkan0")
 
 
+@pytest.mark.long
 def test_archive_on_disk(exo, mirror, tmp_path):
     for name, content in mirror.archives.items():
         (tmp_path / name).write_bytes(content)
@@ -247,6 +252,7 @@ def test_bad_options(install, options, code, message):
     assert (result.code, message in result.err) == (code, True), result.err
 
 
+@pytest.mark.long
 def test_running_node_keeps_its_build(exo, install, node):
     install("--backend", "cpu")
     first = find_llama_server()

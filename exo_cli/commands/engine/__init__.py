@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from exo_cli.api import Host, NotFoundError, UsageError
-from exo_cli.engine.client.daemon import check_no_node_running, connect_if_running
+from exo_cli.api import ConflictError, Host, NotFoundError, UnavailableError, UsageError
+from exo_cli.engine.client.daemon import check_no_node_running
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.system.llama_server import AUTO, PINNED_RELEASE, resolve_setting
 from exo_cli.engine.system.paths import path_error
@@ -104,9 +104,11 @@ def _open_builds(host: Host) -> Iterator["InstalledBuilds"]:
 
 
 def _is_node_running() -> bool:
-    if (client := connect_if_running()) is not None:
-        client.close()
-    return client is not None
+    try:
+        check_no_node_running()
+    except (ConflictError, UnavailableError):  # The second means that it is unresponsive.
+        return True
+    return False
 
 
 def _suggest_restart(host: Host) -> None:

@@ -1,5 +1,6 @@
 """Probing and reporting of this node's facts: its hardware, free memory and disk, endpoints and speed."""
 
+import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -26,6 +27,7 @@ from exo_cli.engine.system.paths import Paths
 
 FACTS_REFRESH_SECONDS = 10.0
 INTERFACE_POLL_SECONDS = 1.0
+_LOG = logging.getLogger(__name__)
 
 
 class FactsProbe:
@@ -36,6 +38,8 @@ class FactsProbe:
     ) -> None:
         """Discover the devices, and confine all later subprocesses to them. Raises UsageError."""
         inventory = discover_devices(options)
+        if inventory.build and inventory.build.fault:
+            _LOG.warning("this llama.cpp build is not used: %s", inventory.build.fault)
         os.environ.update(inventory.environment)
         self._monitor = MemoryMonitor(inventory)
         self._llama_server = inventory.build.program if inventory.build and not inventory.build.fault else None

@@ -84,7 +84,7 @@ def unpack_archive(archive: Path, folder: Path) -> None:
                     _unpack_member(tar, member, folder.joinpath(*parts))
             while stream.read(1 << 20):  # gzip compares its checksum at the end.
                 pass
-    except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, FileExistsError) as error:
+    except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, FileExistsError, ValueError) as error:
         raise BadDataError(f"{archive.name} is damaged: {error}", _ARCHIVE_HINT) from None
 
 

@@ -195,3 +195,9 @@ def test_only_requested_arrays_are_fully_parsed():
     huge_array = struct.pack("<IQ", UINT32, 1 << 60)
     with pytest.raises(ValueError, match="extends past the end of the file"):
         parse_gguf_metadata(make_gguf(make_metadata(x=(ARRAY, huge_array))), len(file), ("x",))
+
+
+def test_fp8_tensor_is_read():
+    content = make_gguf(tensors=[pack_tensor_info("t", (64,), 43, 0)])
+    [tensor] = parse_header(content, 1 << 20).tensors
+    assert (tensor.type.name, tensor.type.block_bytes) == ("F8_E4M3", 1)
