@@ -67,6 +67,10 @@ __all__ = [
 ]  # fmt: skip
 
 _NODE_START_TIMEOUT_SECONDS = 60.0
+_PLAN_KEYS = frozenset(
+    {"memory", "reservations", "shares", "links", "encrypted", "max_concurrent_requests", "tokens_per_second"}
+)
+"""The keys of a placed instance that do not hold for its replacement."""
 API_VERSION = 1
 PRODUCT = f"exo/{__version__}"
 # When several targets fail, the command exits with the first of these codes that occurred.
@@ -244,6 +248,10 @@ class Host(OutputPrinter):
                 error.hints = ("exo runners", f"exo delete {instance_id}")
             raise
         self.interrupt_message = previous_message
+        if ready.get("replaced_because") and ready.get("instance_id") != instance_id:
+            item = cast("rpc.Instance", {key: value for key, value in item.items() if key not in _PLAN_KEYS})
+            for line in views.format_replacement(self.with_names(ready)):
+                self.console.info(line)
         item = {**item, **ready}
         if self.console.can_redraw:
             model, nodes = shorten_model_name(str(item.get("model"))), ", ".join(item.get("nodes") or ())

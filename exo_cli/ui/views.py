@@ -427,6 +427,14 @@ def format_placement(item: rpc.Instance) -> str:
     )
 
 
+def format_replacement(item: rpc.Instance) -> Iterator[str]:
+    """Format why a failed instance was replaced, and the plan of its replacement."""
+    yield f"warning: the model was planned again, because {format_cell(item.get('replaced_because'))}"
+    yield format_placement(item)
+    if reservations := item.get("reservations"):
+        yield f"  {format_cell(describe_reservations(reservations))}"
+
+
 def format_pools(item: rpc.Instance) -> list[str]:
     """Format a line for each GPU of a placement and for the RAM: `  gpu0 (RTX 3060): 10 GiB, 48 layers`."""
     lines = []

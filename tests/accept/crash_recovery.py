@@ -71,7 +71,7 @@ def test_node_recovers_from_repeated_runner_kills(new_home, scripts, record_metr
     wait_status(home, instance, "ready")
     assert len(home.runner_processes()) == 1
     assert home.exo("chat", "again", "--max-tokens", 2).ok().out == "w0 w1 \n"
-    assert len(home.records()) - before[0] <= REPETITIONS * 16
+    assert len(home.records()) - before[0] <= REPETITIONS * 17
     record_metric(f"log of {REPETITIONS} killed runners, each with a chat", format_log_growth(home, before))
     record_metric("from kill -9 of a runner to the notice in its chat", f"{max(seconds):.2f} s at most", "3 s")
     replayed = replay(str(home.paths.log))
@@ -91,7 +91,7 @@ def test_repeated_load_failures_have_bounded_log_growth(new_home, scripts, recor
         assert "tensor 7 is missing" in runner["error"]
         home.call("restart", instance_id=item["instance_id"])
     home.delete(item["instance_id"])
-    assert len(home.records()) - before[0] <= REPETITIONS * 8
+    assert len(home.records()) - before[0] <= REPETITIONS * 9
     record_metric(f"log of {REPETITIONS} failing loads", format_log_growth(home, before), "bounded")
 
 

@@ -171,8 +171,8 @@ def test_load_failure_reports_reason_with_bounded_log_growth(home):
     wait_until(lambda: not home.runner_processes(), "the runner to exit")
     home.exo("chat", "hi").failed(7, "tensor 7 is missing", "hint: exo runners restart")
     new_records = home.record_counts() - counts
-    assert sum(new_records.values()) <= 6 * 5 + 5, new_records
-    assert home.log_bytes() - before <= 12_000
+    assert sum(new_records.values()) <= 7 * 5 + 5, new_records
+    assert home.log_bytes() - before <= 13_500
     # Retries have stopped, so the log no longer grows.
     settled_bytes = home.log_bytes()
     time.sleep(1.0)

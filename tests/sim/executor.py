@@ -39,6 +39,7 @@ STALL_SECONDS = 8.0
 POLL_SECONDS = 0.25
 GRACE_SECONDS = 3.0
 _STALE_ERROR = "No such file or directory"
+_LOADED = {"Loading", "Loaded", "WarmingUp", "Ready", "Running"}
 
 
 @dataclass
@@ -160,7 +161,8 @@ class SimExecutor:
     def crash(self, process: SimRunner) -> None:
         """Fail the runner as if by SIGKILL, unless it is starting or shutting down."""
         if process.status not in {"ShuttingDown", "starting"}:
-            self.report_status(process, "Failed", error_message="killed", signal=9, phase=process.status)
+            cause = "signal" if self.world.has_failure_causes else None
+            self.report_status(process, "Failed", error_message="killed", signal=9, phase=process.status, cause=cause)
 
     def _resolve_group(self, process: SimRunner) -> list[SimRunner | None]:
         """Return the live, reachable runner at each group endpoint, or None where there is none."""
@@ -218,12 +220,33 @@ class SimExecutor:
         self.load_attempts += not process.has_weights
         self.report_status(process, "Loading", layers_loaded=0, total_layers=total)
         delay = self.world.rng.uniform(0.1, 1.5)
-        if "bad-load" in process.instance.model_card.model_id:
-            cause = {"error_message": "no such tensor", "is_permanent": self.world.has_permanent_errors or None}
-            self._report_status_after(delay, process, "Failed", phase="Loading", **cause)
+        if failure := self._find_load_failure(process):
+            self._report_status_after(delay, process, "Failed", phase="Loading", **failure)
             return
         self._report_status_after(delay / 2, process, "Loading", layers_loaded=total // 2, total_layers=total)
         self._report_status_after(delay, process, "Loaded")
+
+    def _find_load_failure(self, process: SimRunner) -> dict[str, object] | None:
+        world, name = self.world, self.node.name
+        if "bad-load" in process.instance.model_card.model_id:
+            cause = "engine_error" if world.has_failure_causes else None
+            return {
+                "error_message": "no such tensor",
+                "is_permanent": world.has_permanent_errors or None,
+                "cause": cause,
+            }
+        if name in world.load_faults:
+            return {"error_message": world.load_faults[name], "cause": world.load_faults[name]}
+        if name not in world.gpu_fractions:
+            return None
+        sizes = {device.device_id: device.memory_bytes for device in self.node.facts.devices}
+        loaded = [each for each in self.processes.values() if each is process or each.status in _LOADED]
+        parts = [part for each in loaded for part in each.instance.shards[each.rank].devices]
+        for own in process.instance.shards[process.rank].devices:
+            used_bytes = sum(part.memory_bytes for part in parts if part.device_id == own.device_id)
+            if used_bytes > world.gpu_fractions[name] * sizes[own.device_id]:
+                return {"error_message": f"unable to allocate {own.llamacpp_name} buffer", "cause": "device_memory"}
+        return None
 
     def _warm_up(self, process: SimRunner) -> None:
         self.report_status(process, "WarmingUp")

@@ -10,6 +10,7 @@ from tests.support.builders import MIB, make_card
 from tests.support.households import RPC_BUILD, make_gpu, make_mac, make_pc, with_speed
 
 SHARED_HOST_PROBABILITY = 0.35
+SMALL_GPU_PROBABILITY = 0.3
 CATALOG_NAMES = {
     "good": "llama3.2-1b",
     "other": "gemma3-1b",
@@ -45,6 +46,8 @@ def enable_hardware(world: World) -> None:
         own = {key: getattr(node.facts, key) for key in ("name", "addresses", "protocol", "votes", "founds_strict")}
         options = {"host": host, "llama_rpc": llama_rpc, "max_memory_bytes": limit_bytes}
         node.facts = machine.model_copy(update=own | options)
+    world.has_failure_causes = True
+    world.gpu_fractions = {name: rng.uniform(0.2, 0.8) for name in world.nodes if rng.random() < SMALL_GPU_PROBABILITY}
 
 
 def list_shared_hosts(world: World) -> list[list[str]]:

@@ -218,6 +218,8 @@ def _has_expected_runner_statuses(state: State, instance: Instance, statuses: li
     if model_id == "bad-load":
         present = [status for status in statuses if status is not None]
         return failures is not None and failures.terminal and present == ["RunnerFailed"]
+    if failures is not None and failures.terminal and failures.cause == "device_memory":
+        return "RunnerFailed" in statuses  # No smaller plan fits.
     return all(status in SERVING for status in statuses)
 
 

@@ -69,6 +69,11 @@ class World:
         self.has_hardware = False
         self.fallbacks: tuple[dict[str, str], ...] = ()
         self.has_permanent_errors = False
+        self.has_failure_causes = False
+        self.gpu_fractions: dict[str, float] = {}
+        """The part of their advertised memory that some nodes' GPUs can allocate."""
+        self.load_faults: dict[str, str] = {}
+        """The cause with which every load fails on some nodes."""
         self.recording_dir: Path | None = None
         self.recorders: list[Recorder] = []
         self._queue: list[tuple[float, int, Callable[[], None]]] = []

@@ -58,14 +58,19 @@ def _on_drain_event(host: Host, event: rpc.ProgressEvent) -> None:
 
 
 def uncordon(
-    ctx: typer.Context, node: NodeArgument, output: OutputOption = None, endpoint: EndpointOption = None
+    ctx: typer.Context,
+    node: NodeArgument,
+    output: OutputOption = None,
+    endpoint: EndpointOption = None,
+    reset_limits: Annotated[
+        bool, typer.Option("--reset-limits", help="Also drop the limits that exo set when its memory ran out.")
+    ] = False,
 ) -> None:
     """Allow placement on a node again. Migrated instances do not move back."""
     host = Host.of(ctx)
     with host.connect() as client:
-        _print_node_result(
-            host, client.call(rpc.uncordon(node_id=node.removeprefix("node/"), **host.command_metadata())), "uncordoned"
-        )
+        request = rpc.uncordon(node_id=node.removeprefix("node/"), reset_limits=reset_limits, **host.command_metadata())
+        _print_node_result(host, client.call(request), "uncordoned")
 
 
 def _print_node_result(host: Host, reply: rpc.ItemResult[rpc.Node], status: str) -> None:

@@ -11,6 +11,7 @@ from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance, Placement, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import RequestTiming, Task, TaskStatus
@@ -92,6 +93,25 @@ class PlacementDeleted(FrozenModel):
     type: Literal["PlacementDeleted"] = "PlacementDeleted"
     placement_id: Identifier
     reason: DeleteReason = DeleteReason.REQUESTED
+
+
+class RecoveryAction(StrEnum):
+    """What becomes of a failed instance."""
+
+    RESTART = "restart"
+    REPLACE = "replace"  # the records that follow create another instance and delete this one
+    STOP = "stop"
+
+
+class RecoveryDecided(FrozenModel):
+    """The master decided about an instance that failed on `node_id`, and learned `limits`; see `scheduler.recovery`."""
+
+    type: Literal["RecoveryDecided"] = "RecoveryDecided"
+    instance_id: Identifier
+    node_id: Identifier
+    cause: FailureCause
+    action: RecoveryAction
+    limits: tuple[MemoryLimit, ...] = omitted_if_unset(())
 
 
 class KeepAliveChanged(FrozenModel):
@@ -254,10 +274,11 @@ class NodeCordoned(FrozenModel):
 
 
 class NodeUncordoned(FrozenModel):
-    """A node became schedulable again."""
+    """A node became schedulable again. `resets_limits` also drops its learned memory limits."""
 
     type: Literal["NodeUncordoned"] = "NodeUncordoned"
     node_id: Identifier
+    resets_limits: bool = omitted_if_unset(False)
 
 
 class ConditionRaised(FrozenModel):
@@ -333,6 +354,7 @@ Event = Annotated[
     | PlacementBlocked
     | PlacementRestored
     | PlacementDeleted
+    | RecoveryDecided
     | RunnerStatusUpdated
     | TaskCreated
     | TaskStatusUpdated

@@ -35,10 +35,15 @@ class FailureCause(StrEnum):
     ENGINE_ERROR = "engine_error"
 
 
+MEMORY_CAUSES = frozenset({FailureCause.HOST_MEMORY, FailureCause.DEVICE_MEMORY})
+FILE_CAUSES = frozenset({FailureCause.FILE_MISSING, FailureCause.FILE_CHANGED, FailureCause.FILE_UNREADABLE})
+PASSING_CAUSES = FILE_CAUSES | {FailureCause.DISK_FULL, FailureCause.RESOURCE_LIMIT}
+"""The causes that can end without a change in the cluster's state, so that only another try can tell."""
 _SHORTAGES = {
     FailureCause.DEVICE_MEMORY: re.compile(
         r"OutOfDeviceMemory|(?:cuda|hip)Malloc|(?:CUDA|ROCm|HIP) error: out of memory|\[metal::malloc\]"
         r"|Insufficient Memory|(?:unable|failed) to allocate (?:CUDA|ROCm|Vulkan|MTL|Metal|SYCL)\d* "
+        r"|to allocate RPC|CUBLAS_STATUS_ALLOC_FAILED|UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY"
     ),
     FailureCause.HOST_MEMORY: re.compile(
         r"(?i)malloc\]|out of memory|MemoryError|OutOfHostMemory|bad_alloc|(?:cannot|unable to|failed to) allocate"

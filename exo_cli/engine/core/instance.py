@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BaseModel, Field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import MAX_DEVICES, DeviceReservation, OffloadPlan
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.ids import Identifier, ModelName, NodeId, RunnerId
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
@@ -147,6 +148,13 @@ def split_counts(strategy: str, shards: Sequence[Shard]) -> tuple[int, ...]:
     return tuple(shard.share if is_sliced else len(shard.layers) for shard in shards)
 
 
+class FailedPlan(FrozenModel):
+    """Where and why an instance failed, so that it was replaced."""
+
+    node_id: Identifier
+    cause: FailureCause
+
+
 class Placement(FrozenModel):
     """The identity and node constraints that an instance passes on to its replacements.
 
@@ -158,6 +166,7 @@ class Placement(FrozenModel):
         node_names: The host name of each of `nodes`, or "" if it was ambiguous. A reinstalled host has a new ID.
         default_context_tokens: The original context, if exo chose it. Replacements may then have a shorter one.
         min_context_tokens: The longest context that a user has asked of it since, which replacements must keep.
+        failed_plans: The instances that have been replaced for a failure since the placement last served.
     """
 
     placement_id: Identifier
@@ -171,6 +180,7 @@ class Placement(FrozenModel):
     node_names: tuple[str, ...] = omitted_if_unset(())
     default_context_tokens: int | None = Field(default=None, ge=1, exclude_if=lambda value: value is None)
     min_context_tokens: int = omitted_if_unset(0)
+    failed_plans: tuple[FailedPlan, ...] = omitted_if_unset(())
 
 
 class _InstanceFields(FrozenModel):
@@ -203,6 +213,10 @@ class Instance(ResolvedOptions, _InstanceFields):
         """The default context of the placement, if this instance has a shorter one."""
         original = self.placement.default_context_tokens if self.placement else None
         return original if original and original > self.context_tokens else None
+
+    @property
+    def failed_plans(self) -> tuple[FailedPlan, ...]:
+        return self.placement.failed_plans if self.placement else ()
 
     @property
     def uses_rpc(self) -> bool:

@@ -31,6 +31,8 @@ from exo_cli.engine.core.events import (
     PlacementDeleted,
     PlacementRestored,
     Record,
+    RecoveryAction,
+    RecoveryDecided,
     RunnerStatusUpdated,
     SuccessorNamed,
     TaskCreated,
@@ -42,8 +44,10 @@ from exo_cli.engine.core.events import (
     TuningSaved,
     VotersChanged,
 )
+from exo_cli.engine.core.failure_causes import MEMORY_CAUSES
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.memory_limits import LIMIT_LIFETIME, MAX_MEMORY_LIMITS
 from exo_cli.engine.core.observed_speeds import add_sample, drop_expired
 from exo_cli.engine.core.runners import (
     SERVING,
@@ -82,27 +86,31 @@ FAILURES_MAX = 5
 
 
 def clear_terminal_failure(state: State, runner_id: str) -> None:
-    """Allow an instance to restart if `runner_id`, which just shut down, caused its terminal failure."""
+    """Allow an instance to restart if `runner_id`, which just shut down, caused its terminal or held failure."""
     instance = state.instance_of_runner(runner_id)
     failures = state.failures.get(instance.instance_id) if instance is not None else None
-    if instance is not None and failures is not None and failures.terminal and failures.runner_id == runner_id:
+    if instance is not None and failures is not None and failures.blocks_restart and failures.runner_id == runner_id:
         del state.failures[instance.instance_id]
+        if failures.terminal:
+            _forget_failed_plans(state, instance)
 
 
 def record_runner_failure(
     state: State, instance: Instance, runner_id: str, status: RunnerFailed, index: int, at: datetime | None
 ) -> None:
-    """Count an instance's consecutive failures. A permanent failure or `FAILURES_MAX` others are terminal.
+    """Count an instance's consecutive failures, and hold it for the master's decision if this one has a cause.
 
-    Network errors do not count toward that limit.
+    Without a cause, a permanent failure or `FAILURES_MAX` others are terminal. Network errors do not count toward that.
     """
-    instance_id = instance.instance_id
+    instance_id, runner = instance.instance_id, state.runners.get(runner_id)
+    if runner is not None and runner.status.type in SERVING and _is_stable(runner.since, at):
+        _forget_failed_plans(state, instance)
     siblings = [state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id]
     failed = [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
     previous = state.failures.get(instance_id)
     # A failure reported by several ranks counts once.
     is_repeat = failed and (status.is_network_error or not all(other.is_network_error for other in failed))
-    if is_repeat and (not status.is_permanent or (previous and previous.terminal)):
+    if is_repeat and not _supersedes(status, previous):
         return
     count, network_count = 0, 0
     if previous is not None and not _has_recovered(previous, at):
@@ -113,6 +121,7 @@ def record_runner_failure(
         network_count -= 1  # this crash caused the network error that a sibling reported first
     else:
         count, network_count = count + 1, network_count + bool(status.is_network_error)
+    is_held = status.cause is not None and instance.placement is not None
     state.failures[instance_id] = Failures(
         count=count,
         last_index=index,
@@ -120,17 +129,48 @@ def record_runner_failure(
         last_error=status.error_message,
         runner_id=runner_id,
         phase=status.phase,
-        terminal=bool(status.is_permanent) or count - network_count >= FAILURES_MAX,
+        terminal=not is_held and (bool(status.is_permanent) or count - network_count >= FAILURES_MAX),
         network_count=network_count or None,
         cause=status.cause,
         path=status.path,
+        is_held=is_held,
     )
+
+
+def _supersedes(status: RunnerFailed, previous: Failures | None) -> bool:
+    """Return whether a rank's failure says more than the one that another rank has just reported."""
+    if previous is not None and (previous.terminal or (previous.is_held and status.cause is None)):
+        return False
+    return bool(status.is_permanent) or status.cause in MEMORY_CAUSES
+
+
+def _forget_failed_plans(state: State, instance: Instance) -> None:
+    """Give the placement of an instance that has served, or was restarted by hand, all its nodes and tries back."""
+    if instance.placement is not None and instance.failed_plans:
+        placement = copy_with(instance.placement, {"failed_plans": ()})
+        _update_instance(state, instance.instance_id, {"placement": placement})
+
+
+def _on_recovery_decided(state: State, event: RecoveryDecided, index: int, at: datetime | None) -> None:
+    if event.limits:
+        limits = {limit.key: limit for limit in state.memory_limits}
+        limits |= {limit.key: copy_with(limit, {"since": at}) for limit in event.limits}
+        state.memory_limits = tuple(limits.values())[-MAX_MEMORY_LIMITS:]
+    if (failures := state.failures.get(event.instance_id)) is not None and event.action is not RecoveryAction.REPLACE:
+        updates = {"is_held": False, "terminal": event.action is RecoveryAction.STOP}
+        state.failures[event.instance_id] = copy_with(failures, updates)
+
+
+def _expire_memory_limits(state: State, at: datetime | None) -> None:
+    if at is not None:
+        limits = state.memory_limits
+        state.memory_limits = tuple(each for each in limits if not each.since or at - each.since < LIMIT_LIFETIME)
 
 
 def track_recovery(state: State, instance: Instance, status: RunnerStatus, at: datetime | None) -> None:
     """Track how long an instance has been ready or running, and clear its failures after `STABLE_SECONDS`."""
     failures = state.failures.get(instance.instance_id)
-    if failures is None or failures.terminal:
+    if failures is None or failures.blocks_restart:
         return
     if _has_recovered(failures, at):
         del state.failures[instance.instance_id]
@@ -141,7 +181,10 @@ def track_recovery(state: State, instance: Instance, status: RunnerStatus, at: d
 
 
 def _has_recovered(failures: Failures, at: datetime | None) -> bool:
-    since = failures.serving_since
+    return _is_stable(failures.serving_since, at)
+
+
+def _is_stable(since: datetime | None, at: datetime | None) -> bool:
     return since is not None and at is not None and (at - since).total_seconds() >= STABLE_SECONDS
 
 
@@ -152,7 +195,6 @@ _INTERNED_STATUSES: dict[type[RunnerStatus], RunnerStatus] = {
     for kind in (
         RunnerConnecting,
         RunnerConnected,
-        RunnerLoaded,
         RunnerWarmingUp,
         RunnerReady,
         RunnerRunning,
@@ -201,13 +243,18 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
             record_runner_failure(state, instance, runner_id, status, index, at)
     elif state.failures and (instance := state.instance_of_runner(runner_id)) is not None:
         track_recovery(state, instance, status, at)
-    endpoint = previous.ring_endpoint if previous is not None and previous.attempt == event.attempt else None
+    endpoint = device_bytes = None
+    if previous is not None and previous.attempt == event.attempt:
+        endpoint, device_bytes = previous.ring_endpoint, previous.device_bytes
+        if type(previous.status) is type(status):
+            index, at = previous.since_index, previous.since
     if type(status) is RunnerIdle:
         endpoint = status.ring_endpoint
-    if previous is not None and type(previous.status) is type(status) and previous.attempt == event.attempt:
-        state.runners[runner_id] = Runner(status, event.attempt, previous.since_index, previous.since, endpoint)
-    else:
-        state.runners[runner_id] = Runner(status, event.attempt, index, at, endpoint)
+    elif type(status) is RunnerLoaded:
+        device_bytes = status.device_bytes or None
+    elif type(status) is RunnerFailed:
+        device_bytes = None
+    state.runners[runner_id] = Runner(status, event.attempt, index, at, endpoint, device_bytes)
 
 
 def _on_instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
@@ -330,17 +377,18 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
     state.tasks[event.task_id] = copy_with(task, updates)
     if event.timing is not None and event.timing.speed is not None and at is not None:
         state.speeds = add_sample(state.speeds, event.timing.speed, at)
-    if state.failures and event.task_status is TaskStatus.COMPLETE:
-        _clear_failures_after_request(state, task.instance_id)
+    if event.task_status is TaskStatus.COMPLETE and (instance := state.instances.get(task.instance_id)) is not None:
+        _clear_failures_after_request(state, instance)
 
 
-def _clear_failures_after_request(state: State, instance_id: str) -> None:
+def _clear_failures_after_request(state: State, instance: Instance) -> None:
     """Reset the failure count, unless the report arrived after a newer failure or the log has format 1."""
-    failures, instance = state.failures.get(instance_id), state.instances.get(instance_id)
-    if failures is None or failures.terminal or instance is None or instance.placement is None:
+    _forget_failed_plans(state, instance)
+    failures = state.failures.get(instance.instance_id)
+    if failures is None or failures.terminal or instance.placement is None:
         return
     if is_serving(state, instance):
-        del state.failures[instance_id]
+        del state.failures[instance.instance_id]
 
 
 def _on_task_deleted(state: State, event: TaskDeleted, index: int, at: datetime | None) -> None:
@@ -355,11 +403,13 @@ def _on_node_download_progress(state: State, event: NodeDownloadProgress, index:
 
 def _on_node_joined(state: State, event: NodeJoined, index: int, at: datetime | None) -> None:
     state.nodes[event.node_id] = Node(facts=event.facts, incarnation=event.incarnation, since_index=index)
+    _expire_memory_limits(state, at)
 
 
 def _on_node_gathered_info(state: State, event: NodeGatheredInfo, index: int, at: datetime | None) -> None:
     node = state.nodes.get(event.node_id) or Node(facts=event.facts, since_index=index)
     state.nodes[event.node_id] = node.model_copy(update={"facts": event.facts})
+    _expire_memory_limits(state, at)
 
 
 def _on_node_timed_out(state: State, event: NodeTimedOut, index: int, at: datetime | None) -> None:
@@ -381,6 +431,8 @@ def _on_node_cordoned(state: State, event: NodeCordoned, index: int, at: datetim
 
 def _on_node_uncordoned(state: State, event: NodeUncordoned, index: int, at: datetime | None) -> None:
     state.cordons.pop(event.node_id, None)
+    if event.resets_limits:
+        state.memory_limits = tuple(limit for limit in state.memory_limits if limit.node_id != event.node_id)
 
 
 def _on_condition_raised(state: State, event: ConditionRaised, index: int, at: datetime | None) -> None:
@@ -426,6 +478,7 @@ _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None]
     PlacementBlocked: _on_placement_blocked,
     PlacementRestored: _on_placement_restored,
     PlacementDeleted: _on_placement_deleted,
+    RecoveryDecided: _on_recovery_decided,
     RunnerStatusUpdated: _on_runner_status_updated,
     TaskCreated: _on_task_created,
     TaskStatusUpdated: _on_task_status_updated,

@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from exo_cli.engine.core.devices import MAX_DEVICES, Bytes
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback, FallbackKind
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
@@ -43,9 +44,10 @@ class RunnerLoading(FrozenModel):
 
 
 class RunnerLoaded(FrozenModel):
-    """All weights of the shard are in memory."""
+    """All weights of the shard are in memory. `device_bytes` has the buffers that the engine reports on each GPU."""
 
     type: Literal["RunnerLoaded"] = "RunnerLoaded"
+    device_bytes: tuple[Bytes, ...] = Field(default=(), max_length=MAX_DEVICES, exclude_if=not_)
 
 
 class RunnerWarmingUp(FrozenModel):

@@ -19,6 +19,7 @@ from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.observed_speeds import ObservedSpeed
 from exo_cli.engine.core.runners import SERVING, RunnerStatus
 from exo_cli.engine.core.tasks import Task
@@ -44,8 +45,8 @@ def _statically_frozen_dataclass(cls: type[_T]) -> type[_T]:
 class Runner:
     """A runner's status, the attempt that reported it, and the log index and time at which the status began.
 
-    `ring_endpoint` (`host:port`), where the runner listens for other ranks, is retained from `RunnerIdle`. This is a
-    dataclass for speed: the reducer creates one for nearly every record.
+    `ring_endpoint` (`host:port`), where the runner listens for other ranks, is retained from `RunnerIdle`, and
+    `device_bytes` from `RunnerLoaded`. This is a dataclass for speed: the reducer creates one for nearly every record.
     """
 
     __pydantic_config__ = ConfigDict(extra="forbid")
@@ -55,6 +56,7 @@ class Runner:
     since_index: int = -1
     since: datetime | None = None
     ring_endpoint: str | None = None
+    device_bytes: tuple[int, ...] | None = None
 
 
 class Node(FrozenModel):
@@ -77,6 +79,7 @@ class Failures(FrozenModel):
 
     `runner_id`, `phase`, `cause` and `path` describe the latest one. `serving_since` is when serving resumed.
     `network_count` is how many of the failures were network errors, which are retried without limit.
+    `is_held` lasts from a failure with a cause until the master decides about it, which may make it `terminal`.
     """
 
     count: int = Field(ge=1)
@@ -90,6 +93,17 @@ class Failures(FrozenModel):
     network_count: int | None = None
     cause: FailureCause | None = omitted_if_unset(None)
     path: str | None = omitted_if_unset(None)
+    is_held: bool = omitted_if_unset(False)
+
+    @property
+    def n_own(self) -> int:
+        """How many of the failures were not network errors."""
+        return self.count - (self.network_count or 0)
+
+    @property
+    def blocks_restart(self) -> bool:
+        """Whether the failed runner stays in the state, and no runner of its instance starts."""
+        return self.terminal or self.is_held
 
     @property
     def summary(self) -> str:
@@ -149,8 +163,8 @@ class State:
     `cordons` is keyed by node ID and includes offline nodes. `successor` is the target of a pending leadership
     transfer. `is_strict` means that the cluster requires a quorum to make progress.
 
-    `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`. `conditions`
-    and `speeds` may name nodes that are no longer members; see `core.health` and `core.observed_speeds`.
+    `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`. `conditions`,
+    `speeds` and `memory_limits` may name nodes that are no longer members.
     """
 
     index: int = -1
@@ -177,12 +191,13 @@ class State:
     conditions: tuple[Condition, ...] = ()
     speeds: tuple[ObservedSpeed, ...] = ()
     tunings: tuple[Tuning, ...] = ()
+    memory_limits: tuple[MemoryLimit, ...] = ()
 
     def copy(self) -> "State":
         """Return an independent copy of the state that shares only immutable values."""
         clone = State(self.index, self.term, self.cluster_id, self.master, self.voters)
         clone.successor, clone.is_strict, clone.conditions = self.successor, self.is_strict, self.conditions
-        clone.speeds, clone.tunings = self.speeds, self.tunings
+        clone.speeds, clone.tunings, clone.memory_limits = self.speeds, self.tunings, self.memory_limits
         for name in _DICT_FIELDS:
             setattr(clone, name, dict(cast("dict[str, object]", getattr(self, name))))
         clone.downloads = {node: dict(models) for node, models in self.downloads.items()}
@@ -287,7 +302,9 @@ _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "ending
 # Excluded from the hash while empty, so that older logs keep their hashes.
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
 # Omitted while empty, so that format 1 snapshots are reproduced exactly.
-_DUMPED_IF_SET = frozenset({"pending_placements", "ended_placements", "conditions", "speeds", "tunings"})
+_DUMPED_IF_SET = frozenset(
+    {"pending_placements", "ended_placements", "conditions", "speeds", "tunings", "memory_limits"}
+)
 
 
 def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:

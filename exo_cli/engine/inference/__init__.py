@@ -134,10 +134,14 @@ class EngineConfig:
 
 @dataclass(frozen=True, slots=True)
 class LoadResult:
-    """The size of the loaded weights and a human-readable note on their precision."""
+    """The size of the loaded weights and a human-readable note on their precision.
+
+    `device_bytes` has the engine's buffers on each of the shard's GPUs, if it reports them.
+    """
 
     model_bytes: int
     note: str | None = None
+    device_bytes: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

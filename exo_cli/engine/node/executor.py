@@ -11,6 +11,7 @@ from typing import Literal
 import trio
 
 from exo_cli.engine.core.consensus.effects import Input, RunnerChanged
+from exo_cli.engine.core.failure_causes import MEMORY_CAUSES
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.placement.engines import engine_name, runs_on_cpu
@@ -131,6 +132,7 @@ class ActionExecutor:
         self._ring_host, self._ring_ports, self._threads = ring_host, deque(ring_ports), threads
         self._secret = secret
         self._processes: dict[str, _RunnerProcess] = {}
+        self.report_facts: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
 
     @property
     def pids(self) -> dict[str, int]:
@@ -284,6 +286,8 @@ class ActionExecutor:
         if isinstance(status, RunnerFailed | RunnerShutdown):
             # Release the runner ID and port before reporting the exit: the next action may reuse them.
             self._release(process)
+        if isinstance(status, RunnerFailed) and status.cause in MEMORY_CAUSES:
+            await self.report_facts()  # The next plan must know of a limit or a program that took the memory.
         if status.type != "RunnerRunning" or local.shard.rank == 0:
             await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
 

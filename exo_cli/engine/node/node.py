@@ -241,6 +241,7 @@ class Node:
         link_monitor = LinkMonitor(event_loop, self.discovery, self.condition_board)
         self._link_prober = LinkProber(event_loop, event_loop.submit, link_monitor)
         self._facts_reporter = FactsReporter(self._facts_probe, event_loop, lambda: self.executor.pids)
+        self.executor.report_facts = self._facts_reporter.report
         method_table = build_method_table(self, nursery)
         self.relay = RpcRelay(nursery, method_table)
         bandwidth = BandwidthServer(nursery, RING_PORTS)

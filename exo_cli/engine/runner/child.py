@@ -239,7 +239,7 @@ class RunnerLoop:
 
         loaded = self._engine.load(model_path, report_load_progress, self._inbox.is_stopping)
         self._model_bytes = loaded.model_bytes
-        self._report_status(RunnerLoaded())
+        self._report_status(RunnerLoaded(device_bytes=loaded.device_bytes if self._reports_fallbacks else ()))
         self._note = loaded.note
         self._report_memory()
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import PERMANENT, ExoError, NotFoundError, UsageError
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
@@ -19,6 +20,7 @@ from exo_cli.engine.store import integrity, inventory
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from exo_cli.engine.store.checksums import ChecksumCache
 from exo_cli.engine.store.diagnosis import MODEL_NAME_HINT, diagnose_folder
+from exo_cli.engine.store.file_faults import check_readable
 from exo_cli.engine.store.files import missing_files
 from exo_cli.engine.store.locations import (
     choose_download_folder,
@@ -133,7 +135,11 @@ class ModelLookup:
             location, hint = str(card.path), Hint.advice("copy it to the same path on each machine that runs a shard")
             if card.source == "gguf":
                 hint = Hint(f"exo models import FILE {quote(card.model_id)}", "on each machine that runs a shard")
-        raise NotFoundError(f"{card.model_id} is not in {location}", hint, details=PERMANENT)
+        details: dict[str, object] = {**PERMANENT}
+        if not is_hub_model(card) and card.path:
+            fault = check_readable(Path(card.path))
+            details |= {"cause": fault.cause if fault else FailureCause.FILE_MISSING, "path": card.path}
+        raise NotFoundError(f"{card.model_id} is not in {location}", hint, details=details)
 
     def local_layers(self, card: ModelCard) -> LayerRanges | None:
         """Return the runnable layers of a partial download, or None for a complete model."""

@@ -3,6 +3,7 @@
 A pool is a host's RAM, one of its GPUs, or a node's `--max-memory`. Nodes on one host share its RAM and GPUs, and a GPU
 that uses the RAM counts in both pools. An instance reserves its full cost, including an empty KV cache, from placement
 until deletion or permanent failure, loaded or not. A pool's budget therefore includes what the runners use now.
+An engine that reports larger buffers than it reserved is charged those, and a pool that has run out gets a limit.
 """
 
 from collections import Counter, defaultdict
@@ -13,8 +14,11 @@ from typing import NamedTuple
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device, DeviceReservation
 from exo_cli.engine.core.events import DownloadKind
+from exo_cli.engine.core.failure_causes import PASSING_CAUSES
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.apportionment import water_fill
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.placement.engines import default_device, is_offloaded
 from exo_cli.engine.core.placement.memory import shard_bytes
 from exo_cli.engine.core.state import State
@@ -92,7 +96,10 @@ class _Account(NamedTuple):
 class Ledger:
     """The budgets and reservations in one state."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, model_id: str | None = None) -> None:
+        """With `model_id`, the limits that were learned for that model apply besides those for all."""
+        self._state = state
+        self._limits = [limit for limit in state.memory_limits if limit.model_id in (None, model_id)]
         self._facts = {node_id: node.facts for node_id, node in state.all_nodes().items()}
         self._hosts = defaultdict[str, list[str]](list)
         for node_id in self._facts:
@@ -121,6 +128,10 @@ class Ledger:
         device = default_device(instance.engine, self._facts[shard.node_id])
         if device and not devices and shard.offload is None:  # A shard from before format 5 names no device.
             devices = (DeviceReservation(device_id=device.device_id, memory_bytes=total_bytes, n_layers=0),)
+        elif any(excesses := count_excess_bytes(self._state, shard)):
+            total_bytes += sum(excesses)
+            pairs = zip(devices, excesses, strict=True)
+            devices = tuple(copy_with(each, {"memory_bytes": each.memory_bytes + excess}) for each, excess in pairs)
         return Claim(shard.node_id, total_bytes, devices)
 
     def list_charges(self, claim: Claim) -> dict[str, int]:
@@ -167,6 +178,21 @@ class Ledger:
         )
         return self._apply_node_limit(node_id, total)
 
+    def measure_pool(self, node_id: str, pool: str) -> int:
+        """Return what a node reports that runners could take from a pool, before any headroom or learned limit."""
+        if pool == RAM:
+            return self._measure_ram(node_id)
+        device = next((each for each in self._facts[node_id].devices if each.device_id == pool), None)
+        if device is None:
+            return 0
+        return min(self._measure_device(node_id, device), device.max_memory_bytes or device.memory_bytes)
+
+    def find_limit(self, node_id: str, pool: str) -> MemoryLimit | None:
+        """Return the lowest learned limit that still holds for a pool."""
+        limits = (each for each in self._limits if (each.node_id, each.device_id or RAM) == (node_id, pool))
+        holding = (each for each in limits if each.holds_at(self.measure_pool(node_id, pool)))
+        return min(holding, key=lambda each: each.limit_bytes, default=None)
+
     def _get_accounts(self, node_id: str) -> dict[str, _Account]:
         if node_id not in self._accounts:
             facts = self._facts[node_id]
@@ -185,22 +211,28 @@ class Ledger:
         size_bytes = min(each.free_bytes for each in reports) + sum(each.runner_bytes for each in reports)
         return min(size_bytes, facts.memory_bytes)
 
+    def _measure_device(self, node_id: str, device: Device) -> int:
+        if device.shares_ram:
+            return device.memory_bytes
+        devices = (each for other in self.neighbors(node_id) for each in self._facts[other].devices)
+        reports = [each for each in devices if each.device_id == device.device_id]
+        free_bytes = min(each.free_bytes for each in reports) + sum(each.runner_bytes for each in reports)
+        return min(free_bytes, device.memory_bytes)
+
     def _open_device_account(self, node_id: str, device: Device) -> _Account:
-        size_bytes, margin_bytes = device.memory_bytes, headroom_bytes(self._facts[node_id])
-        if not device.shares_ram:
-            devices = (each for other in self.neighbors(node_id) for each in self._facts[other].devices)
-            reports = [each for each in devices if each.device_id == device.device_id]
-            free_bytes = min(each.free_bytes for each in reports) + sum(each.runner_bytes for each in reports)
-            size_bytes, margin_bytes = min(free_bytes, size_bytes), DEVICE_HEADROOM_BYTES
-        account = self._open_account(node_id, device.device_id, size_bytes, margin_bytes)
+        margin_bytes = headroom_bytes(self._facts[node_id]) if device.shares_ram else DEVICE_HEADROOM_BYTES
+        account = self._open_account(node_id, device.device_id, self._measure_device(node_id, device), margin_bytes)
         return account._replace(memory=account.memory.limited_to(device.max_memory_bytes))
 
     def _open_account(self, node_id: str, pool: str, size_bytes: int, margin_bytes: int) -> _Account:
-        own_bytes, all_bytes = self._reserved[node_id][pool], self._count_reserved(node_id, pool)
+        if self._limits and (limit := self.find_limit(node_id, pool)):
+            size_bytes = min(size_bytes, limit.limit_bytes + margin_bytes)
+        own_bytes, all_bytes = self._reserved[node_id][pool], self.count_reserved(node_id, pool)
         memory = NodeMemory(max(0, size_bytes - (all_bytes - own_bytes)), margin_bytes, own_bytes)
         return _Account(self._apply_node_limit(node_id, memory), max(0, size_bytes - margin_bytes - all_bytes))
 
-    def _count_reserved(self, node_id: str, pool: str) -> int:
+    def count_reserved(self, node_id: str, pool: str) -> int:
+        """Return what the instances have reserved in a pool, on all nodes that share it."""
         sharing = [node_id] if pool == NODE_LIMIT else self.neighbors(node_id)
         return sum(self._reserved[other][pool] for other in sharing)
 
@@ -263,7 +295,7 @@ class Ledger:
                 # A device that the node no longer lists has no room.
                 usable_bytes = budget.get(pool, needed_bytes if pool == NODE_LIMIT else 0)
                 if needed_bytes > usable_bytes:
-                    reserved_bytes = self._count_reserved(claim.node_id, pool)
+                    reserved_bytes = self.count_reserved(claim.node_id, pool)
                     exceeded.append(Overcommitment(claim.node_id, pool, needed_bytes, usable_bytes, reserved_bytes))
             results.append(exceeded)
         return results
@@ -282,10 +314,21 @@ class Ledger:
 
 
 def find_overcommitments(state: State, instance: Instance) -> list[Overcommitment]:
-    """Return the pools that a new instance would exceed, beside the reservations in `state`."""
-    ledger = Ledger(state)
+    """Return the pools that a new instance would exceed, beside the reservations in `state`.
+
+    Learned limits are left out. They steer new plans, but must not keep an instance from restarting or resuming.
+    """
+    ledger = Ledger(replace(state, memory_limits=()) if state.memory_limits else state)
     claims = [ledger.read_claim(instance, shard) for shard in instance.shards if shard.node_id in state.nodes]
     return [each for exceeded in ledger.check(claims) for each in exceeded]
+
+
+def count_excess_bytes(state: State, shard: Shard) -> list[int]:
+    """Return by how much the engine's buffers exceed the reservation on each of a shard's GPUs, if it has said."""
+    runner = state.runners.get(shard.runner_id)
+    if runner is None or runner.device_bytes is None or len(runner.device_bytes) != len(shard.devices):
+        return []
+    return [max(0, size - device.memory_bytes) for device, size in zip(shard.devices, runner.device_bytes, strict=True)]
 
 
 def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
@@ -300,7 +343,8 @@ def spare_cache_bytes(state: State, instance: Instance) -> tuple[int, ...]:
     A host's runners share half of what is neither reserved nor used by other programs. The other half absorbs changes
     that are not yet in the state. A budget includes what the runners hold, so placement sees this as free.
     """
-    ledger, n_runners = Ledger(state), Counter(shard.node_id for _, shard in _reserved_shards(state))
+    ledger = Ledger(state, instance.model_card.model_id)
+    n_runners = Counter(shard.node_id for _, shard in _reserved_shards(state))
 
     def divide_spare_bytes(node_id: str) -> int:
         n_sharing = sum(n_runners[other] for other in ledger.neighbors(node_id))
@@ -327,8 +371,9 @@ def _reserved_shards(state: State) -> Iterator[tuple[Instance, Shard]]:
 
 
 def has_failed_permanently(state: State, instance: Instance) -> bool:
-    """Return whether an instance or its download has failed and will not be retried without a manual restart."""
+    """Return whether an instance or its download has stopped for a failure, and so reserves no memory."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:
         return True
-    return any(download.kind == DownloadKind.FAILED and download.permanent for download in state.downloads_of(instance))
+    failed = (download for download in state.downloads_of(instance) if download.kind == DownloadKind.FAILED)
+    return any(download.permanent and download.cause not in PASSING_CAUSES for download in failed)

@@ -53,7 +53,7 @@ class PlacementProblem:
         self.state, self.command, self.strategy, self.scope = state, command, strategy, scope
         self.card, self.rules = command.model_card, load_strategy(strategy)
         self.is_offloaded, self.is_auto = is_offloaded(command.engine, self.card), command.strategy == AUTO_STRATEGY
-        self.ledger = ledger = Ledger(state)
+        self.ledger = ledger = Ledger(state, self.card.model_id)
         self.speed = SpeedModel(state, command, ledger)
         self.memory = {node_id: ledger.for_engine(node_id, command.engine, self.card) for node_id in node_ids}
         self.pools = {node_id: self._list_pools(node_id) for node_id in node_ids}

@@ -11,7 +11,7 @@ from exo_cli.engine.core.placement.connectivity import format_broken_link_suffix
 from exo_cli.engine.core.placement.ledger import Overcommitment, find_overcommitments, has_failed_permanently
 from exo_cli.engine.core.placement.node_filter import format_cordon_suffix
 from exo_cli.engine.core.placement.plan import Plan, PlannedShard
-from exo_cli.engine.core.placement.reports import explain_gpu_limits, explain_plan
+from exo_cli.engine.core.placement.reports import describe_memory_limits, explain_gpu_limits, explain_plan
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
@@ -40,6 +40,7 @@ def reject_insufficient_memory(plan: Plan) -> Rejection:
     hint = f"{format_place_command(command)} --force" if could_fit else "exo node list"
     suffix = format_cordon_suffix(state, command) + format_broken_link_suffix(state, plan.problem.node_ids)
     lines = [fit.lines[0] + suffix, *fit.lines[1:], *explain_gpu_limits(state, fit)]
+    lines += describe_memory_limits(state, command.model_card.model_id, plan.problem.node_ids)
     return Rejection("infeasible", "\n".join(lines), hint, ExitCode.INFEASIBLE, fit.json_fields)
 
 

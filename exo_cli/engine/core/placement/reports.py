@@ -137,6 +137,17 @@ def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:
             )
 
 
+def describe_memory_limits(state: State, model_id: str, node_ids: Iterable[str]) -> Iterator[str]:
+    """Yield a line for each learned limit that applies to a model on these nodes."""
+    ledger = Ledger(state, model_id)
+    for node_id in filter(state.nodes.__contains__, node_ids):
+        facts = state.nodes[node_id].facts
+        for pool in (*(device.device_id for device in facts.devices), RAM):
+            if limit := ledger.find_limit(node_id, pool):
+                reset = f"exo node uncordon {node_id} --reset-limits"
+                yield f"{limit.describe(shorten_node_name(facts.name))}, after running out of memory (undo: {reset})"
+
+
 def explain_plan(plan: Plan) -> Fit:
     """Build the memory report of a plan."""
     problem = plan.problem
@@ -147,7 +158,7 @@ def explain_plan(plan: Plan) -> Fit:
 
 def explain_instance(state: State, instance: Instance) -> Fit:
     """Build the memory report of a placed instance, counting its own memory as reserved."""
-    memory = _build_node_fits(state, Ledger(state), instance, ())
+    memory = _build_node_fits(state, Ledger(state, instance.model_card.model_id), instance, ())
     return _build_fit(instance.served_card.model_id, instance.strategy, instance.context_tokens, memory, 0)
 
 

@@ -96,6 +96,7 @@ class UncordonNode(FrozenModel):
 
     type: Literal["UncordonNode"] = "UncordonNode"
     node_id: Identifier
+    resets_limits: bool = omitted_if_unset(False)
 
 
 class PromoteNode(FrozenModel):
@@ -114,7 +115,7 @@ class MoveInstance(FrozenModel):
 
 
 class ReconcilePlacement(FrozenModel):
-    """Reschedule, expire or adopt a placement. The flags say which of the master's timers have run out."""
+    """Reschedule, recover, expire or adopt a placement. The flags say which of the master's timers have run out."""
 
     type: Literal["ReconcilePlacement"] = "ReconcilePlacement"
     placement_id: Identifier
@@ -122,6 +123,7 @@ class ReconcilePlacement(FrozenModel):
     is_expired: bool = False
     is_rejoin_overdue: bool = omitted_if_unset(False)
     is_pause_over: bool = omitted_if_unset(False)
+    is_retry_due: bool = omitted_if_unset(False)
 
 
 class MergePlacements(FrozenModel):

@@ -9,7 +9,7 @@ from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition, ConditionKind, describe_condition
 from exo_cli.engine.core.ids import instance_id_from_runner_id
-from exo_cli.engine.core.instance import Instance, display_value
+from exo_cli.engine.core.instance import FailedPlan, Instance, display_value
 from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol import rpc
@@ -167,6 +167,8 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
     }
     if original_tokens := instance.shortened_from_tokens:
         item["shortened_from_tokens"] = original_tokens
+    if instance.failed_plans:
+        item["replaced_because"] = _describe_failed_plan(state, instance.failed_plans[-1])
     if instance.shares and not pending:
         item["shares"] = list(instance.shares)
     if not pending and (parts := [part for shard in instance.shards for part in reservation_items(shard)]):
@@ -177,6 +179,12 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
     if instance.adapter:
         item["base_model"] = instance.model_card.model_id
     return cast("rpc.Instance", {**item, **options})
+
+
+def _describe_failed_plan(state: State, failed: FailedPlan) -> str:
+    host = node.facts.name if (node := state.nodes.get(failed.node_id)) else failed.node_id
+    memory = {FailureCause.HOST_MEMORY: "RAM", FailureCause.DEVICE_MEMORY: "GPU memory"}.get(failed.cause)
+    return f"it ran out of {memory} on {host}" if memory else f"it kept failing on {host}"
 
 
 def deleting_instance_item(state: State, instance_id: str) -> rpc.Instance:

@@ -30,6 +30,7 @@ from exo_cli.engine.core.events import (
     PlacementDeleted,
     PlacementRestored,
     Record,
+    RecoveryDecided,
     RunnerStatusUpdated,
     SuccessorNamed,
     TaskCreated,
@@ -109,7 +110,7 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
             yield from _iter_instance_tasks(state, event.instance_id)
         case PlacementBlocked() | PlacementDeleted():
             yield from _iter_placement_entities(state, event.placement_id)
-        case KeepAliveChanged() | PlacementAdopted():
+        case KeepAliveChanged() | PlacementAdopted() | RecoveryDecided():
             yield "instance", event.instance_id
         case TaskCreated():
             yield "task", event.task_id
@@ -205,6 +206,8 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
             return f"instance {event.instance_id} kept alive {duration}"
         case PlacementAdopted() | PlacementBlocked() | PlacementRestored() | PlacementDeleted():
             return _describe_placement_event(event)
+        case RecoveryDecided():
+            return _describe_recovery(event)
         case TaskCreated(task=task):
             return f"{task.type} {event.task_id} for instance {task.instance_id}: {task.task_status}"
         case TaskStatusUpdated():
@@ -238,6 +241,12 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
             return _describe_cluster_event(event)
 
 
+def _describe_recovery(event: RecoveryDecided) -> str:
+    outcome = {"restart": "restarts", "replace": "is planned again", "stop": "stops"}[event.action]
+    decision = f"instance {event.instance_id} {outcome} after {event.cause} on {event.node_id}"
+    return "; ".join([decision, *(limit.describe(limit.node_id) for limit in event.limits)])
+
+
 def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | PlacementRestored | PlacementDeleted) -> str:
     match event:
         case PlacementAdopted() if tokens := event.placement.min_context_tokens:
@@ -265,7 +274,7 @@ def _describe_cluster_event(event: _ClusterEvent) -> str:
         case NodeRefused():
             return f"node {event.node_id} refused: it uses protocol {event.protocol}, not {event.own_protocol}"
         case NodeUncordoned():
-            return f"node {event.node_id} uncordoned"
+            return f"node {event.node_id} uncordoned{', and its memory limits reset' if event.resets_limits else ''}"
         case TermStarted():
             return f"{event.master} became master"
         case VotersChanged():

@@ -18,7 +18,7 @@ from typing import Any, cast
 
 from pydantic import TypeAdapter, ValidationError
 
-from exo_cli.engine.core.desired_state import placement_status
+from exo_cli.engine.core.desired_state import placement_id_of, placement_status
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
@@ -30,6 +30,8 @@ from exo_cli.engine.core.events import (
     PlacementBlocked,
     PlacementDeleted,
     Record,
+    RecoveryAction,
+    RecoveryDecided,
     TaskStatusUpdated,
 )
 from exo_cli.engine.core.instance import Shard
@@ -141,7 +143,7 @@ class RecordedScheduler(Scheduler):
         previous_index = None
         while state.index != previous_index and (events := _match_reconciliation(state, self._next_events(state))):
             previous_index = state.index
-            yield ReconcilePlacement(placement_id=_find_placement_id(events))
+            yield ReconcilePlacement(placement_id=_find_placement_id(state, events))
 
     def due_moves(
         self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
@@ -197,6 +199,9 @@ def _is_infeasible(decision: Decision | None) -> bool:
 def _match_reconciliation(state: State, events: tuple[Event, ...]) -> tuple[Event, ...]:
     if events and isinstance(events[0], PlacementAdopted | PlacementBlocked | PlacementDeleted):
         return events[:1]
+    if events and isinstance(decision := events[0], RecoveryDecided):
+        is_replaced = decision.action is RecoveryAction.REPLACE
+        return (decision, *(_match_reconciliation(state, events[1:]) if is_replaced else ()))
     creation = _match_creation(events)
     if not creation:
         return ()
@@ -231,10 +236,12 @@ def _match_deletion(events: tuple[Event, ...]) -> tuple[Event, ...]:
     return ()
 
 
-def _find_placement_id(reconciliation: Sequence[Event]) -> str:
+def _find_placement_id(state: State, reconciliation: Sequence[Event]) -> str:
     match reconciliation[0]:
         case PlacementBlocked(placement_id=placement_id) | PlacementDeleted(placement_id=placement_id):
             return placement_id
+        case RecoveryDecided(instance_id=instance_id):
+            return placement_id_of(state, instance_id)
         case PlacementAdopted(placement=placement):
             return placement.placement_id
         case _:

@@ -40,7 +40,11 @@ def decide_cordon(state: State, command: CordonNode) -> Decision:
 
 def decide_uncordon(state: State, command: UncordonNode) -> Decision:
     """Uncordon a node, and delete the replacements for its instances that are not ready yet."""
+    resets_limits = command.resets_limits and any(each.node_id == command.node_id for each in state.memory_limits)
+    uncordoned = NodeUncordoned(node_id=command.node_id, resets_limits=resets_limits)
     if command.node_id not in state.cordons:
+        if resets_limits:
+            return (uncordoned,)
         return () if command.node_id in state.nodes else _reject_unknown_node(command.node_id)
     other_cordons = state.cordons.keys() - {command.node_id}
     events: list[Event] = []
@@ -48,7 +52,7 @@ def decide_uncordon(state: State, command: UncordonNode) -> Decision:
         replacement = find_replacement(state, instance.instance_id)
         if replacement and other_cordons.isdisjoint(instance.node_ids) and not is_serving(state, replacement):
             events += deletion_events(state, replacement.instance_id, DeleteReason.EVICTED)
-    return (*events, NodeUncordoned(node_id=command.node_id))
+    return (*events, uncordoned)
 
 
 def _reject_unknown_node(node_id: str) -> Rejection:

@@ -152,6 +152,8 @@ def _explain_no_kill(context: _RunnerContext) -> str:
     if failures is not None and failures.terminal:
         summary = f"{failures.runner_id} {failures.summary}"
         return f"{summary}; restart or delete {context.instance.instance_id} to clear the failure"
+    if failures is not None and failures.is_held:
+        return f"{failures.runner_id} has failed, and the master is deciding how to recover"
     return f"instance {context.instance.instance_id} is placed and no rank has failed"
 
 

@@ -230,6 +230,7 @@ def decide_restart(state: State, command: RestartInstance) -> Decision:
 
 def _retry_download_events(state: State, instance: Instance) -> tuple[Event, ...]:
     reset = {"kind": DownloadKind.PENDING, "error_message": None, "permanent": False, "missing_disk_bytes": 0}
+    reset |= {"cause": None, "path": None}
     failed = (progress for progress in state.downloads_of(instance) if progress.kind == DownloadKind.FAILED)
     return tuple(NodeDownloadProgress(download_progress=copy_with(progress, reset)) for progress in failed)
 

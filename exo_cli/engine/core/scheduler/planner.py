@@ -15,6 +15,7 @@ from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.links import should_move_ring
 from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerStatus
 from exo_cli.engine.core.scheduler.pause import find_pause, is_memory_needed
+from exo_cli.engine.core.scheduler.recovery import may_be_replaced
 from exo_cli.engine.core.state import Runner, State
 from exo_cli.engine.core.tasks import (
     ACTIVE_TASK_STATUSES,
@@ -54,9 +55,9 @@ class KeyedBackoff:
         count = self.attempts(key) + 1
         self._failures[key] = (count, now + min(self.cap_seconds, self.base_seconds * 2.0 ** min(count - 1, 60)))
 
-    def block(self, key: str) -> None:
-        """Record a permanent failure, which blocks retries until `reset`."""
-        self._failures[key] = (self.attempts(key) + 1, inf)
+    def block(self, key: str, until: float = inf) -> None:
+        """Record a lasting failure, which blocks retries until the given time or `reset`."""
+        self._failures[key] = (self.attempts(key) + 1, until)
 
     def may_proceed(self, key: str, now: float) -> bool:
         return now >= self.retry_at(key)
@@ -235,7 +236,7 @@ def _may_keep_weights(view: PlannerView, runner: LocalRunner) -> bool:
         and runner.shard.world_size > 1
         and runner.status_name in SERVING
         and _is_placed(view, runner)
-        and not (failures and failures.terminal)
+        and not (failures and (failures.terminal or (failures.is_held and may_be_replaced(failures))))
         and not (logged and logged.status.type == "RunnerShuttingDown")
     )
 
@@ -251,7 +252,7 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
         if runner.unacked_reports:
             return False  # whether the failure is terminal is known only once the report is logged
         # A terminally failed runner stays visible, without a process, until its instance is restarted or deleted.
-        return failures is None or not failures.terminal or failures.runner_id != runner.runner_id
+        return failures is None or not failures.blocks_restart or failures.runner_id != runner.runner_id
     siblings = [sibling_id for sibling_id in runner.instance.runner_ids if sibling_id != runner.runner_id]
     if any(view.runner_status(sibling_id) == "RunnerFailed" for sibling_id in siblings):
         return True
@@ -320,7 +321,7 @@ def _create_runner(view: PlannerView) -> Iterator[Action]:
         if shard is None or shard.runner_id in view.local.runners:
             continue
         failures = view.state.failures.get(instance.instance_id)
-        if failures is not None and failures.terminal:
+        if failures is not None and failures.blocks_restart:
             continue
         if "RunnerFailed" in view.statuses(instance) and view.runner_status(shard.runner_id) != "RunnerFailed":
             continue

@@ -6,8 +6,10 @@ report is settled once the master has acknowledged it and the local state reflec
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from math import inf
 
 from exo_cli.engine.core.events import DeleteReason, DownloadKind, DownloadProgress, PendingReason
+from exo_cli.engine.core.failure_causes import PASSING_CAUSES
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, ReportTask
 from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus, get_fallbacks
@@ -34,6 +36,9 @@ from exo_cli.engine.core.tasks import (
     StartWarmup,
     TaskStatus,
 )
+
+FILE_RETRY_SECONDS = 10.0
+"""How often a node looks for a model's missing files. An unchanged failure is not logged again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +81,7 @@ class DownloadTracker:
         if progress.kind == DownloadKind.COMPLETED:
             backoff.reset(model_id)
         elif progress.kind == DownloadKind.FAILED and progress.permanent:
-            backoff.block(model_id)
+            backoff.block(model_id, now + FILE_RETRY_SECONDS if progress.cause in PASSING_CAUSES else inf)
         elif progress.kind == DownloadKind.FAILED:
             backoff.record_failure(model_id, now)
         return [ReportDownload(progress=progress)]

@@ -1,12 +1,14 @@
 """Rescheduling: give each pending placement a new instance with its original options and the smallest download.
 
 An instance whose nodes cannot reach each other, store its files or offer its GPUs is replaced in the same way, if
-there is room. The master submits each step as a `ReconcilePlacement` command. Rescheduling never evicts another
-instance.
+there is room, and so is one that `recovery` gives up on. The master submits each step as a `ReconcilePlacement`
+command. Rescheduling never evicts another instance.
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Collection, Iterator, Sequence, Set
+from dataclasses import replace
+from math import inf
 
 from exo_cli.engine.core.desired_state import (
     DOWNLOAD_GRACE_SECONDS,
@@ -24,10 +26,11 @@ from exo_cli.engine.core.events import (
     PlacementBlocked,
     PlacementDeleted,
 )
-from exo_cli.engine.core.instance import Instance, Placement, Shard, split_counts
+from exo_cli.engine.core.instance import FailedPlan, Instance, Placement, Shard, split_counts
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, Scope, choose_plan, without_instances
 from exo_cli.engine.core.placement.connectivity import find_broken_links, ring_hops
+from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.disk import has_full_disk
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
 from exo_cli.engine.core.placement.refusal import reject_insufficient_memory
@@ -36,7 +39,8 @@ from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
 from exo_cli.engine.core.scheduler.pause import fits_again
-from exo_cli.engine.core.state import PendingPlacement, State, is_serving, with_reachable_nodes
+from exo_cli.engine.core.scheduler.recovery import Recovery, count_retry_seconds, decide_recovery, needs_recovery
+from exo_cli.engine.core.state import Cordon, PendingPlacement, State, is_serving, with_reachable_nodes
 
 REJOIN_SECONDS = 15.0
 """How long the nodes of an instance that served through a partition have to join, before others replace them."""
@@ -48,7 +52,11 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
         if command.is_expired:
             return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.IDLE),)
         return _reconcile_pending(state, pending, command, command_id)
-    match placement_instances(state, command.placement_id):
+    instances = placement_instances(state, command.placement_id)
+    for instance in instances:
+        if recovery := decide_recovery(state, instance, _plan_correction, is_retry_due=command.is_retry_due):
+            return _recovery_events(state, instance, recovery, command_id)
+    match instances:
         case [instance] if instance.placement is None:
             replaced = state.instances.get(instance.replaces or "", instance)
             placement = Placement(placement_id=replaced.placement_id, min_nodes=len(instance.shards))
@@ -57,6 +65,15 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
             return _move_events(state, instance, plan, command_id)
         case _:
             return ()
+
+
+def _recovery_events(state: State, instance: Instance, recovery: Recovery, command_id: str) -> tuple[Event, ...]:
+    event, plan = recovery
+    if plan is None:
+        return (event,)
+    failed_plans = (*instance.failed_plans, FailedPlan(node_id=event.node_id, cause=event.cause))
+    failed = copy_with(instance, {"placement": copy_with(_placement(instance), {"failed_plans": failed_plans})})
+    return (event, *_move_events(state, failed, plan, command_id))
 
 
 def _plan_move(state: State, instance: Instance, *, allow_download: bool) -> Plan | None:
@@ -161,13 +178,17 @@ def _is_out_of_disk(state: State, instance: Instance) -> bool:
 
 
 def _is_stuck_downloading(state: State, instance: Instance) -> bool:
-    """Return whether an instance that left its original nodes waits for a failing or large download."""
+    """Return whether an instance that left its original nodes waits for a failing or large download.
+
+    A large one is worth the wait if the model has failed on those nodes.
+    """
     original = instance.placement.original_shards if instance.placement else None
     has_moved = original is not None and {shard.node_id for shard in original} != set(instance.node_ids)
     if not has_moved or is_serving(state, instance):
         return False
+    max_bytes = inf if instance.failed_plans else LARGE_DOWNLOAD_BYTES
     return any(
-        progress.kind == DownloadKind.FAILED or progress.total_bytes - progress.downloaded_bytes > LARGE_DOWNLOAD_BYTES
+        progress.kind == DownloadKind.FAILED or progress.total_bytes - progress.downloaded_bytes > max_bytes
         for component in instance.components
         for shard in component.shards
         if (progress := state.downloads.get(shard.node_id, {}).get(component.model_card.model_id))
@@ -222,6 +243,25 @@ def _plan_return(state: State, lost: Instance, *, allow_download: bool, may_shor
     lengths = sorted({max(length, floor) for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP)})
     n_fitting = bisect_left(lengths, True, key=lambda length: is_short_of_memory(plan_with(length)))
     return plan_with(lengths[max(0, n_fitting - 1)]) if lengths else plan
+
+
+def _plan_correction(state: State, failed: Instance, avoided: Collection[str]) -> Plan | None:
+    """Plan the replacement of a failed instance. A default context is chosen again, as `exo place` would choose it."""
+    placement = _placement(failed)
+    if not placement.reschedule:
+        avoided = {*avoided, *(state.nodes.keys() - {*failed.node_ids})}
+    state = replace(state, cordons=dict.fromkeys(avoided, Cordon()) | state.cordons)
+
+    def plan_with(context_tokens: int | None) -> Plan | None:
+        plan = _plan_replacement(state, copy_with(failed, {"context_tokens": context_tokens}))
+        return default_context_plan(plan) if plan is not None and not plan.missing_bytes else None
+
+    if not placement.default_context_tokens:
+        return plan_with(failed.context_tokens)
+    if (plan := plan_with(None)) is None:
+        return None
+    context_tokens = max(placement.min_context_tokens, min(plan.context_tokens, placement.default_context_tokens))
+    return plan if context_tokens == plan.context_tokens else plan_with(context_tokens)
 
 
 def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> Plan | PlacementBlocked:
@@ -281,6 +321,7 @@ class RescheduleTracker:
         """Track since when each instance has needed other nodes, and the inputs for which a command had no effect."""
         self._pending_since: dict[object, float] = {}
         self._broken_since: dict[str, float] = {}
+        self._failed_since: dict[int, float] = {}
         self._noop_inputs: dict[ReconcilePlacement, object] = {}
 
     def due_commands(
@@ -296,6 +337,17 @@ class RescheduleTracker:
             else:
                 self._noop_inputs[command] = inputs
 
+    def _list_recoveries(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
+        previous, self._failed_since = self._failed_since, {}
+        for instance in state.instances.values():
+            if not needs_recovery(state, instance):
+                continue
+            is_retry_due = False
+            if (failures := state.failures.get(instance.instance_id)) is not None:
+                since = self._failed_since[failures.last_index] = previous.get(failures.last_index, now)
+                is_retry_due = now - since >= count_retry_seconds(failures)
+            yield ReconcilePlacement(placement_id=instance.placement_id, is_retry_due=is_retry_due)
+
     def _candidates(self, state: State, now: float) -> list[ReconcilePlacement]:
         commands = [
             ReconcilePlacement(placement_id=instance.placement_id)
@@ -305,6 +357,7 @@ class RescheduleTracker:
             or _is_out_of_disk(state, instance)
             or _has_lost_device(state, instance)
         ]
+        commands += self._list_recoveries(state, now)
         broken = {*find_broken_links(state, state.nodes)}
         previous, self._broken_since = self._broken_since, {}
         for instance_id, instance in state.instances.items():

@@ -6,12 +6,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from exo_cli.engine.inference import Cancelled, EngineError
+from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError
 from exo_cli.engine.inference.health_check import NON_FINITE_LOGITS
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.guidance import Vocabulary
 from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, defuse_text, format_marker
-from exo_cli.engine.inference.llamacpp.server_log import report_load_fallbacks
+from exo_cli.engine.inference.llamacpp.server_log import find_gpu_shortage, report_load_fallbacks
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
@@ -42,11 +42,13 @@ class Backend(ABC):
         has_slot_files: Whether its slot files hold all of a state. If not, it keeps its own prompt cache.
         saves_expired_cells: Whether its copies of a sliding window may fill the cache that all slots share.
         aborts_on_repeat: Whether it cannot take back the last token of a slot in order to sample again.
+        device_bytes: Its buffers on each local GPU, if its log has them.
     """
 
     enforces_grammars = False
     has_slot_files = True
     saves_expired_cells = aborts_on_repeat = False
+    device_bytes: tuple[int, ...] = ()
 
     def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata) -> None:
         self.settings, self.metadata = settings, metadata
@@ -66,6 +68,10 @@ class Backend(ABC):
 
     def _report_fallbacks(self, load_log: Sequence[str]) -> None:
         report_load_fallbacks(load_log, expects_gpu=self.settings.gpu_layers != {}, speculates=self.settings.speculates)
+
+    def _read_log(self) -> Sequence[str]:
+        """Return the last lines that the server has logged since its load, if they are kept."""
+        return ()
 
     def explain(self, error: ConnectionError) -> EngineError:
         """Return the error to report for a broken connection."""
@@ -103,6 +109,9 @@ class Backend(ABC):
 
         def on_event(event: dict[str, Any]) -> bool:
             if "error" in event:
+                # A small request might still succeed, but the plan is too large.
+                if cause := find_gpu_shortage(str(event["error"].get("message")), self._read_log()):
+                    raise GroupLostError(f"llama.cpp: {cause}")
                 on_chunk(event)
                 return True
             return on_chunk(_to_chunk(event)) or bool(event["stop"])

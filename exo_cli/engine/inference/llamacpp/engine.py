@@ -156,7 +156,8 @@ class LlamaCppEngine:
         self._start_server(self._backend, clients, remote_bytes, on_progress, cancelled)
         self._slots = create_slot_pool(self._backend, config, card, parts)
         note = f"{'llama-server' if program else 'llama.cpp'}, weights as stored"
-        return LoadResult(model_bytes - remote_bytes, f"{note}; {describe_transfer(clients)}" if clients else note)
+        note += f"; {describe_transfer(clients)}" if clients else ""
+        return LoadResult(model_bytes - remote_bytes, note, self._backend.device_bytes)
 
     def _list_companions(self, model_path: Path) -> list[Path]:
         """Return the files of any draft model and projector. Raises EngineError if they do not suit the model."""

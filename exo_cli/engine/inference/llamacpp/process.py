@@ -14,7 +14,7 @@ from exo_cli.engine.inference.llamacpp.server_log import find_crash_cause
 
 _POLL_SECONDS = 0.02
 _EXIT_SECONDS = 5.0
-_LOG_LINES, _LOG_LINE_BYTES = 200, 2000
+_LOG_LINES, _LOG_LINE_BYTES = 1000, 2000
 _IGNORED_VARIABLES = ("LLAMA_", "MTMD_", "AIP_")
 """These set options, or the address and key. `GGML_` variables stay, since they also shaped the node's device list."""
 

@@ -15,7 +15,7 @@ from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError
 from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment, describe_exit_code
-from exo_cli.engine.inference.llamacpp.server_log import load_error
+from exo_cli.engine.inference.llamacpp.server_log import count_buffer_bytes, load_error
 from exo_cli.engine.inference.llamacpp.settings import (
     LOOKUP_OPTION,
     RECENT_BUILD_OPTION,
@@ -73,6 +73,7 @@ class ProgramBackend(Backend):
         argv = build_command(self._program, "--host", str(self.folder.socket_path), *arguments)
         process = self._launch(self._network.wrap_command(argv), environment, cancelled)
         self._report_fallbacks(list(process.log))
+        self.device_bytes = count_buffer_bytes(list(process.log), list(self.settings.gpu_layers or ()))
         process.supervise(self._on_exit)
 
     def _launch(self, argv: list[str], environment: Mapping[str, str], cancelled: Cancelled) -> ServerProcess:
@@ -86,6 +87,9 @@ class ProgramBackend(Backend):
             if not str(error).endswith(describe_exit_code(1)):
                 break
         raise error
+
+    def _read_log(self) -> list[str]:
+        return list(self._process.log) if self._process else []
 
     def explain(self, error: ConnectionError) -> EngineError:
         process = self._process

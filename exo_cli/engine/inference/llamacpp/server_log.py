@@ -1,8 +1,9 @@
-"""Find the cause of a failed load, a fallback or a crash in llama.cpp's error log."""
+"""Read llama.cpp's log: the cause of a failed load, a fallback or a crash, and the sizes of its buffers."""
 
 import re
 from collections.abc import Sequence
 
+from exo_cli.engine.core.failure_causes import FailureCause, find_shortage
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.fallbacks import report_fallback
@@ -10,6 +11,7 @@ from exo_cli.engine.inference.fallbacks import report_fallback
 _LOAD_FAILURES = (
     # The first pattern that any line matches decides. Only `load_failed` is retried.
     ("no_backend", r"RPC server version mismatch"),
+    ("load_failed", r"(unable|failed) to allocate \S+ buffer"),  # Only this names the device.
     ("load_failed", r"(unable|failed) to allocate|out of memory|OutOf\w+Memory|bad_alloc|invalid device"),
     ("no_backend", r"invalid argument: -|error while handling argument|error while loading shared|not loaded: "),
     ("unsupported_model", r"unknown (model architecture|pre-tokenizer|tokenizer|projector)|invalid ggml type"),
@@ -24,12 +26,15 @@ _CRASH = re.compile(r"GGML_ASSERT|\.(c|cc|cpp|cu|cuh|h|m):\d+: |what\(\)|(CUDA|R
 _NO_GPU = re.compile(r"no usable GPU found")
 _NO_SPECULATION = re.compile(r"speculative decoding not supported|failed to initialize speculative decoding")
 _LINE_PREFIX = re.compile(r"^(?:[\d.]+ )?(?:[EWID] )?(?:srv +)?(?:\w+: )*(?:error loading model: )?(?:/\S+/)?")
+_INFO_LINE = re.compile(r"(?:[\d.]+ )?I ")
+_BUFFER = re.compile(r": +(\S+) +(\w[\w ]*) buffer size = +(\d{1,9}\.\d+) MiB")
 _MAX_CAUSE_CHARACTERS = 300
 _REMEDIES = {"unsupported_model": "; a newer llama.cpp may support it"}
 
 
 def load_error(subject: str, lines: Sequence[str], fallback: str) -> EngineError:
     """Return the error for a failed load. Its code is permanent if the log shows that a retry cannot help."""
+    lines = [line for line in lines if not _INFO_LINE.match(line)]  # These quote the model's metadata.
     for code, pattern in (*_LOAD_FAILURES, ("load_failed", r"(?i)error|fail")):
         if line := next((line for line in lines if re.search(pattern, line)), None):
             remedy = _REMEDIES.get(code, "") if "unknown" in line else ""
@@ -45,6 +50,35 @@ def report_load_fallbacks(lines: Sequence[str], *, expects_gpu: bool, speculates
     ):
         if is_expected and (line := next(filter(pattern.search, lines), None)):
             report_fallback(kind, f"llama.cpp says: {_shorten(line)}")
+
+
+def count_buffer_bytes(lines: Sequence[str], devices: Sequence[str]) -> tuple[int, ...]:
+    """Return the total size of the buffers on each device, or nothing if the log of a load names none of them.
+
+    A context may reserve its compute buffer several times, so only the largest counts. A mapped file does not count.
+    """
+    totals, compute = dict.fromkeys(devices, 0), dict.fromkeys(devices, 0)
+    for match in filter(None, map(_BUFFER.search, lines)):
+        device, kind, size_bytes = match[1], match[2], int(float(match[3]) * (1 << 20))
+        if device in totals and kind == "compute":
+            compute[device] = max(compute[device], size_bytes)
+        elif device in totals:
+            totals[device] += size_bytes
+    sizes = tuple(totals[device] + compute[device] for device in devices)
+    return sizes if any(sizes) else ()
+
+
+def find_gpu_shortage(message: str, lines: Sequence[str]) -> str | None:
+    """Return how a GPU ran out of memory, if that failed a request with this message and the server has survived it.
+
+    Only the server's fixed messages count, because others may quote the request.
+    """
+    if not message.startswith(("decode() failed", "Compute error")):
+        return None
+    for line in (message, *lines):
+        if (shortage := find_shortage(line)) and shortage.cause is FailureCause.DEVICE_MEMORY:
+            return line.strip()[:_MAX_CAUSE_CHARACTERS]
+    return None
 
 
 def find_crash_cause(lines: Sequence[str]) -> str | None:

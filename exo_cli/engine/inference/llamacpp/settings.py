@@ -13,7 +13,9 @@ from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count
 from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS
 from exo_cli.engine.inference import EngineError
 
-LOG_LEVEL_ERROR, _LOG_LEVEL_WARNING = 1, 2
+LOG_LEVEL_ERROR, _LOG_LEVEL_WARNING, _LOG_LEVEL_INFO, _LOG_LEVEL_TRACE = 1, 2, 3, 4
+_TRACE_BUILD_OPTION = "--no-log-prefix"
+"""Builds with this option log their buffers at level 4. In older ones, that level would log every prompt and token."""
 LOOKUP_OPTION, LOOKUP_NGRAM_TOKENS = "--spec-ngram-simple-size-n", 5
 _MIN_DRAFT_PROBABILITY = 0.6
 ALL_LAYERS = 99_999
@@ -27,7 +29,7 @@ _CACHE_TYPES = {None: "f16", 8: "q8_0", 4: "q4_0"}
 
 @dataclass(frozen=True, slots=True)
 class ServerSettings:
-    """What either backend configures, besides a unified KV cache, error-only logging and no fitting.
+    """What either backend configures, besides a unified KV cache and no fitting.
 
     Attributes:
         context_tokens: The most tokens of one request.
@@ -234,8 +236,7 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--override-tensor": settings.tensor_override,
         "--mmproj": settings.projector_path,
         "--pooling": settings.pooling,
-        # Only a warning tells that the server has turned speculation off.
-        "--log-verbosity": _LOG_LEVEL_WARNING if settings.speculates else LOG_LEVEL_ERROR,
+        "--log-verbosity": _select_log_level(settings, options),
         "--log-colors": "off",
         # Prompts arrive rendered. The server would refuse to start if it could not parse the model's template.
         "--chat-template": "chatml",
@@ -246,6 +247,8 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
     switches = ["--kv-unified", "--special", "--no-jinja", "--no-warmup", "--no-webui", "--no-slots", "--offline"]
     if not settings.maps_file:
         switches += ["--load-mode", "none"] if "--load-mode" in options else ["--no-mmap"]
+    if settings.gpu_layers and "--log-prefix" in options:
+        switches.append("--log-prefix")
     if settings.pooling:
         switches.append("--embeddings")
     if plan.mapped_bytes:
@@ -253,6 +256,13 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
     if settings.projector_path and settings.gpu_layers == {}:
         switches.append("--no-mmproj-offload")
     return [*(part for flag, value in values.items() if value is not None for part in (flag, str(value))), *switches]
+
+
+def _select_log_level(settings: ServerSettings, options: Collection[str]) -> int:
+    """Return the lowest level at which the server reports its buffers on GPUs, or that it turned speculation off."""
+    if settings.gpu_layers:
+        return _LOG_LEVEL_TRACE if _TRACE_BUILD_OPTION in options else _LOG_LEVEL_INFO
+    return _LOG_LEVEL_WARNING if settings.speculates else LOG_LEVEL_ERROR
 
 
 def _device_values(settings: ServerSettings) -> dict[str, object]:

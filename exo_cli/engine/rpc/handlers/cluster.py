@@ -37,9 +37,10 @@ class DrainHandlers:
         self._node, self._commands = node, commands
 
     async def uncordon(self, params: rpc.NodeParams, _emit: object) -> rpc.ItemResult[rpc.Node]:
-        """Uncordon `node_id` (ID or name) and return the node; `changed` reports whether it was cordoned."""
+        """Uncordon `node_id` (ID or name) and return the node; `changed` reports whether it had any effect."""
         node_id = self._resolve_node_id(params)
-        result = await self._commands.submit(UncordonNode(node_id=node_id), params)
+        command = UncordonNode(node_id=node_id, resets_limits=bool(params.get("reset_limits")))
+        result = await self._commands.submit(command, params)
         await self._commands.wait_applied(result)
         return self._node_response(node_id, result)
 

@@ -27,7 +27,7 @@ from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.command_line import place_params
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.impairments import list_impairments
-from exo_cli.engine.core.placement.reports import explain_speed
+from exo_cli.engine.core.placement.reports import describe_memory_limits, explain_speed
 from exo_cli.engine.core.placement_options import (
     InstanceOptions,
     option_values,
@@ -104,8 +104,9 @@ def _describe_instance(state: State, instance: Instance, *, has_secret: bool) ->
         item["prefix_warning"] = f"prefixes of {instance.served_card.model_id} are not saved: {reason}"
     if warnings := list(list_gpu_warnings(state, instance)):
         item["gpu_warnings"] = warnings
-    if impairments := list_impairments(state, instance.node_ids):
-        item["health_warnings"] = [describe_condition(condition) for condition in impairments]
+    limits = describe_memory_limits(state, instance.model_card.model_id, instance.node_ids)
+    if problems := [*map(describe_condition, list_impairments(state, instance.node_ids)), *limits]:
+        item["health_warnings"] = problems
     if mapped_bytes := sum(shard.offload.mapped_bytes for shard in instance.shards if shard.offload):
         size = format_bytes(mapped_bytes)
         item["mmap_warning"] = f"{size} of experts do not fit in memory; reading them from disk is much slower"

@@ -424,7 +424,8 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     """A placed model, or a planned one with its estimates. `request` holds the parameters that apply the plan.
 
     `gpu_alternative` has the shorter contexts with which a new instance on CPUs would use a GPU.
-    `max_concurrent_requests` is set for llama.cpp, where the plan fixes it.
+    `max_concurrent_requests` is set for llama.cpp, where the plan fixes it. `replaced_because` says how an earlier
+    instance of the placement failed, until this one has served.
     """
 
     instance_id: Required[str]
@@ -435,6 +436,7 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     engine: str
     context_tokens: int
     shortened_from_tokens: int
+    replaced_because: str
     encrypted: bool
     shares: list[int]
     keep_alive_seconds: int | None

@@ -122,11 +122,15 @@ class ProgressEvent(ProgressCounts, Cursor, total=False):
 
 
 class NodeParams(CommandMetadata, total=False):
-    """A node. After `timeout_seconds`, a drain with `force` deletes the remaining instances."""
+    """A node. After `timeout_seconds`, a drain with `force` deletes the remaining instances.
+
+    An uncordon with `reset_limits` also drops the node's learned memory limits.
+    """
 
     node_id: str | None
     timeout_seconds: float
     force: bool
+    reset_limits: bool
 
 
 class TopologyParams(TypedDict, total=False):

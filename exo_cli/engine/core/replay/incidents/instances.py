@@ -184,7 +184,7 @@ def _find_runner_incident(
         if (
             incident is not excluded
             and incident.kind in RUNNER_KINDS
-            and incident.outages[0].instance_ids[0] == instance_id
+            and instance_id in incident.outages[0].instance_ids
         ):
             end = incident.end
             seconds = STABLE_CONNECTION_SECONDS if kind == "connection_lost" else CORRELATION_SECONDS

@@ -1,0 +1,240 @@
+"""The recovery policy: what the master does about a runner's failure, according to its cause.
+
+A failure with a cause holds its instance until the master has logged a `RecoveryDecided`. The instance then restarts,
+stops, or is replaced: by a smaller plan if it ran out of memory, and otherwise by one on other nodes. README.md has the
+rules.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from exo_cli.engine.core.errors import ExitCode
+from exo_cli.engine.core.events import RecoveryAction, RecoveryDecided
+from exo_cli.engine.core.failure_causes import FILE_CAUSES, MEMORY_CAUSES, PASSING_CAUSES, FailureCause
+from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.memory_limits import MemoryLimit
+from exo_cli.engine.core.placement import Plan, check_restart_memory, without_instances
+from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
+from exo_cli.engine.core.placement.eligibility import find_replacement
+from exo_cli.engine.core.placement.ledger import RAM, Ledger, count_excess_bytes, find_overcommitments
+from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
+from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PREFIX
+from exo_cli.engine.core.reducer import FAILURES_MAX
+from exo_cli.engine.core.runners import SERVING, RunnerFailed
+from exo_cli.engine.core.state import Failures, State
+
+FAILURES_BEFORE_MOVE = 3
+MAX_FAILED_PLANS = 6
+"""How many instances of a placement are replaced in a row without having served."""
+_MAX_LOADS_OUT_OF_MEMORY = 2
+_FIRST_RETRY_SECONDS, _MAX_RETRY_SECONDS = 15.0, 300.0
+_FIRST_FRACTIONS = (0.8, 0.8, 0.5, 0.0)
+"""The part of its reservation that a model keeps after its first, second, third and any later shortage in a row."""
+_LARGER_FRACTIONS = (0.5, 0.8, 0.9, 0.95, 0.98)
+"""What it keeps instead if that leaves too little, as when the weights take most of the reservation."""
+_MAX_CONTEXT_CUT = 4
+
+Replanner = Callable[[State, Instance, Collection[str]], Plan | None]
+"""Returns a plan that fits a state and avoids some nodes, to replace an instance that the state no longer has."""
+_Pool = tuple[Shard, str]
+
+
+class Recovery(NamedTuple):
+    """A decision, and the plan of the replacement if it calls for one."""
+
+    event: RecoveryDecided
+    plan: Plan | None = None
+
+
+def needs_recovery(state: State, instance: Instance) -> bool:
+    """Return whether an instance is held or stopped by a failure with a cause, or has outgrown its reservation."""
+    failures = state.failures.get(instance.instance_id)
+    if failures is not None and failures.blocks_restart:
+        return failures.cause is not None and instance.placement is not None
+    return any(any(count_excess_bytes(state, shard)) for shard in instance.shards)
+
+
+def may_be_replaced(failures: Failures) -> bool:
+    """Return whether an instance has failed often enough, for its cause, that another plan is worth trying."""
+    return failures.cause in MEMORY_CAUSES or failures.n_own >= FAILURES_BEFORE_MOVE
+
+
+def count_retry_seconds(failures: Failures) -> float:
+    """Return how long a stopped instance waits for its next restart, if its cause may pass."""
+    n_retries = min(max(0, failures.n_own - FAILURES_MAX), 10)
+    return min(_MAX_RETRY_SECONDS, _FIRST_RETRY_SECONDS * 2.0**n_retries)
+
+
+def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_retry_due: bool) -> Recovery | None:
+    """Return what to do about an instance, or None if nothing changes."""
+    if not needs_recovery(state, instance):
+        return None
+    failures = state.failures.get(instance.instance_id)
+    if failures is None or not failures.blocks_restart:
+        return _correct_spill(state, instance, replan)
+    runner, shard = state.runners.get(failures.runner_id), instance.shard_for_runner(failures.runner_id)
+    if runner is None or shard is None or not isinstance(runner.status, RunnerFailed):
+        return None
+    incident = _FailedInstance(state, instance, shard, runner.status, failures, replan)
+    return incident.decide() if failures.is_held else incident.reconsider(is_retry_due=is_retry_due)
+
+
+class _FailedInstance:
+    """The decision about one failure. `shard` is that of the runner that failed."""
+
+    def __init__(
+        self,
+        state: State,
+        instance: Instance,
+        shard: Shard,
+        status: RunnerFailed,
+        failures: Failures,
+        replan: Replanner,
+    ) -> None:
+        self._state, self._instance, self._shard, self._replan = state, instance, shard, replan
+        self._status, self._failures, self._cause = status, failures, status.cause or FailureCause.ENGINE_ERROR
+        self._short_pools = _list_short_pools(state, instance, shard, status)
+        # Another node may have a working engine, but it would find the same fault in the model.
+        is_model_fault = status.is_permanent and status.exit_code != ExitCode.UNAVAILABLE
+        self._is_replaceable = _is_replaceable(state, instance) and not is_model_fault
+
+    def decide(self) -> Recovery:
+        """Decide about a new failure."""
+        is_short_at_load = bool(self._short_pools) and self._status.phase not in SERVING
+        max_failures = _MAX_LOADS_OUT_OF_MEMORY if is_short_at_load else FAILURES_MAX
+        is_last_try = bool(self._status.is_permanent) or self._failures.n_own >= max_failures
+        limits, plan = tuple[MemoryLimit, ...](), None
+        if self._is_replaceable and self._short_pools and not self._may_be_bystander():
+            limits, plan = self._shrink()
+        elif self._is_replaceable and (is_last_try or self._failures.n_own >= FAILURES_BEFORE_MOVE):
+            plan = self._move()
+        if plan is not None and (is_last_try or plan.download_bytes <= LARGE_DOWNLOAD_BYTES):
+            return self._conclude(RecoveryAction.REPLACE, limits, plan)
+        return self._conclude(RecoveryAction.STOP, limits) if is_last_try else self._conclude(RecoveryAction.RESTART)
+
+    def reconsider(self, *, is_retry_due: bool) -> Recovery | None:
+        """Replace a stopped instance once there is room, or restart it in case its cause has passed."""
+        if self._is_replaceable and (plan := self._move()):
+            return self._conclude(RecoveryAction.REPLACE, plan=plan)
+        may_have_passed = is_retry_due and self._cause in PASSING_CAUSES
+        if may_have_passed and check_restart_memory(self._state, self._instance) is None:
+            return self._conclude(RecoveryAction.RESTART)
+        return None
+
+    def _conclude(
+        self, action: RecoveryAction, limits: Sequence[MemoryLimit] = (), plan: Plan | None = None
+    ) -> Recovery:
+        instance_id, node_id, cause = self._instance.instance_id, self._shard.node_id, self._cause
+        event = RecoveryDecided(instance_id=instance_id, node_id=node_id, cause=cause, action=action, limits=(*limits,))
+        return Recovery(event, plan)
+
+    def _may_be_bystander(self) -> bool:
+        """Return whether the kernel has killed a serving runner once, perhaps for another program's memory."""
+        is_first_kill = self._cause is FailureCause.HOST_MEMORY and self._failures.n_own == 1
+        if not is_first_kill or self._status.phase not in SERVING:
+            return False
+        return not find_overcommitments(without_instances(self._state, [self._instance]), self._instance)
+
+    def _move(self) -> Plan | None:
+        """Plan without the nodes on which the placement has failed. One that lacked memory has a limit instead."""
+        avoided = _list_failed_nodes(self._instance)
+        if not self._short_pools:
+            avoided.add(self._shard.node_id)
+        plan = self._replan(without_instances(self._state, [self._instance]), self._instance, avoided)
+        # The other node would have to fetch the files from the one that cannot read them.
+        return None if plan is None or (self._cause in FILE_CAUSES and plan.download_bytes) else plan
+
+    def _shrink(self) -> tuple[tuple[MemoryLimit, ...], Plan | None]:
+        """Return the lowest limits that leave a useful plan, or else the highest, with their plan."""
+        instance = self._instance
+        n_shortages = sum(each.cause in MEMORY_CAUSES for each in instance.failed_plans)
+        first = _FIRST_FRACTIONS[min(n_shortages, len(_FIRST_FRACTIONS) - 1)]
+        min_tokens = min(instance.context_tokens, AGENT_CONTEXT_TOKENS) // _MAX_CONTEXT_CUT
+        for fraction in (first, *(each for each in _LARGER_FRACTIONS if each > first)):
+            limits = tuple(_learn_limit(self._state, instance, pool, fraction) for pool in self._short_pools)
+            plan = _plan_within(self._state, instance, limits, self._replan)
+            if plan is not None and plan.context_tokens >= min_tokens:
+                break
+        return limits, plan
+
+
+def _is_replaceable(state: State, instance: Instance) -> bool:
+    """`--force` has accepted the risk of running out of memory, and a self-test must not pass on another device."""
+    if instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
+        return False
+    if instance.placement is None or instance.placement.force or not state.nodes.keys() >= {*instance.node_ids}:
+        return False
+    return len(instance.failed_plans) < MAX_FAILED_PLANS and find_replacement(state, instance.instance_id) is None
+
+
+def _list_failed_nodes(instance: Instance) -> set[str]:
+    return {each.node_id for each in instance.failed_plans if each.cause not in MEMORY_CAUSES}
+
+
+def _list_short_pools(state: State, instance: Instance, shard: Shard, status: RunnerFailed) -> list[_Pool]:
+    """Return the pools that may have run out. Unless the engine names one of a shard's GPUs, all of them count."""
+    if status.cause not in MEMORY_CAUSES:
+        return []
+    message, pools = status.error_message or "", list[_Pool]()
+    for each in instance.shards[1:] if "allocate RPC" in message else (shard,):  # Rank 0 allocates for all ranks.
+        devices = each.devices if status.cause is FailureCause.DEVICE_MEMORY else ()
+        named = [device for device in devices if f"allocate {device.llamacpp_name} buffer" in message]
+        pools += [(each, device.device_id) for device in named or devices] or [(each, RAM)]
+    ledger = Ledger(state)
+    return [pool for pool in pools if pool[0].node_id in state.nodes and _count_own_bytes(ledger, instance, pool)]
+
+
+def _count_own_bytes(ledger: Ledger, instance: Instance, pool: _Pool) -> int:
+    shard, name = pool
+    return ledger.list_charges(ledger.read_claim(instance, shard))[name]
+
+
+def _learn_limit(state: State, instance: Instance, pool: _Pool, fraction: float) -> MemoryLimit:
+    """Return the limit that leaves an instance a part of its reservation, and the other instances all of theirs.
+
+    A failure in a pool that was mostly empty says more about the model than about the pool, so it limits only that.
+    """
+    ledger, (shard, name) = Ledger(without_instances(state, [instance])), pool
+    limit_bytes = ledger.count_reserved(shard.node_id, name) + int(fraction * _count_own_bytes(ledger, instance, pool))
+    size_bytes = ledger.measure_pool(shard.node_id, name)
+    return MemoryLimit(
+        node_id=shard.node_id,
+        device_id=name or None,
+        model_id=None if 2 * limit_bytes >= size_bytes else instance.model_card.model_id,
+        limit_bytes=limit_bytes,
+        size_bytes=size_bytes,
+    )
+
+
+def _plan_within(state: State, instance: Instance, limits: Sequence[MemoryLimit], replan: Replanner) -> Plan | None:
+    limited = replace(without_instances(state, [instance]), memory_limits=(*state.memory_limits, *limits))
+    return replan(limited, instance, _list_failed_nodes(instance))
+
+
+def _correct_spill(state: State, instance: Instance, replan: Replanner) -> Recovery | None:
+    """Replace an instance whose buffers exceed its reservation by more than a GPU has free.
+
+    The load has succeeded, but some drivers then keep buffers in RAM, and others fail in the middle of a request.
+    """
+    if not _is_replaceable(state, instance):
+        return None
+    others, limits = without_instances(state, [instance]), list[MemoryLimit]()
+    ledger = Ledger(others)
+    for shard in instance.shards:
+        budget = ledger.budget(shard.node_id)
+        for device, excess_bytes in zip(shard.devices, count_excess_bytes(state, shard), strict=False):
+            if device.memory_bytes <= budget.get(device.device_id, 0) < device.memory_bytes + excess_bytes:
+                fraction = max(0.0, device.memory_bytes - excess_bytes) / (device.memory_bytes + excess_bytes)
+                limit = _learn_limit(state, instance, (shard, device.device_id), fraction)
+                limits.append(limit.model_copy(update={"model_id": instance.model_card.model_id}))
+    if not limits or (plan := _plan_within(state, instance, limits, replan)) is None:
+        return None
+    event = RecoveryDecided(
+        instance_id=instance.instance_id,
+        node_id=limits[0].node_id,
+        cause=FailureCause.DEVICE_MEMORY,
+        action=RecoveryAction.REPLACE,
+        limits=tuple(limits),
+    )
+    return Recovery(event, plan)

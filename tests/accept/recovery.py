@@ -1,0 +1,161 @@
+"""Real nodes correct a plan that runs out of memory, move a model that keeps failing, and wait for a missing file."""
+
+import json
+import shutil
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from exo_cli.engine.core.scheduler.reconciler import FILE_RETRY_SECONDS
+from tests.e2e.cluster import wait_until
+from tests.e2e.host_faults import memory_limit
+from tests.engine.inference.llamacpp_env import require_lavapipe_env, require_llama_server_env
+from tests.engine.inference.smollm import QUESTION
+from tests.models.model_cache import ModelCache
+
+MIB = 1 << 20
+LOAD_SECONDS = 280
+LIMIT_FILES = ("memory.max", "memory.limit_in_bytes")
+MODELS = ModelCache(Path(__file__).parents[2] / "build" / "test-models")
+
+
+def install_small_gpu(home, folder, advertised_bytes):
+    """Give a node a lavapipe device that advertises a size, and return the file with the bytes that it allocates."""
+    environment, library, limit_file = require_lavapipe_env(), folder / "small_gpu.so", folder / "limit"
+    source = Path(__file__).parents[1] / "support" / "small_gpu.c"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    manifest = json.loads(Path(environment["VK_DRIVER_FILES"]).read_text())
+    environment |= {"LAVAPIPE": manifest["ICD"]["library_path"], "VK_DRIVER_FILES": str(folder / "driver.json")}
+    manifest["ICD"]["library_path"] = str(library)
+    (folder / "driver.json").write_text(json.dumps(manifest))
+    limit_file.write_text(str(advertised_bytes))
+    sizes = {"ADVERTISED_BYTES": str(advertised_bytes), "LIMIT_FILE": str(limit_file)}
+    home.environment |= environment | sizes | {"GGML_VK_VISIBLE_DEVICES": "0"}
+    return limit_file
+
+
+def list_statuses(home, kind):
+    return [each for each in home.events("RunnerStatusUpdated") if each["runner_status"]["type"] == kind]
+
+
+def count_loads(home):
+    return len({(each["runner_id"], each["attempt"]) for each in list_statuses(home, "RunnerLoading")})
+
+
+def get_instance(home):
+    return home.events("InstanceCreated")[-1]["instance"]
+
+
+def assert_answers(home):
+    assert "Paris" in home.exo("chat", QUESTION, "--temperature", 0, "--max-tokens", 12, seconds=LOAD_SECONDS).ok().out
+
+
+def assert_one_incident(home, root_cause):
+    report = home.exo("replay", "--check", "-o", "json").ok().item
+    print(home.exo("replay").out)
+    assert [(each["root_cause"], each["status"]) for each in report["incidents"]] == [(root_cause, "recovered")]
+
+
+def test_gpu_that_holds_70_percent_of_its_size(new_home, tmp_path, record_metric):
+    # The headroom of a GPU that shares the RAM would hide the shortage of one this small, so `--device` gives its size.
+    home, model, size_mb = new_home(), MODELS.gguf("135m", "F16"), 560
+    install_small_gpu(home, tmp_path, 4096 * MIB).write_text(str(size_mb * 700_000))
+    home.start(f"--device=Vulkan0={size_mb}MB")
+    placed = home.exo("place", model, seconds=LOAD_SECONDS).ok()
+    n_loads = count_loads(home)
+    record_metric("70% GPU: loads of the first place", str(n_loads), "<= 3")
+    assert 2 <= n_loads <= 3
+    assert "ran out of GPU memory" in placed.err
+    reserved_bytes = get_instance(home)["shards"][0]["devices"][0]["memory_bytes"]
+    [buffer_bytes] = list_statuses(home, "RunnerLoaded")[-1]["runner_status"]["device_bytes"]
+    record_metric("70% GPU: buffers / reservation", f"{buffer_bytes / reserved_bytes:.2f}", "<= 1")
+    assert 0.8 * reserved_bytes < buffer_bytes <= reserved_bytes
+    assert_answers(home)
+    assert_one_incident(home, "memory")
+
+    home.exo("delete", placed.out.strip()).ok()
+    home.stop()
+    home.start(f"--device=Vulkan0={size_mb}MB")
+    assert "vulkan0 of" in home.exo("place", model, seconds=LOAD_SECONDS).ok().err
+    assert count_loads(home) == n_loads + 1
+    home.exo("node", "uncordon", home.show()["node_id"], "--reset-limits").ok()
+    assert "is limited to" not in home.exo("place", model, "--dry-run").ok().err
+
+
+def test_gpu_that_runs_out_during_a_request(new_home, tmp_path):
+    home = new_home()
+    limit_file = install_small_gpu(home, tmp_path, 4096 * MIB)
+    home.start("--device=Vulkan0=400MB")
+    home.exo("place", MODELS.gguf("135m", "F16"), seconds=LOAD_SECONDS).ok()
+    first = get_instance(home)
+    limit_file.write_text("0")  # A longer prompt needs larger scratch buffers.
+    chat = home.spawn("chat", "--max-tokens", 1, stdin="one two three " * 25)
+    wait_until(lambda: list_statuses(home, "RunnerFailed") or chat.process.poll() is not None, "the failure", 120)
+    limit_file.write_text(str(4096 * MIB))
+    print(list_statuses(home, "RunnerFailed"))
+    chat.wait(LOAD_SECONDS).ok()
+    assert get_instance(home)["shards"][0]["devices"][0]["n_layers"] < first["shards"][0]["devices"][0]["n_layers"]
+    assert_one_incident(home, "memory")
+
+
+def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home, record_metric):
+    home, model = new_home(), MODELS.checkpoint("135m")
+    home.start()
+    with memory_limit([home.pid], 8192 * MIB) as cgroup:
+        placed = home.exo("place", model, seconds=LOAD_SECONDS).ok()
+        first = get_instance(home)
+        limit_file = next(file for name in LIMIT_FILES if (file := cgroup / name).exists())
+        limit_file.write_text(str(first["shards"][0]["memory_bytes"] * 85 // 100))
+        home.exo("chat", "--max-tokens", 1, stdin="one two three " * 2650, seconds=LOAD_SECONDS)
+        home.exo("wait", placed.out.strip(), seconds=LOAD_SECONDS).ok()
+        second = get_instance(home)
+        record_metric("cgroup: context", f"{first['context_tokens']} -> {second['context_tokens']}")
+        assert second["context_tokens"] < first["context_tokens"]
+        assert_answers(home)
+        assert_one_incident(home, "memory")
+        n_loads = count_loads(home)
+        home.exo("delete", placed.out.strip()).ok()
+        home.exo("place", model, seconds=LOAD_SECONDS).ok()
+        assert count_loads(home) == n_loads + 1
+        assert get_instance(home)["context_tokens"] < first["context_tokens"]
+
+
+@pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
+def test_model_leaves_a_node_whose_cgroup_is_too_small(new_home, engine, record_metric):
+    homes, model = [new_home(), new_home()], MODELS.gguf("135m", "F16")
+    for home in homes:
+        home.environment |= require_llama_server_env()
+        home.start(peer=None if home is homes[0] else homes[0])
+    homes[0].exo("place", model, "--engine", engine, seconds=LOAD_SECONDS).ok()
+    victim, survivor = homes if homes[0].runner_processes() else homes[::-1]
+    with memory_limit([victim.pid], 140 * MIB):
+        victim.runner_processes()[0].kill()
+        wait_until(survivor.runner_processes, "the move", LOAD_SECONDS)
+        assert_answers(survivor)
+        record_metric(f"{engine}: failures before the move", str(len(list_statuses(survivor, "RunnerFailed"))))
+        print(survivor.exo("replay", "--events").out)
+        assert_one_incident(survivor, "memory")
+
+
+@pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
+def test_model_returns_with_its_disk(new_home, engine, tmp_path):
+    home, disk = new_home(), tmp_path / "disk"
+    disk.mkdir()
+    model = shutil.copy(MODELS.gguf("135m", "Q4_K_M"), disk)
+    home.environment |= require_llama_server_env()
+    home.start()
+    home.exo("place", model, "--engine", engine, seconds=LOAD_SECONDS).ok()
+    unmounted = disk.rename(tmp_path / "unmounted")
+    home.runner_processes()[0].kill()
+    wait_until(lambda: str(model) in (home.runners()[0]["error"] or ""), "the cause")
+    print(home.exo("status", "--check"), home.exo("chat", "hi"), home.exo("runners"))
+    assert home.exo("status", "--check").code
+    n_records = len(home.events("NodeDownloadProgress"))
+    time.sleep(2.5 * FILE_RETRY_SECONDS)
+    print(home.exo("replay", "--events").out)
+    assert len(home.events("NodeDownloadProgress")) <= n_records + 1
+    unmounted.rename(disk)
+    home.exo("status", "--wait", "2m", seconds=LOAD_SECONDS).ok()
+    assert_answers(home)

@@ -1,0 +1,68 @@
+"""Simulated clusters recover from failures with a cause."""
+
+import pytest
+
+from exo_cli.engine.core.state import is_serving
+from exo_cli.engine.replay.debug_modes import rerun_recording
+from tests.sim.test_devices import make_cluster, place
+from tests.sim.test_placements import Cluster
+
+pytestmark = pytest.mark.long
+
+
+def count_loads(cluster):
+    return [node.executor.load_attempts for node in cluster.nodes]
+
+
+def test_limit_of_a_small_gpu_survives_a_restart_of_every_node():
+    cluster = make_cluster(12, 4)
+    cluster.world.gpu_fractions["n0"] = 0.7
+    place(cluster, "qwen3-30b-a3b", nodes=("n0",))
+    [corrected] = cluster.settle()
+    assert 2 <= count_loads(cluster)[0] <= 3
+    for node in cluster.nodes:
+        node.kill()
+    for node in cluster.nodes:
+        node.start()
+    [restored] = cluster.settle()
+    assert (restored.shards[0].devices, count_loads(cluster)) == (corrected.shards[0].devices, [1, 0])
+    assert cluster.nodes[1].replica.state.memory_limits
+
+
+@pytest.mark.parametrize("cause", ["engine_error", "host_memory"])
+def test_split_model_leaves_the_node_on_which_it_keeps_failing(cause):
+    cluster = Cluster(3)
+    cluster.world.load_faults["n1"] = cause
+    placement_id = cluster.place(min_nodes=2, nodes=("n0", "n1", "n2"), context_tokens=256)
+    [instance] = cluster.settle()
+    assert (instance.placement_id, {*instance.node_ids}) == (placement_id, {"n0", "n2"})
+
+
+def test_recorded_recoveries_rerun(tmp_path):
+    cluster = Cluster(2)
+    cluster.world.recording_dir, cluster.world.load_faults = tmp_path, {"n0": "host_memory", "n1": "disk_full"}
+    for node in cluster.nodes:
+        node.kill()
+        node.start()
+    cluster.run(20)
+    cluster.place(nodes=("n0", "n1"))
+    cluster.run(60)
+    for recorder in cluster.world.recorders:
+        recorder.close()
+    log = b"".join(cluster.world.log_lines.values())
+    assert all(b'"action":"%s"' % action in log for action in (b"restart", b"replace", b"stop"))
+    assert [rerun_recording(str(file))["exit_code"] for file in tmp_path.iterdir()] == [0, 0]
+
+
+def test_cause_that_passes_heals_unaided_after_a_change_of_master():
+    cluster = Cluster(3)
+    cluster.world.load_faults["n2"] = "file_unreadable"
+    cluster.place(nodes=("n2",))
+    cluster.run(30)
+    cluster.nodes[0].kill()
+    cluster.run(60)
+    assert 5 < count_loads(cluster)[2] < 9
+    cluster.world.load_faults.clear()
+    cluster.run(125)
+    state = cluster.nodes[1].replica.state
+    assert [is_serving(state, instance) for instance in state.instances.values()] == [True]
