@@ -213,7 +213,7 @@ FAULTS = {
         lambda d: limit(d.runner, psutil.RLIMIT_NOFILE, 3), "resource_limit", engines=LLAMACPP
     ),
     "server-has-no-file-descriptors": Fault(
-        lambda d: limit(d.server, psutil.RLIMIT_NOFILE, 3), "stall|health_check", engines=("llama-server",)
+        lambda d: limit(d.server, psutil.RLIMIT_NOFILE, 3), "stall", engines=("llama-server",)
     ),
     "one-oom-kill": Fault(lambda d: run_out_of_memory(d, is_lasting=False), "host_memory"),
     "oom-kills": Fault(lambda d: run_out_of_memory(d, is_lasting=True), "host_memory", "out of memory"),
@@ -266,8 +266,8 @@ def get_desk(tmp_path_factory):
 def observe_fault(desk: Desk, fault: Fault) -> None:
     """Wait until the node has healed or names the fault."""
     if fault.diagnosis is None:
-        if "Paris" not in (answer := desk.ask()):  # llama.cpp may stream some nonsense before NaN logits show.
-            print("first answer:", answer)
+        if "Paris" not in (answer := desk.ask()):
+            assert answer.startswith("error: the model produced NaN")  # After some nonsense, which cannot be resumed.
             assert "Paris" in desk.ask()
         assert desk.call("status")["item"]["faults"] == []
         return

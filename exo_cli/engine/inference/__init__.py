@@ -260,6 +260,15 @@ class ParentEngine(Protocol):
 
 
 @runtime_checkable
+class ServerEngine(Protocol):
+    """An engine that sends its requests to a server."""
+
+    def poll_server(self) -> bool:
+        """Return whether the server has answered the previous poll. The thread that answers pings calls this."""
+        ...
+
+
+@runtime_checkable
 class ReconnectableEngine(Protocol):
     """An engine that can join a new group without loading its weights again."""
 

@@ -8,6 +8,8 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams, EmbeddingParams
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult
 
 NON_FINITE_LOGITS = "the model produced NaN or infinite logits"
+INVALID_OUTPUT = "invalid_output"
+"""The code of an error that also spoils the text which the client has already received."""
 MINIMAL_CHAT = ChatParams(
     messages=(ChatMessage(role="user", content="Hello"),),
     sampling=Sampling(temperature=0, max_tokens=2),

@@ -48,6 +48,7 @@ from exo_cli.engine.inference import (
     ReconnectableEngine,
     RingEngine,
     RunnerOptions,
+    ServerEngine,
     create_engine,
 )
 from exo_cli.engine.inference.fallbacks import list_fallbacks
@@ -268,6 +269,8 @@ class RunnerLoop:
         if probe is not None and isinstance(engine, RingEngine):
             rank = probe.find_unreachable_rank()
             pong = Pong(awaits_ring=engine.awaits_ring, unreachable_rank=rank, redials=engine.redials)
+        if self._status.type == "RunnerRunning" and isinstance(engine, ServerEngine) and not engine.poll_server():
+            pong = pong.model_copy(update={"is_server_silent": True})
         self._writer.send(pong)
 
     def _report_if_idle(self) -> None:

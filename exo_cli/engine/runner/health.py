@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from exo_cli.engine.core.failure_causes import find_shortage
 from exo_cli.engine.inference import Cancelled, Engine, EngineError, EngineOutput, GroupLostError
-from exo_cli.engine.inference.health_check import CheckableEngine, is_suspect
+from exo_cli.engine.inference.health_check import INVALID_OUTPUT, CheckableEngine, is_suspect
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED, Done
 
@@ -28,12 +28,12 @@ class HealthJudge:
         self._send = send
         self._held: list[Done] = []
         self._shortages: list[str] = []
-        self._is_check_due = False
+        self._is_check_due = self._has_invalid_output = False
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether a result is held. No request may start meanwhile, or the engine might never be alone."""
-        return bool(self._held)
+        """Whether no request may start, because the engine might then never be alone."""
+        return bool(self._held) or self._has_invalid_output
 
     def report(self, done: Done, error: Exception | None) -> None:
         """Send a task's result, unless its `error` is suspect."""
@@ -42,12 +42,16 @@ class HealthJudge:
                 self._shortages.clear()
             self._send(done)
             return
+        self._is_check_due = True
+        if done.code == INVALID_OUTPUT:  # It must not be resumed, and the tokens of other requests prove nothing.
+            self._has_invalid_output = True
+            self._send(done)
+            return
         self._held.append(done)
         # Other types of error may quote a request. Tasks that fail together count once.
         is_system_error = isinstance(error, MemoryError | OSError | RuntimeError)
         if is_system_error and len(self._held) == 1 and (shortage := find_shortage(done.error or "")):
             self._shortages.append(shortage.evidence)
-        self._is_check_due = True
 
     def note_late_output(self, output: EngineOutput) -> None:
         """Take note of an output for a task that has already finished. The engine expects a check after it too."""
@@ -68,7 +72,7 @@ class HealthJudge:
         """
         if self._engine is None or not self._is_check_due:
             return
-        self._is_check_due = False
+        self._is_check_due = self._has_invalid_output = False
         if len(self._shortages) >= MAX_SHORTAGES:
             raise HealthCheckError(f"{len(self._shortages)} requests in a row failed with {self._shortages[-1]}")
         try:

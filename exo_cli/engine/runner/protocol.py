@@ -211,12 +211,14 @@ class Pong(FrozenModel):
         awaits_ring: Whether the engine may be waiting for another rank, or None if it does not tell.
         unreachable_rank: A neighbor that has acknowledged none of this rank's data since the last Ping.
         redials: Whether the engine replaces a dead ring connection by itself.
+        is_server_silent: Whether the engine's server has not answered since the last Ping, although it has work.
     """
 
     type: Literal["Pong"] = "Pong"
     awaits_ring: bool | None = None
     unreachable_rank: int | None = None
     redials: bool = False
+    is_server_silent: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
 Report = Annotated[StatusReport | Step | Done | Memory | Pong, Field(discriminator="type")]

@@ -64,12 +64,16 @@ class StallDetector:
         """Native code can keep a healthy runner from answering, but only while it uses a CPU, disk or GPU."""
         is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_disk_io
         is_silent = liveness.pong is None and not is_active and not self._may_await_device(liveness)
+        if liveness.pong is not None and liveness.pong.is_server_silent:  # The runner itself uses some CPU.
+            is_busy = activity.cpu_seconds >= SAMPLE_SECONDS / 4 or activity.has_disk_io
+            is_silent = not is_busy and liveness.n_reports == self._n_reports
         seconds = self._unresponsive_seconds = self._unresponsive_seconds + SAMPLE_SECONDS if is_silent else 0.0
         if seconds < UNRESPONSIVE_SECONDS:
             return None
         # A load may be waiting for a disk to spin up, and would only wait again.
         should_kill = seconds >= UNRESPONSIVE_KILL_SECONDS and not liveness.is_setting_up
-        return Stall("its process neither runs nor responds", seconds, should_kill)
+        subject = "process" if liveness.pong is None else "engine's server"
+        return Stall(f"its {subject} neither runs nor responds", seconds, should_kill)
 
     def _check_ring(self, liveness: Liveness, *, is_group_intact: bool) -> Stall | None:
         if (pong := liveness.pong) is None:

@@ -86,6 +86,16 @@ def test_check_waits_until_it_is_alone_and_a_token_releases_the_failure():
     assert runner.n_checks == 1
 
 
+def test_nonsense_is_not_resumed_and_more_of_it_does_not_postpone_the_check():
+    runner = Runner(EngineError("NaN logits"))
+    runner.submit("a", "b")
+    runner.emit(a=EngineError("NaN logits", "invalid_output"))
+    runner.emit(b=TextDelta("x", 1))
+    assert (runner.codes, runner.worker.can_admit()) == (["invalid_output"], False)
+    with pytest.raises(HealthCheckError):
+        runner.emit(b=GenerationResult("cancelled"))
+
+
 def test_lost_group_during_the_check_still_ends_the_request():
     runner = Runner(GroupLostError("rank 1 is gone"))
     with pytest.raises(GroupLostError):

@@ -48,6 +48,8 @@ CASES = {
     "waits for a slow rank or link": (SPLIT, replace(DECODE, pong=Pong(awaits_ring=True)), POLLING, None, None),
     "stopped": (GPU, mute(PREFILL), Activity(suspension="stopped"), 6, 10),
     "frozen unseen": (GPU, mute(IDLE), ASLEEP, 12, 16),
+    "hung server": (GPU, replace(PREFILL, pong=Pong(is_server_silent=True)), COMPUTING, 12, 16),
+    "busy server": (CPU, replace(PREFILL, pong=Pong(is_server_silent=True)), Activity(cpu_seconds=1), None, None),
     "hung disk": (CPU, mute(LOAD), ASLEEP, 12, None),
     "deadlock": (CPU, PREFILL, POLLING, 14, None),
     "deadlocked rank": (SPLIT, replace(DECODE, pong=Pong(awaits_ring=False)), POLLING, 14, None),

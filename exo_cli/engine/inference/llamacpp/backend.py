@@ -79,6 +79,7 @@ class Backend(ABC):
 
     def close(self) -> None:
         """Stop the server and delete its socket. Idempotent."""
+        self.client.close()
         self.folder.close()
 
     def tokenize(self, payload: Payload, *, add_special_tokens: bool = True) -> list[int]:
@@ -201,10 +202,10 @@ def max_prompt_tokens(parts: Sequence[int | str]) -> int:
     return 2 + sum(1 + len(part.encode()) if isinstance(part, str) else 1 for part in parts)
 
 
-def check_logprob(entry: Chunk) -> None:
+def check_logprob(entry: Chunk, code: str = "generation_failed") -> None:
     """Raise EngineError if a token's logprob is null, which is how the server writes NaN."""
     if entry["logprob"] is None:
-        raise EngineError(NON_FINITE_LOGITS)
+        raise EngineError(NON_FINITE_LOGITS, code)
 
 
 def parse_token_id(chunk: Chunk) -> int:

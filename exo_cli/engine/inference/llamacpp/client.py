@@ -22,6 +22,35 @@ class ServerClient:
 
     def __init__(self, socket_path: Path) -> None:
         self._socket_path = socket_path
+        self._probe: socket.socket | None = None
+
+    def poll_health(self) -> bool:
+        """Return False if the previous call's request is still unanswered, and else send another. Never blocks.
+
+        The server answers from a spare thread, however long its model takes. Only one thread may call this.
+        """
+        if (probe := self._probe) is not None:
+            try:
+                probe.recv(_DRAIN_BYTES)
+            except BlockingIOError:
+                return False
+            except OSError:
+                pass
+            self.close()
+        try:
+            probe = self._probe = socket.socket(socket.AF_UNIX)
+            probe.setblocking(False)
+            probe.connect(str(self._socket_path))
+            probe.send(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        except OSError:  # Requests fail by themselves then.
+            self.close()
+        return True
+
+    def close(self) -> None:
+        """Abandon the request of `poll_health`."""
+        probe, self._probe = self._probe, None
+        if probe is not None:
+            probe.close()
 
     def call(self, route: str, body: Mapping[str, object] | None = None) -> dict[str, Any]:
         """POST `body`, or else GET, and return the response, which may be an `error`."""

@@ -18,6 +18,7 @@ from typing import Any
 
 from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.health_check import INVALID_OUTPUT
 from exo_cli.engine.inference.llamacpp.backend import (
     PENALTIES,
     Backend,
@@ -101,7 +102,7 @@ class Completion:
         request = self._build_request() | {"n_probs": 1}
         request.pop("grammar", None)
         for entry in self._backend.sample_token(request).get("completion_probabilities", ()):
-            check_logprob(entry)
+            check_logprob(entry, INVALID_OUTPUT if self._n_repeats > 1 else "generation_failed")
 
     def _reserve(self) -> bool:
         """Set the next request's token limit, and wait until the KV cache has room for it. False means cancelled."""

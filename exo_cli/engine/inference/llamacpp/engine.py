@@ -109,6 +109,10 @@ class LlamaCppEngine:
     def awaits_ring(self) -> bool:
         return bool(self._tunnels)
 
+    def poll_server(self) -> bool:
+        backend = self._backend
+        return backend is None or backend.client.poll_health()
+
     def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
         """Set the RAM that saved states may borrow. Rank 0 holds them all."""
         if self._slots is not None:
