@@ -35,6 +35,8 @@ pytestmark = [pytest.mark.model, pytest.mark.timeout(1200)]
 
 MODELS = ModelCache(Path(__file__).parents[2] / "build" / "test-models")
 HOST = "desk"
+NAN = b"\xc0\x7f"
+"""In bfloat16, and twice in float32."""
 LLAMACPP = tuple(BACKEND_ENVS)
 ENGINES = ("mlx", *LLAMACPP)
 
@@ -158,7 +160,9 @@ def write_nans(file: Path, regions: list[range]) -> None:
             with suppress(OSError):
                 data = os.pread(stream.fileno(), len(region), region.start)
                 for match in (match for needle in needles for match in re.finditer(re.escape(needle), data)):
-                    n_found += os.pwrite(stream.fileno(), b"\xff" * len(match[0]), region.start + match.start())
+                    n_found += os.pwrite(
+                        stream.fileno(), NAN * (len(match[0]) // len(NAN)), region.start + match.start()
+                    )
     assert n_found
 
 
@@ -306,7 +310,7 @@ def test_fault(get_desk, engine, name, record_metric):
         wait_until(lambda: time.sleep(0.5) or not desk.call("status")["item"]["faults"], "the recovery", 90)
         assert "Paris" in desk.ask()
     assert not [fallback for runner in desk.runners() for fallback in runner.get("fallbacks", ())]
-    desk.is_sound = True
+    desk.is_sound = not any("exo place" in (incident["remedy"] or "") for incident in incidents)  # Other options.
     if fault.cause is None:
         assert (causes, incidents) == ([], [])
     else:

@@ -187,7 +187,7 @@ class SharingStore(ModelStore):
             del self._coordinators[key]
 
     async def _find_fault(self, card: ModelCard) -> FileFault | None:
-        """Only the node that pinned a model is expected to have it at its path."""
+        """Only the node that supplied a model is expected to have it at its path."""
         fault = await super()._find_fault(card)
         return None if fault and fault.cause is FailureCause.FILE_MISSING and card.origin != self._node_id else fault
 

@@ -17,6 +17,11 @@ class FileFault(NamedTuple):
     path: Path
     problem: str
 
+    @property
+    def details(self) -> dict[str, object]:
+        """The fields that a failed download logs, as an error's details."""
+        return {"cause": self.cause, "path": str(self.path)}
+
     def __str__(self) -> str:
         return f"{self.path} {self.problem}"
 

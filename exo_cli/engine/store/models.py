@@ -129,6 +129,8 @@ class ModelStore(ModelLibrary):
             return await self._fetch_pinned(card, on_progress, layers)
         if is_hub_model(card):
             await self._hub.download(card, on_progress, layers)
+        elif fault := await self._find_fault(card):
+            raise NotFoundError(str(fault), details=PERMANENT | fault.details)
         return await trio.to_thread.run_sync(self.model_path, card, layers)
 
     async def _fetch_pinned(
@@ -153,8 +155,7 @@ class ModelStore(ModelLibrary):
         details: dict[str, object] = {"permanent": permanent}
         if fault is None:
             raise UnavailableError(f"{card.model_id} is missing, and {reason}", hint, details=details)
-        details |= {"cause": fault.cause, "path": str(fault.path)}
-        raise UnavailableError(f"{fault}, and {reason}", hint, details=details)
+        raise UnavailableError(f"{fault}, and {reason}", hint, details=details | fault.details)
 
     async def _find_fault(self, card: ModelCard) -> FileFault | None:
         return await trio.to_thread.run_sync(self.pinned.find_fault, card)

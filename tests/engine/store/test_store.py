@@ -90,7 +90,7 @@ async def test_model_directory_resolves_by_path(home, monkeypatch):
     assert await store.resolve("./My Model (v2)") == card
     (folder / "model.safetensors").unlink()
     assert store.find(card) is None
-    with expect_error(errors.NotFoundError, permanent=True, match="My-Model-v2 is not in"):
+    with expect_error(errors.NotFoundError, permanent=True, match=r"My Model \(v2\)/.*safetensors was not found"):
         await store.fetch(card, fail_on_progress)
 
 

@@ -132,7 +132,7 @@ def _find_runner_error(
     if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.error_message:
         return runner.status.error_message, runner.status.cause
     for progress in state.downloads_of(instance) if instance else ():
-        if progress.node_id == state.node_of_runner(runner_id) and (error := _download_error(progress)):
+        if progress.node_id == state.node_of_runner(runner_id) and (error := _download_error(state, progress)):
             return error, progress.cause
     return None, None
 
@@ -148,7 +148,7 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
     failures = state.failures.get(instance.instance_id)
     status, progress = instance_status(state, instance)
     options = {key: display_value(value) for key, value in option_values(instance, InstanceOptions).items()}
-    download_errors = map(_download_error, state.downloads_of(instance))
+    download_errors = (_download_error(state, progress) for progress in state.downloads_of(instance))
     item: rpc.Instance = {
         "instance_id": instance.instance_id,
         "model": instance.served_card.model_id,
@@ -217,11 +217,12 @@ def needed_downloads(state: State, node_id: str) -> dict[str, DownloadProgress]:
     }
 
 
-def _download_error(progress: DownloadProgress) -> str | None:
+def _download_error(state: State, progress: DownloadProgress) -> str | None:
     if progress.kind != DownloadKind.FAILED:
         return None
     if progress.cause:  # Nothing was being downloaded.
-        return f"on {progress.node_id}, {progress.error_message}"
+        node = state.nodes.get(progress.node_id)
+        return f"on {node.facts.name if node else progress.node_id}, {progress.error_message}"
     return f"download on {progress.node_id} failed: {progress.error_message}"
 
 
@@ -241,7 +242,7 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
         if progress.kind == DownloadKind.ONGOING:
             percent = 100 * progress.downloaded_bytes // max(1, progress.total_bytes)
             return "downloading", f"downloading {percent} % on {progress.node_id}"
-        if error := _download_error(progress):
+        if error := _download_error(state, progress):
             return "failed" if progress.permanent else "downloading", error
     for runner in runners:
         if runner is not None and isinstance(runner.status, RunnerLoading):
