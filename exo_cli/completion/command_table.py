@@ -1292,8 +1292,8 @@ TABLE: "dict[str, Any]" = {
    'commands': {},
    'options': {
     '--at': ('Stop at this record (-1 is the last) or time (e.g. 20:21, or 10m for 10 minutes ago)', ''),
-    '--from': ('First record to include', ''),
-    '--to': ('Last record to include', ''),
+    '--from': ('First record or incident to include', ''),
+    '--to': ('Last record or incident to include', ''),
     '--show': ('Print part of the state (e.g. runners, tasks, nodes.HOST.facts)', ''),
     '--explain': ('Show the history of a host, model, instance, runner or task, by name or ID', 'runner'),
     '--why': ("Show why a model, host, instance or runner is not serving, or where a task's time went", 'runner'),

@@ -209,6 +209,8 @@ class Diagnosis:
             return False
         [incident] = self.incidents
         named = {incident["node_id"], incident["peer_id"]} if self.is_symmetric else {incident["node_id"]}
+        if self.fault == "power_cut":
+            return incident["kind"] == "cluster_down"
         has_remedy = incident["status"] != "ongoing" or bool(incident["remedy"])
         return incident["root_cause"] == ROOT_CAUSES[self.fault] and bool(named & self.hosts) and has_remedy
 

@@ -1,6 +1,6 @@
 """Option definitions and mode selection for `exo replay`."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields
 from datetime import datetime
 from enum import StrEnum
@@ -47,8 +47,12 @@ class ReplayOptions:
             help="Stop at this record (-1 is the last) or time (e.g. 20:21, or 10m for 10 minutes ago).",
         ),
     ] = None
-    first: Annotated[str | None, typer.Option("--from", metavar="INDEX|TIME", help="First record to include.")] = None
-    last: Annotated[str | None, typer.Option("--to", metavar="INDEX|TIME", help="Last record to include.")] = None
+    first: Annotated[
+        str | None, typer.Option("--from", metavar="INDEX|TIME", help="First record or incident to include.")
+    ] = None
+    last: Annotated[
+        str | None, typer.Option("--to", metavar="INDEX|TIME", help="Last record or incident to include.")
+    ] = None
     show: Annotated[
         str | None,
         typer.Option(metavar="PART", help="Print part of the state (e.g. runners, tasks, nodes.HOST.facts)."),
@@ -192,14 +196,23 @@ class ReplayArgs(ReplayOptions):
     @cached_property
     def last_index(self) -> int | None:
         """The --to value as an index."""
-        end = None if self.last is None else parse_position(self.last, "--to", after=self._range_start)
-        if not isinstance(end, datetime):
+        if not isinstance(end := self._range_end, datetime):
             return end
         if isinstance(self._range_start, datetime) and end < self._range_start:
             raise UsageError("--to is earlier than --from", "exo replay --events --from 1h --to 10m")
         from exo_cli.engine.replay.time_range import find_last_index
 
         return find_last_index(self.path, end)
+
+    @property
+    def time_range(self) -> tuple[datetime | None, datetime | None]:
+        """The --from and --to values, where they are times."""
+        since, until = self._range_start, self._range_end
+        return since if isinstance(since, datetime) else None, until if isinstance(until, datetime) else None
+
+    @cached_property
+    def _range_end(self) -> int | datetime | None:
+        return None if self.last is None else parse_position(self.last, "--to", after=self._range_start)
 
     @cached_property
     def _range_start(self) -> int | datetime | None:
@@ -224,11 +237,6 @@ REPORT_MODE: Final = ReplayMode(
     ("at", "first", "last", "explain", "why", "node", "events", "filters", "stats", "check", "strict", "output",
      *_SKIP_OPTIONS),
 )  # fmt: skip
-# Option -> (options of which report mode requires at least one, usage example).
-DEPENDENT_OPTIONS: Final = {
-    "node": (("why",), "--why ID --node NODE"),
-    "first": (("events", "filters", "explain", "stats"), "--events --from INDEX"),
-}
 COMPARE_MODE: Final = ReplayMode("compare:run_compare", (), ("explain", "check", "strict", "output", *_SKIP_OPTIONS))
 MODES: Final = (
     ReplayMode("report:run_show", ("show",), ("at", "last", "strict", "output", *_SKIP_OPTIONS)),
@@ -261,8 +269,8 @@ def select_mode(args: ReplayArgs) -> ReplayMode:
     unsupported = [name for name in active_options if name not in (*mode.selected_by, *mode.accepts)]
     if unsupported:
         raise _unsupported_option_error(mode, unsupported[0], active_options)
-    if mode is REPORT_MODE:
-        _validate_dependent_options(active_options)
+    if "node" in active_options and "why" not in active_options:
+        raise UsageError("--node requires --why", "exo replay LOG --why ID --node NODE")
     return mode
 
 
@@ -282,14 +290,6 @@ def _unsupported_option_error(mode: ReplayMode, option: str, active_options: lis
         f"{_format_flag(option)} (compatible options: {accepted_flags})",
         "exo replay --help",
     )
-
-
-def _validate_dependent_options(active_options: Sequence[str]) -> None:
-    for name, (required, example) in DEPENDENT_OPTIONS.items():
-        if name in active_options and not set(required) & set(active_options):
-            *leading, last = map(_format_flag, required)
-            alternatives = f"{', '.join(leading)} or {last}" if leading else last
-            raise UsageError(f"{_format_flag(name)} requires {alternatives}", f"exo replay LOG {example}")
 
 
 def _format_flag(name: str) -> str:

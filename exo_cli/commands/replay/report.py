@@ -33,6 +33,7 @@ def run_report(args: ReplayArgs) -> int:
         first=args.first_index,
         last=args.last_index,
     )
+    query.since, query.until = args.time_range
     if args.prints_events and args.output is ReplayFormat.JSON:
         query.on_event = records.append
     elif args.prints_events:

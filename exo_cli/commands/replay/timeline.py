@@ -142,6 +142,7 @@ def run_timeline(args: ReplayArgs) -> int:
     if args.html is not None and args.html != STANDARD_OUTPUT:
         validate_html_target(args.html, args.paths)
     query = ReplayQuery(timeline=True, first=args.first_index, last=args.last_index)
+    query.since, query.until = args.time_range
     result = replay_log(args, query)
     item = result["item"]
     timeline = query.build_timeline(item, path)

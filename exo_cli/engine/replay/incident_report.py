@@ -2,6 +2,8 @@
 
 import shlex
 from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import NamedTuple
 
 from exo_cli.engine.core.desired_state import describe_pending_reason
 from exo_cli.engine.core.hints import split_hint
@@ -25,12 +27,34 @@ REPLAY_COMMAND = "exo replay LOG"
 """The start of a suggested replay command. The CLI substitutes the path that it was given."""
 
 
-def describe_incidents(fold: LogFold, path: str) -> list[reports.Incident]:
+class Period(NamedTuple):
+    """The part of a log whose incidents are listed. `since` and `until` are the times that selected it, if any."""
+
+    first: int | None = None
+    last: int | None = None
+    since: datetime | None = None
+    until: datetime | None = None
+
+    def overlaps(self, incident: Incident) -> bool:
+        """Return whether any of an incident falls within the period."""
+        end = incident.end
+        has_begun = self.last is None or incident.start.index <= self.last
+        return has_begun and (
+            end is None or self.first is None or max(end.index, incident.detected.index) >= self.first
+        )
+
+
+WHOLE_LOG = Period()
+
+
+def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> list[reports.Incident]:
     """Return the incidents of a replayed log, and the rejected placements in its journal, oldest first."""
     names, tracker = Names.of_fold(fold), fold.incidents
     incidents = group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances)
-    items = [_describe_incident(incident, fold, names) for incident in merge_recurrences(incidents)]
-    for rejection in _describe_rejections(fold, path, names):
+    # A recurring fault is counted and dated within the period.
+    incidents = merge_recurrences(filter(period.overlaps, incidents))
+    items = [_describe_incident(incident, fold, names) for incident in incidents]
+    for rejection in _describe_rejections(fold, path, names, period):
         later = (number for number, item in enumerate(items) if (item["at"] or "") > (rejection["at"] or ""))
         items.insert(next(later, len(items)), rejection)
     return items
@@ -199,15 +223,23 @@ def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]
     return ["--explain", subject, *first]
 
 
-def _describe_rejections(fold: LogFold, path: str, names: Names) -> list[reports.Incident]:
+def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:
+    """Return whether a journal entry falls within the replay and a period. It has a time, but no index."""
+    since, until = period.since, period.until or (fold.last_at if fold.is_done else None)
+    if (since is None and period.first is not None) or (until is None and period.last is not None):
+        return False
+    is_early = since is not None and at < (format_rfc3339(since.astimezone(UTC)) or "")
+    return not is_early and (until is None or at <= (format_rfc3339(until.astimezone(UTC)) or ""))
+
+
+def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period) -> list[reports.Incident]:
     """Describe the latest placements that did not fit. They changed no state, so they have no record."""
     latest: dict[str, tuple[str, int]] = {}
-    until = (format_rfc3339(fold.last_at) or "") if fold.is_done else None
     for entry in read_journal_entries(path, "refused"):
         at = entry.get("at")
         if entry.get("code") not in ("infeasible", "cordoned") or not isinstance(at, str):
             continue
-        if until is not None and at > until:
+        if not _is_in_period(at, period, fold):
             continue
         cause = names.substitute(summarize_error(str(entry.get("reason")).partition("\n")[0]))
         _, count = latest.pop(cause, ("", 0))

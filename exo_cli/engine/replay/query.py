@@ -18,14 +18,14 @@ from exo_cli.engine.core.replay.history import (
     describe_final_state,
     iter_related_entities,
 )
-from exo_cli.engine.core.replay.reports import EventRow, FoldResult, History, Incident, Replay, RequestReport, Timeline
+from exo_cli.engine.core.replay.reports import EventRow, FoldResult, History, Replay, RequestReport, Timeline
 from exo_cli.engine.core.replay.slow_requests import RequestAnalyzer
 from exo_cli.engine.core.replay.statistics import LogStatistics
 from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.state import State
 from exo_cli.engine.replay.abandoned import make_lookup_error
 from exo_cli.engine.replay.causes import explain_causes
-from exo_cli.engine.replay.incident_report import describe_incidents, incident_mentions
+from exo_cli.engine.replay.incident_report import Period, describe_incidents, incident_mentions
 from exo_cli.engine.replay.index import Sidecar
 from exo_cli.engine.replay.journal import iter_unlogged_entries, read_journal_entries, tail_runner_log
 from exo_cli.engine.replay.names import NAMED_TYPES, Names
@@ -43,7 +43,8 @@ class ReplayQuery:
 
     `first` and `last` bound the reported records (negative counts from the end). Replay stops at `last`, except for a
     timeline, whose findings may depend on later records. `peer_logs` are other nodes' logs whose journals are also
-    searched. `names` holds the host names seen so far.
+    searched. `names` holds the host names seen so far. `since` and `until` are the times, if any, that `first` and
+    `last` stand for.
     """
 
     explain: str | None = None
@@ -56,6 +57,8 @@ class ReplayQuery:
     last: int | None = None
     on_event: Callable[[EventRow], None] | None = None
     peer_logs: tuple[str, ...] = ()
+    since: datetime | None = None
+    until: datetime | None = None
     names: Names = field(default_factory=lambda: Names({}), init=False)
     _fold: LogFold = field(default_factory=LogFold, init=False)
     _history: EntityHistory | None = field(default=None, init=False)
@@ -196,9 +199,10 @@ class ReplayQuery:
 
     def build_report(self, result: FoldResult, path: str) -> Replay:
         """Add the incidents and the query's answers to the result of the attached fold. Raises NotFoundError."""
-        fold, incidents = self._fold, describe_incidents(self._fold, path)
+        fold, period = self._fold, Period(self.first, self.last, self.since, self.until)
+        incidents = describe_incidents(fold, path, period)
         results = cast("Replay", result)
-        results["incidents"], results["incidents_omitted"] = incidents, fold.incidents.n_omitted
+        results["incidents"], results["incidents_omitted"] = incidents, fold.incidents.count_omitted(self.first or 0)
         results["hosts"] = fold.incidents.host_names
         if self._history is not None:
             if not self._history.entities and self._last_match_before_range is not None:
@@ -228,15 +232,9 @@ class ReplayQuery:
         for lane in timeline["lanes"]:
             lane["host"] = lane["node_id"] and self.names.format_host(lane["node_id"])
             lane["model"] = lane["model_id"] and shorten_model_name(lane["model_id"])
-        timeline["incidents"] = list(filter(self._overlaps_range, report["incidents"]))
+        timeline["incidents"] = report["incidents"]
         timeline["incidents_omitted"] = report["incidents_omitted"]
         return timeline
-
-    def _overlaps_range(self, incident: Incident) -> bool:
-        since, until = incident["since_index"], incident["until_index"]
-        if since is None:
-            return self.first is None and self.last is None
-        return (self.last is None or since <= self.last) and (until is None or until >= (self.first or 0))
 
 
 def make_no_timestamps_error() -> UsageError:

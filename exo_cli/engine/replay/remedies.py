@@ -9,8 +9,6 @@ from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name
 
-_RESOURCES = {"memory": "memory", "disk": "disk space"}
-
 
 def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurring: bool) -> str | None:
     """Return the remedy, a `Hint`, if one is needed. Its advice names nodes by ID."""
@@ -18,8 +16,6 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     if not (is_ongoing or is_recurring) or (incident.is_retired and not is_ongoing):
         return None
     outages = [outage for outage in incident.outages if outage.end is None]
-    shortages = (fault for fault in incident.faults if fault.root_cause in _RESOURCES)
-    precondition = next((f"first free {_RESOURCES[item.root_cause]} on {item.node_id}" for item in shortages), "")
     is_stuck = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
     remedies_by_priority = (
         *(_suggest_placement(outage, fold) for outage in outages),
@@ -27,9 +23,10 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
         _suggest_prevention(incident, fold, names) if is_recurring and not is_stuck else None,
         *(fault.remedy for fault in incident.faults if fault.cleared is None),
         *(_suggest_cure(outage, fold, is_retried=not has_given_up(outage, fold)) for outage in outages),
-        *(_suggest_recovery(incident, outage, fold, precondition) for outage in outages),
+        *(_suggest_recovery(incident, outage, fold) for outage in outages),
     )
-    download = Hint(f"exo models pull {quote(incident.model_id)}", precondition or f"run this on {incident.node_id}")
+    step = "first free disk space" if incident.root_cause == "disk" else "run this"
+    download = Hint(f"exo models pull {quote(incident.model_id)}", f"{step} on {incident.node_id}")
     return next(filter(None, remedies_by_priority), download if incident.model_id else "exo status")
 
 
@@ -90,7 +87,7 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
             return Hint(node_logs, f"this{where} shows what preceded each failure") if is_running else None
 
 
-def _suggest_recovery(incident: Incident, outage: Outage, fold: LogFold, precondition: str) -> str:
+def _suggest_recovery(incident: Incident, outage: Outage, fold: LogFold) -> str:
     """Return the remedy for a model that is down although its hosts and links work."""
     model, pending = shorten_model_name(outage.model_id), fold.state.pending_placements.get(outage.placement_id)
     if pending is not None and pending.reason is PendingReason.INSUFFICIENT_MEMORY:
@@ -101,4 +98,4 @@ def _suggest_recovery(incident: Incident, outage: Outage, fold: LogFold, precond
             f"exo delete {quote(outage.instance_ids[-1])}",
             "then place it on the remaining nodes; or add a machine instead",
         )
-    return Hint(f"exo wait {quote(model)}", precondition or "the cluster is still trying")
+    return Hint(f"exo wait {quote(model)}", "the cluster is still trying")

@@ -6,24 +6,30 @@ A number among the events of a log is a pause in seconds.
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from exo_cli.engine.core import events
 from exo_cli.engine.core.health import Condition, ConditionKind, diagnose_condition
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import MAX_INCIDENTS, IncidentTracker
+from exo_cli.engine.core.replay.root_cause import group_by_root_cause
 from exo_cli.engine.replay.incident_report import describe_incidents
 from exo_cli.ui.replay_incidents import format_incident_list
 from tests.commands.replay.test_incidents import (
     CLUSTER,
     CRASH,
+    DISK_FULL,
     HOSTS,
     LOSS,
     MODEL,
+    NEW_ADDRESS,
     RESET,
     RESUME,
     SERVING,
     STOP,
     join,
+    link,
     place,
     ready,
     report,
@@ -33,7 +39,7 @@ from tests.support.builders import make_download
 START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
-def replay(*steps):
+def fold_steps(*steps):
     fold, at = LogFold(), START
     for step in steps:
         if isinstance(step, int):
@@ -41,7 +47,11 @@ def replay(*steps):
         else:
             fold.feed(events.Record(index=fold.state.index + 1, term=1, at=at, by=events.By(node="n-a"), event=step))
     assert IncidentTracker.load(fold.incidents.dump()) == fold.incidents
-    return describe_incidents(fold, "-")
+    return fold
+
+
+def replay(*steps):
+    return describe_incidents(fold_steps(*steps), "-")
 
 
 def summarize(*steps):
@@ -74,6 +84,10 @@ def elected(node_id):
     return events.TermStarted(master=node_id, cluster_id="c-bench")
 
 
+def reboot(node_id, incarnation):
+    return [*PAUSE, lost(node_id), 20, join(node_id, incarnation), *BACK, 600]
+
+
 PAUSE = LOSS[:-1]
 BACK = [place(), *ready()]
 DISK = raised("log_unwritable")
@@ -85,6 +99,8 @@ WATCHDOG = report("i-old-0", "Failed", error_message="no progress for 60 s while
 FLAP = [lost(), join("n-b"), 10]
 UPGRADE_B = [stopping("n-b"), *LOSS, 10, events.NodeRefused(node_id="n-b", protocol=9, own_protocol=5)]
 MISMATCH, CHANGED_A = raised("version_mismatch", observer_id="n-a"), raised("package_changed", "n-a")
+NO_DESCRIPTORS = report("i-old-0", "Failed", error_message="Too many open files", cause="resource_limit")
+POWER_CUT = [*STOP, join("n-a", 9), 10, *LOSS[2:], lost("n-c"), 20, join("n-b", 9), *BACK, 30, join("n-c", 9)]
 ONGOING, RECOVERED, ENDED = "ongoing", "recovered", "ended"
 SCENARIOS = {
     "full disk": ([DISK, *PAUSE, lost(reason="impaired"), RESUME], [("log_unwritable", "n-b", ONGOING)]),
@@ -108,7 +124,35 @@ SCENARIOS = {
         [raised("link_mtu", *pair) for pair in (("n-a", "n-b"), ("n-b", "n-a"), ("n-b", "n-c"), ("n-c", "n-b"))],
         [("link_mtu", "n-b", ONGOING)],
     ),
-    "flapping before its cause": ([*FLAP * 12, REFUSED, *FLAP * 3, lost()], [("link_refused", "n-b", ONGOING)]),
+    "two links of one host in turn": (
+        [REFUSED, 20, cleared(REFUSED), 5, raised("link_refused", "n-c", "n-a")],
+        [("link_refused", "n-b", RECOVERED), ("link_refused", "n-c", ONGOING)],
+    ),
+    "flapping behind a firewall": ([*FLAP * 3, REFUSED, *FLAP * 3, lost()], [("link_refused", "n-b", ONGOING)]),
+    "off, and much later behind a firewall": (
+        [lost(), 3600, REFUSED],
+        [("node_lost", "n-b", ONGOING), ("link_refused", "n-b", ONGOING)],
+    ),
+    "out of descriptors, then a peer dies": (
+        [*[NO_DESCRIPTORS, *STOP] * 4, NO_DESCRIPTORS, 12, *LOSS],
+        [("crash_loop", "n-a", ENDED), ("node_lost", "n-b", ONGOING)],
+    ),
+    "crash, and much later a peer dies": (
+        [report("i-old-0", "Failed", error_message="aborted"), 25, *LOSS],
+        [("runner_crashed", "n-a", ENDED), ("node_lost", "n-b", ONGOING)],
+    ),
+    "power cut after two losses of its first node": (
+        [*reboot("n-a", 2), *reboot("n-a", 3), *POWER_CUT],
+        [("node_lost", "n-a", RECOVERED), ("node_lost", "n-a", RECOVERED), ("cluster_down", None, RECOVERED)],
+    ),
+    "power cut after which a node stays off": (
+        [*STOP, join("n-a", 2), 10, *LOSS, lost("n-c")],
+        [("cluster_down", None, ONGOING)],
+    ),
+    "power cut that a laptop survives": (
+        [*reboot("n-b", 2), *reboot("n-b", 3), *LOSS, lost("n-c")],
+        [("node_lost", "n-b", RECOVERED), ("node_lost", "n-b", RECOVERED), ("node_lost", "n-b", ONGOING)],
+    ),
     "restart behind a firewall": (
         [stopping("n-b"), *LOSS, 5, REFUSED, join("n-b", 2), 10, lost(), cleared(REFUSED), join("n-b", 2), REFUSED],
         [("link_refused", "n-b", ONGOING)],
@@ -314,6 +358,31 @@ def test_condition_that_comes_and_goes_is_one_incident():
     assert (incident["count"], incident["consequences"]) == (4, [])
     assert (incident["pattern"]["period_seconds"], incident["pattern"]["typical_seconds"]) == (600, 30)
     assert incident["advice"].startswith("it keeps returning")
+
+
+FAULTS = [
+    *([event] for event in (lost(), lost("n-c"), join("n-b"), elected("n-c"), NEW_ADDRESS, DISK_FULL, RESUME)),
+    *([join(node_id, 2)] for node_id in HOSTS),
+    *([failure] for failure in (CRASH, RESET, WATCHDOG, NO_DESCRIPTORS)),
+    *([event] for each in (DISK, MTU, REFUSED, LOSSY, STALL) for event in (each, cleared(each))),
+    *(LOSS, BACK, [*STOP, *ready()], [link(), link(is_broken=True)]),
+]
+
+
+def name_fault(fault):
+    return fault.condition.kind if fault.condition else (fault.kind, fault.node_id)
+
+
+@settings(max_examples=100)
+@given(st.lists(st.tuples(st.sampled_from(FAULTS), st.sampled_from([0, 3, 12, 25, 50, 90, 3600])), max_size=8))
+def test_no_symptom_precedes_its_cause(faults):
+    """A fault is logged late, so the bound is the earliest time at which it can have begun."""
+    tracker = fold_steps(*SERVING, 100, *(step for steps, pause in faults for step in (*steps, pause))).incidents
+    for incident in group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances):
+        views = [fault for fault in incident.faults if name_fault(fault) == name_fault(incident)]
+        first_report = min((view.detected if view.count == 1 else view.start).at for view in views)
+        onset = first_report - timedelta(seconds=60 if incident.condition else 30)
+        assert [symptom.kind for symptom in incident.consequences if symptom.start.at < onset] == [], incident.kind
 
 
 def test_backward_clock_step_leaves_the_duration_unknown():

@@ -10,6 +10,7 @@ import pytest
 
 from bench.synthetic_logs import write_segments
 from exo_cli.engine.core import events
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.replay import incidents
 from exo_cli.engine.core.tasks import Migration, TaskStatus
@@ -193,6 +194,22 @@ def write_log(tmp_path):
 
 def read_incidents(exo, *args):
     return json.loads(exo("replay", *args, "-o", "json").out)["item"]["incidents"]
+
+
+def test_from_and_to_select_incidents_and_their_occurrences(exo, write_log):
+    flap = [LOSS[-1], join("n-b")]
+    throttled = Condition(kind="cpu_throttled", node_id="n-c", observer_id="n-c")
+    log = write_log([*CLUSTER, events.ConditionRaised(condition=throttled), *flap * 5])
+
+    def list_range(*options):
+        return [(item["host"], item["count"], item["since_index"]) for item in read_incidents(exo, log, *options)]
+
+    assert list_range() == [("mini", 1, 4), ("laptop.local", 5, 5)]
+    assert list_range("--from", "9") == [("mini", 1, 4), ("laptop.local", 3, 9)]
+    assert list_range("--from", "2026-01-01T00:00:01.7Z", "--to", "2026-01-01T00:00:02.1Z")[1:] == [
+        ("laptop.local", 1, 9)
+    ]
+    assert list_range("--from", "2026-01-02T00:00:00Z") == [("mini", 1, 4)]
 
 
 def assert_runs(exo, command):

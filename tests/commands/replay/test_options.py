@@ -95,7 +95,6 @@ def test_multiple_logs_select_compare_mode(names, mode):
     [
         (("redact",), "--redact requires --export"),
         (("node", "check"), "--node requires --why"),
-        (("first", "check"), "--from requires --events, --filter, --explain or --stats"),
         (("show", "stats"), "--show cannot be combined with --stats"),
         (("export", "at"), r"--export cannot be combined with --at \(compatible options: --redact, --from, --to"),
         (("bisect", "check"), r"--bisect cannot be combined with --check \(compatible options: none"),

@@ -88,7 +88,7 @@ def test_to_option_is_only_an_upper_bound(exo):
 
 def test_check_output_follows_other_sections(exo):
     check = exo("replay", STALE, "--check").out
-    for args in (("--stats",), ("--explain", RUNNER), ("--events", "--from", "90")):
+    for args in (("--stats",), ("--explain", RUNNER), ("--events",)):
         outcome = exo("replay", STALE, *args, "--check")
         assert outcome.code == 1
         assert outcome.out == exo("replay", STALE, *args).out + ("" if args == ("--stats",) else "\n") + check

@@ -4,17 +4,20 @@ from collections.abc import Mapping
 from typing import Final
 
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import CONDITION_TYPES, Condition, ConditionKind, Impact, diagnose_condition, impact_of
 from exo_cli.engine.core.replay.incidents import HOST_KINDS, RUNNER_KINDS, Incident, InstanceInfo, Position
 from exo_cli.engine.core.replay.incidents.conditions import bears_on
+from exo_cli.engine.core.replay.incidents.faults import CONDITION_DETECTION_SECONDS, DETECTION_SECONDS
 
-# A fault is logged up to this long after its symptoms, because it is detected by a timeout.
-DETECTION_SECONDS = 30.0
-# The same for a condition, whose observer waits to be sure and may then need a new master.
-CONDITION_DETECTION_SECONDS = 60.0
 _LINK_KINDS: Final = frozenset({"link_lost", "port_blocked"})
+_INSTANCE_KINDS: Final = RUNNER_KINDS | _LINK_KINDS | {"download_failed", "files_damaged", "request_migrated"}
+# No condition causes these.
+_UNEXPLAINED_KINDS: Final = frozenset({"log_gap", "address_changed", "node_restarted", "files_damaged", "cluster_down"})
 # These say that something does not move, and leave open why.
 _SYMPTOM_CONDITIONS: Final = (ConditionKind.LOG_LAGGING, ConditionKind.RUNNER_STALLED)
+# A rank that loses a peer may show any of these.
+_UNSPECIFIC_CAUSES: Final = (None, FailureCause.STALL, FailureCause.HEALTH_CHECK, FailureCause.ENGINE_ERROR)
 Instances = Mapping[str, InstanceInfo]
 
 
@@ -28,6 +31,8 @@ def _excludes(host_fault: Incident, other: Incident) -> bool:
         return False
     # A clean stop and an impairment have a known cause on their own host.
     is_local = host_fault.is_deliberate or host_fault.reason == "impaired"
+    if _is_too_early(host_fault, other):
+        return True
     if host_fault.node_id == other.node_id:
         has_returned = host_fault.cleared is not None and host_fault.cleared.index <= other.detected.index
         return (
@@ -37,7 +42,7 @@ def _excludes(host_fault: Incident, other: Incident) -> bool:
         )
     if other.kind in _LINK_KINDS:
         return host_fault.node_id != other.peer_id
-    if other.root_cause in {"memory", "disk"}:
+    if other.failure_cause not in _UNSPECIFIC_CAUSES:
         return True
     # Hosts that joined after a restart have shown that it did not affect them.
     has_joined_since = host_fault.reason == "alone" and host_fault.start.index < other.start.index
@@ -46,6 +51,13 @@ def _excludes(host_fault: Incident, other: Incident) -> bool:
     # One master times out the nodes that went silent together at the same time.
     has_same_observer = host_fault.kind == other.kind == "node_lost" and host_fault.peer_id == other.peer_id
     return has_same_observer and not other.detected.is_within(LOST_SECONDS / 2, host_fault.detected)
+
+
+def _is_too_early(host_fault: Incident, other: Incident) -> bool:
+    """Return whether a fault came too long before that of a host to be its symptom, or part of one power cut."""
+    if other.kind in HOST_KINDS - {"version_mismatch"} and other.node_id != host_fault.node_id:
+        return not host_fault.detected.is_within(DETECTION_SECONDS, other.detected)
+    return other.kind in _INSTANCE_KINDS and not host_fault.may_precede(other.start)
 
 
 def rank_condition(condition: Condition) -> int:
@@ -129,7 +141,8 @@ def _is_same_impairment(first: Incident, second: Incident, one: Condition, other
         shared = {one.node_id, one.peer_id} & {other.node_id, other.peer_id}
         if len(shared) == 2:
             return is_same_kind or began_together
-        return is_same_kind and (one.node_id == other.node_id or (bool(shared) and began_together))
+        is_concurrent = is_same_kind and _lasts_until(first.cleared, second.start, 0)
+        return is_concurrent and (one.node_id == other.node_id or (bool(shared) and began_together))
     return is_same_kind and (one.node_id == other.node_id or not first.exposed.keys().isdisjoint(second.exposed))
 
 
@@ -156,7 +169,7 @@ def _explains_fault(cause: Incident, condition: Condition, fault: Incident, inst
         # The node was started again, but the condition kept it out.
         is_kept_out = not is_later and (fault.cleared is None or fault.cleared.index > cause.detected.index)
         return is_remedy or (is_kept_out and CONDITION_TYPES[condition.kind].needs_action)
-    if fault.is_deliberate or fault.kind in {"log_gap", "address_changed", "node_restarted", "files_damaged"}:
+    if fault.is_deliberate or fault.kind in _UNEXPLAINED_KINDS:
         return False
     if fault.reason == "impaired":
         return is_on_host and impact_of(condition) is Impact.DISABLE
@@ -185,9 +198,7 @@ def _explains_condition(cause: Incident, symptom: Incident, condition: Condition
     """Return whether a condition only shows a lost node or link, which was detected more slowly."""
     if cause.kind not in HOST_KINDS | _LINK_KINDS or cause.reason == "impaired":
         return False
-    is_during = cause.start.is_within(DETECTION_SECONDS, symptom.start) and _lasts_until(
-        cause.cleared, symptom.start, 0
-    )
+    is_during = cause.may_precede(symptom.start) and _lasts_until(cause.cleared, symptom.start, 0)
     if condition.kind is ConditionKind.RUNNER_STALLED:
         return is_during and any(outage.instance_ids[0] in symptom.exposed for outage in cause.outages)
     if condition.kind is ConditionKind.LOG_LAGGING:

@@ -35,7 +35,7 @@ def merge_recurrences(incidents: Iterable[Incident]) -> list[Incident]:
         else:
             chains.append([incident])
     merged = [item for chain in chains for item in ([_merge(chain)] if _is_series(chain) else chain)]
-    return sorted(_absorb_onsets(merged), key=lambda incident: incident.start.index)
+    return sorted(merged, key=lambda incident: incident.start.index)
 
 
 def measure_pattern(incident: Incident) -> Pattern:
@@ -79,7 +79,8 @@ def _is_dropout(incident: Incident) -> bool:
 
 def _is_still_silent(incident: Incident) -> bool:
     """Return whether a node is away, so that it is not known yet whether it went down or is unreachable."""
-    return incident.reason == "silent" and (incident.cleared is None or incident.is_retired)
+    is_away = incident.cleared is None or incident.is_retired
+    return incident.reason == "silent" and is_away and len(incident.downed_ids) == 1
 
 
 def _is_same_fault(old: Incident, new: Incident) -> bool:
@@ -90,9 +91,10 @@ def _is_same_fault(old: Incident, new: Incident) -> bool:
         return is_same_pair or old.node_id == new.node_id
     if old.condition is not None or new.condition is not None:
         return is_same_pair and (old.condition and old.condition.kind) is (new.condition and new.condition.kind)
-    if (old.node_id, old.root_cause) != (new.node_id, new.root_cause):
+    if (old.node_id, old.root_cause, old.downed_ids) != (new.node_id, new.root_cause, new.downed_ids):
         return False
-    return old.root_cause in {"host", "address"} or (old.kind == new.kind and _list_models(old) == _list_models(new))
+    is_same_failure = (old.kind, old.failure_cause) == (new.kind, new.failure_cause)
+    return old.root_cause in {"host", "address"} or (is_same_failure and _list_models(old) == _list_models(new))
 
 
 def _list_models(incident: Incident) -> set[str]:
@@ -120,25 +122,3 @@ def _merge(chain: Sequence[Incident]) -> Incident:
         key=lambda item: (item.condition is not None, not _is_still_silent(item), item.kind == "node_lost"),
     )
     return replace(combine(root, (item for item in chain if item is not root)), occurrences=list(chain))
-
-
-def _absorb_onsets(incidents: Sequence[Incident]) -> list[Incident]:
-    """Merge a series of dropouts into the condition that explains those that followed without a break."""
-    merged = list(incidents)
-    for series in (incident for incident in incidents if incident.condition is None and incident.occurrences):
-        for number, other in enumerate(merged):
-            if other.condition is not None and not other.occurrences and _leads_into(series, other):
-                merged[number] = combine(other, [replace(series, occurrences=[])])
-                merged = [incident for incident in merged if incident is not series]
-                break
-    return merged
-
-
-def _leads_into(series: Incident, incident: Incident) -> bool:
-    last = series.occurrences[-1]
-    return _is_dropout(series) and any(
-        _is_same_fault(last, fault)
-        and fault.start.index > last.start.index
-        and fault.start.is_within(FLAP_SECONDS, last.start)
-        for fault in incident.consequences
-    )

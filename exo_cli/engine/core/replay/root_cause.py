@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Final
 
 from exo_cli.engine.core.replay.incidents import HOST_KINDS, Incident, IncidentKind, Outage, Position
+from exo_cli.engine.core.replay.incidents.faults import DETECTION_SECONDS
 from exo_cli.engine.core.replay.mechanisms import (
-    DETECTION_SECONDS,
     Instances,
     are_independent,
     explains,
@@ -70,11 +70,20 @@ def _group_outages(faults: Sequence[Incident]) -> Iterator[Incident]:
         else:
             groups.append(unit)
     for group in groups:
-        start = min((fault.start for fault in group), key=lambda position: position.index)
-        root = min((fault for fault in group if fault.start.is_within(DETECTION_SECONDS, start)), key=_causal_rank)
-        # A node with another version looks absent until a peer refuses it, however much later it starts.
-        root = next((new for new in group if (new.kind, new.node_id) == ("version_mismatch", root.node_id)), root)
-        yield combine(root, (fault for fault in group if fault is not root))
+        root = _select_root(group)
+        incident = combine(root, (fault for fault in group if fault is not root))
+        if len(root.member_ids) > 1 and incident.downed_ids.issuperset(root.member_ids):
+            cause = "every node went down at once without a clean stop, as in a power cut"
+            incident = combine(Incident("cluster_down", "host", root.start, "", cause, root.start), [incident])
+        yield incident
+
+
+def _select_root(group: Sequence[Incident]) -> Incident:
+    """Return the fault that best explains a group, among those that may have begun by the time of its first."""
+    start = min((fault.start for fault in group), key=lambda position: position.index)
+    root = min((fault for fault in group if fault.may_precede(start)), key=_causal_rank)
+    # A node with another version looks absent until a peer refuses it, however much later it starts.
+    return next((new for new in group if (new.kind, new.node_id) == ("version_mismatch", root.node_id)), root)
 
 
 def _pair_elections(faults: Sequence[Incident]) -> Iterator[list[Incident]]:
@@ -136,8 +145,10 @@ def _attach_symptoms(incidents: Sequence[Incident], instances: Instances) -> lis
     causes = sorted(range(len(incidents)), key=lambda number: _rank_cause(incidents[number]))
     roots = list(range(len(incidents)))
     for number, symptom in enumerate(incidents):
+        tree = [incident for incident, root in zip(incidents, roots, strict=True) if root == number]
         for cause in sorted(causes, key=lambda cause: _are_disjoint(incidents[cause], symptom)):
-            if roots[cause] != number and explains(incidents[cause], symptom, instances):
+            is_candidate = roots[cause] != number and explains(incidents[cause], symptom, instances)
+            if is_candidate and _is_in_time(incidents[roots[cause]], tree):
                 roots = [roots[cause] if root == number else root for root in roots]
                 break
     groups: dict[int, list[Incident]] = {root: [] for root in roots}
@@ -148,6 +159,11 @@ def _attach_symptoms(incidents: Sequence[Incident], instances: Instances) -> lis
         cause_of_all = _select_view(incidents[number], group)
         merged.append(combine(cause_of_all, (incident for incident in group if incident is not cause_of_all)))
     return merged
+
+
+def _is_in_time(root: Incident, symptoms: Iterable[Incident]) -> bool:
+    """Return whether a cause may have begun before its symptoms. An upgrade begins long before it is noticed."""
+    return root.root_cause == "version" or all(root.may_precede(symptom.start) for symptom in symptoms)
 
 
 def _are_disjoint(first: Incident, second: Incident) -> bool:

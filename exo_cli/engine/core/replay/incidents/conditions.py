@@ -6,7 +6,13 @@ from datetime import UTC
 from typing import Final
 
 from exo_cli.engine.core.health import LINK_KINDS, Condition, ConditionKind, Impact, diagnose_condition, impact_of
-from exo_cli.engine.core.replay.incidents.faults import Incident, InstanceInfo, Position, RootCause
+from exo_cli.engine.core.replay.incidents.faults import (
+    CONDITION_DETECTION_SECONDS,
+    Incident,
+    InstanceInfo,
+    Position,
+    RootCause,
+)
 from exo_cli.engine.core.replay.incidents.history import CORRELATION_SECONDS, FaultHistory
 from exo_cli.engine.core.replay.signals import Signal
 
@@ -32,6 +38,7 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
         fault = Incident("condition", _classify(condition), start, condition.node_id, "", logged=now)
         fault.peer_id = (condition.peer_id or "") if condition.kind in LINK_KINDS else ""
         fault.runner_id = condition.subject if fault.root_cause == "runner" else ""
+        fault.latency_seconds = CONDITION_DETECTION_SECONDS + (now.seconds_since(start) or 0.0)
         history.add_incident(fault)
     fault.condition, fault.cleared, fault.awaited_ids = condition, None, []
     # The report replaces IDs with names that are current and unambiguous.

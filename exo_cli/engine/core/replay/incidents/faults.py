@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Final, Literal
 
+from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.replay.signals import Signal
@@ -14,8 +15,15 @@ MAX_REQUESTS = 256
 CLOCK_STEP_SECONDS = 2.0
 # Faults of one kind are a pattern if they are at most this far apart.
 RECURRENCE_SECONDS = 6 * 3600.0
+# A fault is logged up to this long after it began, because it is detected by a timeout.
+DETECTION_SECONDS = 30.0
+# The same for a condition, whose observer waits to be sure and may then need a new master.
+CONDITION_DETECTION_SECONDS = 60.0
+# The same for a silent node, unless a master has to be elected first.
+TIMEOUT_SECONDS = 1.5 * LOST_SECONDS
 
 IncidentKind = Literal[
+    "cluster_down",
     "node_lost",
     "node_left",
     "node_stopped",
@@ -147,6 +155,7 @@ class Incident:
         cause: With `remedy`, the fault's `Diagnostic`. Both name nodes by ID.
         cleared: When the fault itself ended, e.g. when the node rejoined. Outages may end earlier or later.
         logged: The latest record that reported the fault. `start` may be that of an earlier symptom.
+        latency_seconds: How long before `logged` the fault may have begun.
         count: How often the fault occurred, first at `first_start` if that is before `start`.
         note: An effect other than an outage.
         peer_id: The node at the other end of a connection, or the new master.
@@ -158,6 +167,7 @@ class Incident:
         condition: The logged condition, of kind "condition". It bears on the instances in `exposed`.
         awaited_ids: The absent nodes without which nobody can tell whether the condition has ended.
         is_retired: Whether the fault ended because its machine left the cluster for good.
+        member_ids: The nodes that were expected to run when a node went down.
         occurrences: The incidents that a recurring one consists of.
     """
 
@@ -180,6 +190,7 @@ class Incident:
     pause_seconds: float = 0.0
     consequences: list["Incident"] = field(default_factory=list["Incident"])
     logged: Position | None = None
+    latency_seconds: float = DETECTION_SECONDS
     first_start: Position | None = None
     reason: str = ""
     failure_cause: FailureCause | None = None
@@ -188,6 +199,7 @@ class Incident:
     exposed: dict[str, str] = field(default_factory=dict[str, str])
     awaited_ids: list[str] = field(default_factory=list[str])
     is_retired: bool = False
+    member_ids: list[str] = field(default_factory=list[str])
     occurrences: list["Incident"] = field(default_factory=list["Incident"])
 
     def __post_init__(self) -> None:
@@ -234,6 +246,16 @@ class Incident:
             if fault.condition is None
         ]
         return None if None in ends else max(filter(None, ends), key=lambda end: end.index)
+
+    @property
+    def downed_ids(self) -> set[str]:
+        """The nodes that went down without a clean stop, or are still silent."""
+        faults = (fault for fault in self.faults if fault.kind in HOST_KINDS and fault.reason != "impaired")
+        return {fault.node_id for fault in faults if fault.root_cause == "host"}
+
+    def may_precede(self, symptom: Position) -> bool:
+        """Return whether the fault may have begun by the time of a symptom. If not, it cannot be the cause."""
+        return symptom.index >= self.start.index or self.detected.is_within(self.latency_seconds, symptom)
 
     def add_requests(self, task_ids: Iterable[str]) -> None:
         """Record interrupted requests, up to MAX_REQUESTS."""

@@ -6,7 +6,14 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from exo_cli.engine.core.events import DeleteReason
-from exo_cli.engine.core.replay.incidents.faults import RECURRENCE_SECONDS, HostInfo, Incident, InstanceInfo, Outage
+from exo_cli.engine.core.replay.incidents.faults import (
+    RECURRENCE_SECONDS,
+    HostInfo,
+    Incident,
+    InstanceInfo,
+    Outage,
+    Position,
+)
 
 MAX_INCIDENTS = 200
 MAX_DELETED_INSTANCES = 500
@@ -29,6 +36,7 @@ class FaultHistory:
     host_names: dict[str, str] = field(default_factory=dict[str, str])
     instances: dict[str, InstanceInfo] = field(default_factory=dict[str, InstanceInfo])
     deleted_instances: dict[str, InstanceInfo] = field(default_factory=dict[str, InstanceInfo])
+    master_since: Position | None = None
     # The master logs these deletions before the node loss that caused them.
     lost_instance_ids: list[str] = field(default_factory=list[str])
     # Lets a healthy stretch of the log skip the search for open outages.
@@ -66,6 +74,14 @@ class FaultHistory:
         self.may_have_outages = bool(outages)
         return [(incident, outage) for incident, outage in outages if instance_id in {None, outage.instance_ids[-1]}]
 
+    def count_omitted(self, first_index: int) -> int:
+        """Return how many dropped incidents may lie at or after an index. The oldest that had ended go first."""
+        return 0 if any(each.end and each.start.index < first_index for each in self.incidents) else self.n_omitted
+
+    def list_expected(self) -> list[str]:
+        """Return the nodes whose absence would be a fault."""
+        return [node_id for node_id, host in self.hosts.items() if host.is_expected]
+
     def iter_uncleared(self, *kinds: str) -> Iterator[Incident]:
         """Yield the faults of these kinds that have not ended."""
         return (incident for incident in self.incidents if incident.kind in kinds and incident.cleared is None)
@@ -83,7 +99,7 @@ class FaultHistory:
         )
         # A request can resume on a replica before the fault is logged.
         for other in [other for other in self.incidents if other.kind == "request_migrated"]:
-            if other.runner_id in instance.runner_ids and incident.start.is_within(CORRELATION_SECONDS, other.start):
+            if other.runner_id in instance.runner_ids and incident.may_precede(other.start):
                 incident.absorb(other)
                 self.incidents.remove(other)
         instance.interrupted.clear()

@@ -3,7 +3,15 @@
 from exo_cli.engine.core.diagnostics import NODE_LOST
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.replay.incidents.conditions import confirm_recovery
-from exo_cli.engine.core.replay.incidents.faults import ABSENCE_KINDS, HostInfo, Incident, IncidentKind, Position
+from exo_cli.engine.core.replay.incidents.faults import (
+    ABSENCE_KINDS,
+    DETECTION_SECONDS,
+    TIMEOUT_SECONDS,
+    HostInfo,
+    Incident,
+    IncidentKind,
+    Position,
+)
 from exo_cli.engine.core.replay.incidents.history import CORRELATION_SECONDS, FaultHistory, put_bounded
 from exo_cli.engine.core.replay.signals import Signal
 
@@ -45,8 +53,8 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
             incident.cleared = now  # an upstream node gets a new ID at each start
     if old is not None and old.is_expected and has_restarted:
         restart = Incident("node_restarted", "host", now, node_id, "the node process restarted", now)
-        if not any(other.is_expected for other_id, other in history.hosts.items() if other_id != node_id):
-            restart.reason = "alone"
+        restart.member_ids = history.list_expected()
+        restart.reason = "alone" if restart.member_ids == [node_id] else ""
         _open_node_outages(history, history.add_incident(restart), now)
     if has_moved and not signal.is_client:
         incident = Incident("address_changed", "address", now, node_id, move, now)
@@ -56,6 +64,7 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
 def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open the incident of a node that timed out, stopped or left."""
     node_id, has_left = signal.node_id, signal.detail in {"left", "retired"}
+    member_ids = history.list_expected()
     if has_left:
         _retire(history, node_id, now)
     if (host := history.hosts.get(node_id)) is not None:
@@ -70,6 +79,10 @@ def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
     else:
         cause = _LOSS_CAUSES.get(signal.detail, signal.detail)
         incident = Incident("node_lost", "host", now, node_id, cause, peer_id=signal.peer_id, reason=signal.detail)
+        incident.member_ids = member_ids
+        is_new_master = history.master_since is not None and now.is_within(DETECTION_SECONDS, history.master_since)
+        if signal.detail == "silent" and not is_new_master:
+            incident.latency_seconds = TIMEOUT_SECONDS
     template = NODE_LOST._replace(remedy=_IMPAIRED_REMEDY) if signal.detail == "impaired" else NODE_LOST
     incident.remedy = template.fill(host=node_id).remedy
     _open_node_outages(history, incident, now)
@@ -109,7 +122,7 @@ def _open_node_outages(history: FaultHistory, incident: Incident, now: Position)
         is_explained = any(symptom.kind != "connection_lost" for symptom in symptoms)
         if incident.kind == "address_changed" and (down_since is None or is_explained):
             continue
-        if down_since is not None and not is_explained and now.is_within(CORRELATION_SECONDS, down_since):
+        if down_since is not None and not is_explained and incident.may_precede(down_since):
             incident.start = incident.start.earliest(down_since)
             for symptom in symptoms:
                 if symptom.start.index >= down_since.index:
@@ -153,6 +166,7 @@ def on_link_restored(history: FaultHistory, signal: Signal, now: Position) -> No
 
 def on_master_changed(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Report an election or a transfer."""
+    history.master_since = now
     # If the old master restarted or stayed away, that fault becomes the root cause.
     cause = f"the master {signal.node_id} stopped or was unreachable"
     incident = Incident("master_changed", "partition", now, signal.node_id, cause, now, peer_id=signal.peer_id)
