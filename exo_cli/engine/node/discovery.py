@@ -227,7 +227,7 @@ class KnownPeerTracker:
         return {node_id: name for node_id, name in self.lost_names.items() if node_id not in self._peers.clients}
 
     async def retired_addresses(self) -> tuple[str, ...]:
-        """Return the last addresses of the nodes that left for good."""
+        """Return the last addresses of the nodes that left for good, and those that members have given up."""
         await self._refresh()
         return self._peers.retired
 
@@ -273,7 +273,8 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
     retired: tuple[str, ...] = ()
     if previous.cluster_id == state.cluster_id:
         used_addresses = {replica.address, *addresses.values()}
-        retired = tuple(address for address in previous.retired if address not in used_addresses)
+        superseded = (address for node_id, address in previous.addresses.items() if node_id in addresses)
+        retired = tuple(address for address in (*previous.retired, *superseded) if address not in used_addresses)
         addresses |= {
             node_id: address
             for node_id, address in previous.addresses.items()
@@ -287,7 +288,7 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
         addresses=addresses,
         names={node_id: names.get(node_id, node_id) for node_id in addresses},
         clients=tuple(node_id for node_id in addresses if node_id in clients),
-        retired=retired,
+        retired=retired[-MAX_KNOWN_PEERS:],
     )
 
 

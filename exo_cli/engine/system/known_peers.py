@@ -22,7 +22,7 @@ def peers_file(paths: Paths) -> Path:
 class KnownPeers(FrozenModel):
     """The addresses and names of a cluster's nodes, by node ID, with the master first. `clients` are IDs.
 
-    `retired` holds the addresses of nodes that left for good, which `--peer` or a stale beacon may still name.
+    `retired` holds the addresses of nodes that moved or left for good, which `--peer` or a stale beacon may still name.
     """
 
     cluster_id: str = Field(default="", max_length=128)

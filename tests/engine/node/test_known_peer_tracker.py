@@ -4,7 +4,8 @@ from types import SimpleNamespace
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.events import NodeTimedOut
-from exo_cli.engine.node.discovery import KnownPeerTracker
+from exo_cli.engine.node.discovery import KnownPeerTracker, merge_known_peers
+from exo_cli.engine.system.known_peers import KnownPeers
 from tests.support.builders import make_record, make_state
 
 
@@ -27,3 +28,13 @@ async def test_departure_is_found_once_the_log_is_readable_again(tmp_path):
     assert [*await tracker.lost_peers()] == ["b"]
     records = [make_record(NodeTimedOut(node_id="b", reason="retired"), state.index)]
     assert not await tracker.lost_peers()
+
+
+def test_former_address_of_a_member_is_retired_until_it_is_used_again():
+    state, peers, retired = make_state(nodes="ab"), KnownPeers(), []
+    for address in ("10.0.0.2:7101", "10.0.0.22:7101", "10.0.0.2:7101"):
+        membership = SimpleNamespace(peer_addresses=lambda *_, address=address: {"b": address})
+        replica = SimpleNamespace(state=state, membership=membership, node_id="a", address="10.0.0.1:7101")
+        peers = merge_known_peers(replica, peers)
+        retired.append(peers.retired)
+    assert retired == [(), ("10.0.0.2:7101",), ("10.0.0.22:7101",)]

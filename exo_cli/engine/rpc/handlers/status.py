@@ -197,7 +197,7 @@ class StatusHandlers:
 
 
 def _omit_addresses(item: rpc.Node, retired: tuple[str, ...]) -> rpc.Node:
-    """Drop the addresses of retired machines from a node's peers, since nothing is expected to answer there."""
+    """Drop retired addresses from a node's peers, since nothing is expected to answer there."""
     if item.get("phase") in {"master", "following"}:
         item["peer_errors"] = {address: why for address, why in item["peer_errors"].items() if address not in retired}
         item["uncontacted_seeds"] = [seed for seed in item["uncontacted_seeds"] if seed not in retired]
