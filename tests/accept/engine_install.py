@@ -94,6 +94,9 @@ def test_tutorial_splits_a_gguf_model(tmp_path, record_metric):
         assert (len(shards), any(shard.get("devices") for shard in shards)) == (2, has_vulkan)
         assert [list_installed_programs(machine) for machine in (desk, laptop)] == [["llama-server"], [rpc_server]]
         assert "Paris" in laptop.exo(*QUESTION, seconds=SECONDS).ok().out
+        # The servers have namespaces of their own, so they would outlive those of the machines.
+        desk.exo("delete", read_instance(desk)["instance_id"]).ok()
+        wait_until(lambda: not any(map(list_installed_programs, (desk, laptop))), "the servers to exit", 60)
 
 
 @pytest.fixture
