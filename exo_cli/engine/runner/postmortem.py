@@ -29,6 +29,12 @@ _NETWORK_ERROR = re.compile(
 _KILL_SIGNAL = re.compile(r"killed by signal (\d+)")
 
 
+def _add_exit_status(status: RunnerFailed, exit_code: int | None) -> RunnerFailed:
+    if exit_code is not None and exit_code < 0:
+        return status.model_copy(update={"signal": -exit_code})
+    return status.model_copy(update={"exit_code": exit_code})
+
+
 class Postmortem:
     """Keeps the evidence about one runner process that is gone once it has failed."""
 
@@ -53,10 +59,7 @@ class Postmortem:
         message = status.error_message or ""
         # Only a reported exit code counts: a library may exit with any.
         is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
-        if exit_code is not None and exit_code < 0:
-            status = status.model_copy(update={"signal": -exit_code})
-        else:
-            status = status.model_copy(update={"exit_code": exit_code})
+        status = _add_exit_status(status, exit_code)
         if not is_permanent and _NETWORK_ERROR.search(message):
             return status.model_copy(update={"is_network_error": True, "cause": None})
         if status.cause is None and (killed := self._explain_kill(status)):

@@ -396,6 +396,9 @@ class Worker:
             self._next_report = time.monotonic() + self._report_seconds if has_tokens else 0.0
             if has_tokens:
                 self._judge.release()
+        self._send_results(results)
+
+    def _send_results(self, results: list[tuple[str, GenerationResult | Exception]]) -> None:
         for task_id, result in results:
             # A step that fails after a task has finished reports that task twice.
             if task_id in self._digests:

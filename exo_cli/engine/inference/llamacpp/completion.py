@@ -200,9 +200,13 @@ class Completion:
             return True
         self._record_text(token, text, n_tokens)
         self._emit(text, token, logprobs)
-        if self._n_repeats == _SUSPECT_REPEATS and not self._is_finished:
-            self._must_verify = "grammar" not in self._payload and not self._backend.aborts_on_repeat
-        return self._is_finished or self._must_verify
+        return self._is_finished or self._interrupt_repetition()
+
+    def _interrupt_repetition(self) -> bool:
+        """Return True to stop the stream and verify the logits, unless the server could not continue afterwards."""
+        can_continue = "grammar" not in self._payload and not self._backend.aborts_on_repeat
+        self._must_verify = self._n_repeats == _SUSPECT_REPEATS and can_continue
+        return self._must_verify
 
     def _end_stream(self, reason: str, n_withheld: int) -> None:
         """Handle the end of a request, whose last `n_withheld` tokens came without text."""
