@@ -546,12 +546,10 @@ def check_versions(client: Client) -> Iterator[CheckResult]:
 def check_cluster_health(client: Client) -> Iterator[CheckResult]:
     """Report the problems listed in the cluster status."""
     summary = client.call(rpc.status())["item"]
-    links = summary.get("broken_links") or []
-    for link in links:
-        status = WARNING if link["fallback"] else FAILED
-        yield CheckResult("network", status, f"{link['id']} {link['what']}", "exo cluster topology --measure")
-    reported = {link["what"] for link in links}
-    problems = [problem for problem in summary.get("faults") or () if problem.get("what") not in reported]
+    for link in summary.get("broken_links") or ():
+        if link["fallback"]:  # Otherwise it is a condition too.
+            yield CheckResult("network", WARNING, f"{link['id']} {link['what']}", "exo cluster topology --measure")
+    problems = summary.get("faults") or ()
     for problem in problems:
         status = FAILED if problem.get("fatal") or "kind" in problem else WARNING
         remedy = Hint(problem.get("remedy", "exo runners why"), problem.get("advice", ""))

@@ -2,13 +2,15 @@
 
 import signal
 import time
+from datetime import UTC, datetime
 
 import pytest
 
 from exo_cli.ui.replay_incidents import format_incident_list
-from tests.accept.home_network import boot, power_off
+from tests.accept.home_network import boot, form_cluster, power_off
+from tests.accept.impairments import Cluster
 from tests.e2e.cluster import wait_until
-from tests.e2e.link_faults import refuse_incoming
+from tests.e2e.link_faults import drop_all_incoming, refuse_incoming, separate
 from tests.e2e.namespaces import Machine, create_lan
 
 pytestmark = pytest.mark.timeout(900)
@@ -24,9 +26,9 @@ def wait_for_members(machine: Machine, *names: str) -> None:
     wait_until(lambda: time.sleep(0.5) or list_members(machine) == set(names), f"the members {names}", TIMEOUT_SECONDS)
 
 
-def read_incidents(machine: Machine) -> list[dict]:
+def read_incidents(machine: Machine, *options: str) -> list[dict]:
     """Return the incidents, except the restart by which the fixture names `desk`."""
-    incidents = machine.exo("replay", "-o", "json", seconds=TIMEOUT_SECONDS).ok().item["incidents"]
+    incidents = machine.exo("replay", *options, "-o", "json", seconds=TIMEOUT_SECONDS).ok().item["incidents"]
     print("\n".join(format_incident_list(incidents)))
     return [item for item in incidents if (item["kind"], item["host"]) != ("node_restarted", "desk")]
 
@@ -73,6 +75,62 @@ def test_restart_behind_a_firewall_is_one_incident(machines):
         time.sleep(60)
         [incident] = read_incidents(desk)
     assert (incident["host"], incident["kind"], incident["status"]) == ("lap", "link_refused", "ongoing")
+
+
+@pytest.mark.model
+def test_status_keeps_naming_the_firewall_of_a_restarted_rank(tmp_path):
+    with create_lan(tmp_path, "desk", "lap", cache=tmp_path / "cache") as (desk, lap):
+        Cluster([desk, lap])
+        with drop_all_incoming(lap):
+            lap.exo("node", "restart", seconds=TIMEOUT_SECONDS)
+            time.sleep(90)
+            faults = desk.call("status")["item"]["faults"]
+    assert [fault.get("kind") for fault in faults] == ["link_refused", None]
+    assert all("desk cannot connect to lap" in fault["what"] for fault in faults)
+
+
+def test_nodes_without_a_route_are_not_blamed_on_a_firewall(machines):
+    desk, lap, mini = machines
+    time.sleep(10)
+
+    def list_advice(machine):
+        return [fault.get("advice", "") for fault in machine.call("status")["item"]["faults"]]
+
+    for pair, observers in (((lap, mini), machines), ((desk, mini), [mini])):
+        with separate(*pair):
+            time.sleep(25)
+            for machine in observers:
+                assert any("client isolation" in advice for advice in list_advice(machine))
+                assert not any("firewall" in advice for advice in list_advice(machine))
+                [incident] = [item for item in read_incidents(machine) if item["status"] == "ongoing"]
+                assert {incident["host"], incident["peer"]} == {each.name for each in pair}
+                assert (incident["root_cause"], incident["remedy"]) == ("link", "exo doctor network")
+        for machine in machines:
+            machine.exo("status", "--wait", "1m", seconds=TIMEOUT_SECONDS).ok()
+
+
+def test_old_address_raises_no_alarm_and_a_power_cut_is_one_incident(tmp_path):
+    with create_lan(tmp_path, "desk", "lap", "mini") as machines:
+        desk, lap, _ = machines
+        form_cluster(machines)
+        time.sleep(6)
+        lap.set_address(22)
+        moved = [f"{lap.ip}:7101"]
+        wait_until(lambda: moved in [node["addresses"] for node in desk.nodes()], "the new address", TIMEOUT_SECONDS)
+        desk.exo("status", "--wait", "1m", seconds=TIMEOUT_SECONDS).ok()
+        desk.exo("doctor", "network", seconds=TIMEOUT_SECONDS).ok()
+        assert "10.77.0.2:" not in desk.exo("doctor", seconds=TIMEOUT_SECONDS).out
+
+        power_off(*machines)
+        cut_at = datetime.now(UTC).isoformat()  # noqa: TID251
+        for machine in machines:
+            boot(machine)
+        for machine in machines:
+            machine.exo("status", "--wait", "1m", seconds=TIMEOUT_SECONDS).ok()
+        wait_for_members(desk, "desk", "lap", "mini")
+        [incident] = read_incidents(desk, "--from", cut_at)
+    assert incident["kind"] == "cluster_down"
+    assert {item["host"] for item in incident["consequences"]} == {"desk", "lap", "mini"}
 
 
 def test_restart_and_kill_are_two_incidents_until_the_machines_are_retired(machines):

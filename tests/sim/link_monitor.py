@@ -20,7 +20,7 @@ BYTES_PER_SECOND = 1_000_000
 
 
 class SimLinkMonitor:
-    """Behaves like `LinkMonitor`, for one incarnation of a node."""
+    """Behaves like the health probes of `LinkProber`, for one incarnation of a node."""
 
     def __init__(self, node: "SimNode") -> None:
         self.node, self.world, self.health = node, node.world, LinkHealth(node.name)
@@ -29,15 +29,13 @@ class SimLinkMonitor:
     def poll(self) -> list[Condition]:
         """Start what is due, and return the conditions."""
         replica, health, now = self.node.replica, self.health, self.node.now().seconds
-        follower = replica.follower
-        joining = () if replica.is_member else (*follower.link.seeds, follower.link.master_address)
-        sought = (*joining, *follower.lost_addresses, *follower.discovered_addresses)
-        health.update(replica.state, replica.facts, replica.membership, sought, now)
-        for probe in health.take_probes(now):
+        health.update(replica.state, replica.facts, replica.membership, replica.sought_addresses, now)
+        health.record_heartbeats(self.world.routes(self.node).list_live_links(self.world.now))
+        for probe in health.pop_due_probes(now):
             sample = self._sample(probe)
             seconds = TIMEOUT_SECONDS if sample.lost or not sample.is_delivered else 0.05
             self.world.call_later(seconds, partial(self._record, probe, sample))
-        for address, greeting in health.take_greetings(now):
+        for address, greeting in health.pop_due_greetings(now):
             self._greet(address, greeting)
         if now >= self._next_beacon_at and health.needs_beacons:
             self._next_beacon_at = now + GREETING_SECONDS

@@ -1,4 +1,4 @@
-"""Simulated networks and link probing. The real `LinkTracker` decides what to probe and report.
+"""Simulated networks and link probing. The real `LinkTracker` decides what to measure and report.
 
 All nodes are on the LAN, and optionally on a slow VPN. `n0` and `n1` also share a cable.
 """
@@ -90,10 +90,9 @@ class Links:
 
     def _run_prober(self, node: SimNode) -> None:
         tracker = self._trackers.setdefault((node.name, node.incarnation), LinkTracker(node.name))
-        state, members, now = node.replica.state, node.replica.membership, node.now().seconds
+        state, now = node.replica.state, node.now().seconds
         for link in tracker.take_due(state, now):
-            is_alive = members.is_alive(link.sink, now) or members.is_indirectly_reachable(link.sink, state, now)
-            tracker.record(link, self._probe(node, link), now, is_peer_alive=is_alive)
+            tracker.record(link, self._probe(node, link), now)
         tracker.set_faults(node.monitors.links.health.faults(now))
         if report := tracker.pending_report(state):
             command_id = f"links-{node.name}-{round(self.world.now * 10)}"
@@ -107,8 +106,6 @@ class Links:
             return ProbeStatus.FAILED
         if sink.is_frozen or self.world.chance(self.busy_probability):
             return ProbeStatus.BUSY
-        if not link.needs_measurement:
-            return ProbeStatus.OK
         noise = self.world.rng.uniform(0.85, 1.15)
         if sink.name in self.firewalled:
             return Measurement(0.001 * noise, None, network, RING_PORTS[0])

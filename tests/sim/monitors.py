@@ -32,7 +32,7 @@ class Monitors:
         if self.world.now >= self._next_sample_at:
             self._next_sample_at = self.world.now + SAMPLE_SECONDS
             self._check_runners()
-        if self.world.has_impairments and self.world.now >= self._next_link_poll_at:
+        if (self.world.has_impairments or self.world.links) and self.world.now >= self._next_link_poll_at:
             self._next_link_poll_at += POLL_SECONDS * (1 + (self.world.now - self._next_link_poll_at) // POLL_SECONDS)
             self.board.report("links", *self.links.poll())
         self.board.report("host", *map(self.board.build, sorted(self.node.host_faults)))

@@ -16,7 +16,7 @@ from exo_cli.engine.core.scheduler import partition_merge
 from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.sim.impairments import IMPAIRMENTS
 from tests.sim.lasting_faults import LastingFaults, list_conditions
-from tests.sim.scenario import enable_placements, make_world, run
+from tests.sim.scenario import enable_placements, make_world
 from tests.support.tiers import sample
 
 pytestmark = pytest.mark.long
@@ -226,7 +226,10 @@ def forget_unlogged_conditions(patch):
 
 
 def strict_cluster_keeps_a_disabled_voter_that_it_needs():
-    run(110, admin_operations=True, links=True, impairments=True)
+    cluster = start(3, is_strict=True)
+    cluster.inject([("n1", "read_only_disk"), ("n2", "read_only_disk")])
+    cluster.run(10)
+    assert len(cluster.nodes[0].replica.context.tentative.nodes) == 2
 
 
 def remove_any_disabled_voter(patch):

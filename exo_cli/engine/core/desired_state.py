@@ -84,11 +84,8 @@ def describe_pending(state: State, pending: PendingPlacement) -> str:
 
 def _describe_absence(state: State, names_by_id: Mapping[str, str]) -> str:
     """Name the absent nodes, or the logged condition that explains why one is absent."""
-    conditions = (
-        condition
-        for condition in state.conditions
-        if impact_of(condition) is Impact.DISABLE or condition.kind is ConditionKind.VERSION_MISMATCH
-    )
+    kept_out = {ConditionKind.VERSION_MISMATCH, ConditionKind.LINK_REFUSED}
+    conditions = (each for each in state.conditions if impact_of(each) is Impact.DISABLE or each.kind in kept_out)
     causes = {each.node_id: describe_condition(each) for each in conditions if each.node_id in names_by_id}
     lost = ", ".join(name for node_id, name in names_by_id.items() if node_id not in causes)
     return "; ".join([*([f"lost {lost}"] if lost else []), *causes.values()])

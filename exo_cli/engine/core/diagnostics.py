@@ -34,7 +34,7 @@ class Diagnostic(NamedTuple):
         return self._replace(cause=f"{self.cause}: {evidence}") if evidence else self
 
 
-# Faults that are not conditions. A link leads from `peer` to `host`.
+# Faults without a row in `CONDITION_TYPES`. A link leads from `peer` to `host`.
 NODE_LOST = Diagnostic(
     "{host} is not responding",
     Hint(
@@ -45,6 +45,13 @@ NODE_LOST = Diagnostic(
 LINK_LOST = Diagnostic(
     "the link from {peer} to {host} ({link}) went down",
     Hint("exo doctor network", "check the link between {peer} and {host}"),
+)
+LINK_SEVERED = Diagnostic(
+    "{peer} cannot connect to {host}, which is running, and gets no connection from it",
+    Hint(
+        "exo doctor network",
+        "check what separates {peer} and {host}: client isolation on Wi-Fi, a guest network, a VPN or a missing route",
+    ),
 )
 PORT_BLOCKED = Diagnostic(
     "{peer} cannot connect to ring port {port} of {host} ({link}): a firewall on {host} probably blocks TCP {ports}",

@@ -12,7 +12,7 @@ from typing import Final
 
 from pydantic import Field
 
-from exo_cli.engine.core.diagnostics import Diagnostic
+from exo_cli.engine.core.diagnostics import LINK_SEVERED, Diagnostic
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
@@ -55,6 +55,7 @@ class Condition(FrozenModel):
         subject: What is affected, if a node can have several conditions of this kind: a runner ID or an address.
         detail: The evidence, such as an error message or a measurement. It may change while the condition lasts.
         host: The name of `node_id`, which may no longer be in the state. `peer_host` is that of `peer_id`.
+        is_mutual: No connection passes in either direction, so a refused link is unlikely to be one host's firewall.
         since: When the observer first saw it, on its own clock.
     """
 
@@ -67,6 +68,7 @@ class Condition(FrozenModel):
     host: str = Field(default="", max_length=128, exclude_if=lambda value: not value)
     peer_host: str = Field(default="", max_length=128, exclude_if=lambda value: not value)
     since: datetime | None = omitted_if_unset(None)
+    is_mutual: bool = omitted_if_unset(False)
 
     @property
     def key(self) -> tuple[str, ...]:
@@ -200,7 +202,7 @@ def impact_of(condition: Condition) -> Impact:
 def diagnose_condition(condition: Condition) -> Diagnostic:
     """Return a condition's cause, with its host and evidence, and its remedy."""
     host, peer = condition.host or condition.node_id, condition.peer_host or condition.peer_id
-    template = CONDITION_TYPES[condition.kind].template
+    template = LINK_SEVERED if condition.is_mutual else CONDITION_TYPES[condition.kind].template
     diagnostic = template.fill(host=host, node=condition.node_id, peer=peer, subject=condition.subject)
     return diagnostic.add_evidence(condition.detail)
 

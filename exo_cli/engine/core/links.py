@@ -7,6 +7,7 @@ connected at the advertised address.
 from collections.abc import Iterable
 
 from exo_cli.engine.core.diagnostics import LINK_LOST, PORT_BLOCKED, Diagnostic
+from exo_cli.engine.core.health import CONDITION_TYPES, ConditionKind
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import RING_PORTS, Edge, Endpoint, address_host, edge_key
@@ -84,12 +85,10 @@ def describe_blocked_port(state: State, edge: Edge) -> str:
 
 
 def describe_impairment(state: State, edge: Edge) -> str:
-    """Name the hosts and the fault of an edge with an `impairment`."""
+    """Name the hosts and the fault of an edge with an `impairment`, in the words of its condition."""
     source, sink = (state.nodes[key].facts.name if key in state.nodes else key for key in (edge.source, edge.sink))
-    fault = {"mtu": "drops large packets (check the MTU)", "lossy": "loses packets"}.get(
-        edge.impairment or "", "is slow"
-    )
-    return f"the link from {source} to {sink} ({address_host(edge.address)}) {fault}"
+    template = CONDITION_TYPES[ConditionKind(f"link_{edge.impairment}")].template
+    return template.fill(peer=source, host=f"{sink} ({address_host(edge.address)})").cause
 
 
 def find_blocked_hop(state: State, instance: Instance) -> Edge | None:

@@ -1,29 +1,46 @@
-"""Measurement of this node's links to its peers."""
+"""The I/O of link probing: path probes, greetings, bandwidth tests and TCP counters."""
 
-import errno
+import logging
 import socket
+import struct
 import time
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple
 
 import trio
 
+from exo_cli.engine.core.consensus.link_health import GREETING_SECONDS, LinkHealth
 from exo_cli.engine.core.events import By
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.protocol.commands import Command, ReportRefusal, Submission
-from exo_cli.engine.core.protocol.messages import Ack, BandwidthTestOffer, CommandResult, LinkProbe, Message
+from exo_cli.engine.core.protocol.messages import (
+    Ack,
+    BandwidthTestOffer,
+    CommandResult,
+    InvalidMessageError,
+    LinkProbe,
+    Message,
+)
+from exo_cli.engine.core.scheduler.link_diagnosis import SLOW_BYTES_PER_SECOND, PathProbe
 from exo_cli.engine.core.scheduler.link_tracker import LinkTracker, Measurement, ProbeStatus, TrackedLink
+from exo_cli.engine.core.scheduler.link_traffic import TcpCounters, summarize_traffic
+from exo_cli.engine.log.journal import LINK_CONDITIONS_ENTRY
 from exo_cli.engine.net.addresses import DATA_PORT_OFFSET, split_address
 from exo_cli.engine.net.bandwidth import TEST_SECONDS, measure_bandwidth
+from exo_cli.engine.net.path_probe import probe_path
+from exo_cli.engine.net.tcp_stats import read_tcp_counters
+from exo_cli.engine.node.conditions import ConditionBoard
+from exo_cli.engine.node.discovery import MAX_BEACON_SECONDS, Discovery
 from exo_cli.engine.node.event_loop import EventLoop
-from exo_cli.engine.node.link_monitor import LinkMonitor
 from exo_cli.engine.system.random_ids import random_id
 
 POLL_SECONDS = 0.5
-_PING_SECONDS = 1.0
+TRAFFIC_SECONDS = 3.0
+_MAX_CONCURRENT_PROBES = 8
 _CONNECT_SECONDS = 1.5  # allows one SYN retransmission
 _RTT_SAMPLES = 6
 _TRANSPORT_ERRORS = (trio.BrokenResourceError, trio.TooSlowError)
+_LOG = logging.getLogger(__name__)
 
 
 class _WrongPeerError(Exception):
@@ -50,38 +67,68 @@ def _time_handshakes(address: str, count: int) -> _Handshake:
 
 
 class LinkProber:
-    """Runs the probes that `LinkTracker` schedules, and submits its reports and the refused peers."""
+    """Runs what `LinkHealth` and `LinkTracker` schedule, and reports link conditions, edges and refused peers."""
 
-    def __init__(
-        self, event_loop: EventLoop, submit: Callable[[Submission], Awaitable[CommandResult]], monitor: LinkMonitor
-    ) -> None:
-        """Also poll `monitor`, and report its faults as edges."""
-        self._event_loop, self._replica, self._submit = event_loop, event_loop.replica, submit
-        self._monitor, self._is_reporting = monitor, False
-        self._tracker = LinkTracker(self._replica.node_id)
+    def __init__(self, event_loop: EventLoop, discovery: Discovery, board: ConditionBoard) -> None:
+        self._event_loop, self._replica = event_loop, event_loop.replica
+        self._discovery, self._board = discovery, board
+        self.health, self._tracker = LinkHealth(self._replica.node_id), LinkTracker(self._replica.node_id)
+        self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_PROBES)
         self._bandwidth_lock = trio.Lock()  # concurrent transfers would compete for links and the CPU
-        self._settled = trio.Event()
+        self._counters: dict[str, dict[int, TcpCounters]] = {}
+        self._counted_at = self._next_count_at = self._next_beacon_at = float("-inf")
+        self._settled, self._is_reporting = trio.Event(), False
         self._logged_refusals: set[ReportRefusal] = set()
+        self._journaled_keys: set[tuple[str, ...]] | None = None
+        discovery.on_beacon(self._record_beacon)
 
     async def run(self) -> None:
-        replica, tracker = self._replica, self._tracker
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.sleep(POLL_SECONDS)
-                self._monitor.poll(nursery, tracker.record_traffic)
-                if not replica.is_member:
-                    continue
-                for link in tracker.take_due(replica.state, trio.current_time()):
-                    nursery.start_soon(self._update, link)
-                tracker.set_faults(self._monitor.health.faults(trio.current_time()))
-                if self._is_reporting:
-                    continue
-                report = tracker.pending_report(replica.state)
-                if report or {*self._event_loop.network.refusals.values()} != self._logged_refusals:
-                    self._is_reporting = True
-                    nursery.start_soon(self._send_reports, report)  # a bad link must not delay its own diagnosis
-                if not report and tracker.is_settled and self._monitor.health.is_settled:
-                    self._settled.set()
+                self._poll_health(nursery, trio.current_time())
+                if self._replica.is_member:
+                    self._poll_edges(nursery, trio.current_time())
+
+    def _poll_health(self, nursery: trio.Nursery, now: float) -> None:
+        """Start the due probes and report the conditions, whether or not this node is a member."""
+        replica, health = self._replica, self.health
+        health.update(replica.state, replica.facts, replica.membership, replica.sought_addresses, now)
+        health.record_heartbeats(self._event_loop.network.routes.list_live_links(now))
+        for probe in health.pop_due_probes(now):
+            nursery.start_soon(self._probe_path, probe)
+        for address, greeting in health.pop_due_greetings(now):
+            nursery.start_soon(self._greet, address, greeting)
+        if now >= self._next_beacon_at and health.needs_beacons:
+            self._next_beacon_at = now + GREETING_SECONDS
+            self._discovery.send_beacon()
+        if now >= self._next_count_at and (hosts := health.hosts):
+            self._next_count_at = float("inf")
+            nursery.start_soon(self._count_traffic, hosts)
+        self._report_conditions(health.list_conditions(now))
+
+    def _report_conditions(self, conditions: list[Condition]) -> None:
+        """Post the conditions, and journal their changes: a node that cannot reach the master has no other record."""
+        self._board.report("links", *conditions)
+        if (keys := {condition.key for condition in conditions}) != self._journaled_keys:
+            self._journaled_keys = keys
+            fields = {f"condition_{number}": each.model_dump(mode="json") for number, each in enumerate(conditions)}
+            self._event_loop.diagnostics.journal.record(LINK_CONDITIONS_ENTRY, **fields)
+
+    def _poll_edges(self, nursery: trio.Nursery, now: float) -> None:
+        """Start the due measurements and report the edges that have changed."""
+        state, tracker = self._replica.state, self._tracker
+        for link in tracker.take_due(state, now):
+            nursery.start_soon(self._test, link)
+        tracker.set_faults(self.health.faults(now))
+        if self._is_reporting:
+            return
+        report = tracker.pending_report(state)
+        if report or {*self._event_loop.network.refusals.values()} != self._logged_refusals:
+            self._is_reporting = True
+            nursery.start_soon(self._send_reports, report)  # a bad link must not delay its own diagnosis
+        if not report and tracker.is_settled and self.health.is_settled:
+            self._settled.set()
 
     async def _send_reports(self, report: Command | None) -> None:
         await self._report_refusals()
@@ -99,11 +146,11 @@ class LinkProber:
         # A heartbeat from before this node joined would not list it as unreachable either.
         is_heard = master.head >= state.nodes[replica.node_id].since_index and master.unreachable_peers is not None
         is_heard &= replica.membership.is_reachable_from(state.master, replica.node_id, trio.current_time())
-        return is_heard and self._monitor.health.has_delivered(state.master)
+        return is_heard and self.health.has_delivered(state.master)
 
     async def _report(self, command: Command) -> CommandResult:
         by = By(node=self._replica.node_id)
-        return await self._submit(Submission(command_id=random_id("x"), by=by, command=command))
+        return await self._event_loop.submit(Submission(command_id=random_id("x"), by=by, command=command))
 
     async def _report_refusals(self) -> None:
         refusals = {*self._event_loop.network.refusals.values()}
@@ -115,32 +162,57 @@ class LinkProber:
     async def measure_all(self) -> None:
         """Measure every link again, and wait until the state reflects the results."""
         self._tracker.invalidate()
-        self._monitor.health.recheck()
+        self.health.recheck()
         if self._settled.is_set():
             self._settled = trio.Event()
         await self._settled.wait()
 
-    async def _update(self, link: TrackedLink) -> None:
+    def _record_beacon(self, address: str) -> None:
+        self.health.record_beacon(address, trio.current_time(), 1.5 * MAX_BEACON_SECONDS)
+
+    async def _probe_path(self, probe: PathProbe) -> None:
+        sample = None
+        with suppress(ValueError):  # a peer supplied the address
+            host, port = split_address(probe.address)
+            arguments = host, port + probe.port_offset, probe.handshakes
+            sample = await trio.to_thread.run_sync(
+                probe_path, *arguments, abandon_on_cancel=True, limiter=self._limiter
+            )
+        self.health.record(probe, sample, trio.current_time())
+
+    async def _greet(self, address: str, greeting: LinkProbe) -> None:
+        with suppress(trio.BrokenResourceError, trio.TooSlowError, InvalidMessageError):
+            response = await self._event_loop.network.request_at(address, greeting, GREETING_SECONDS, data=True)
+            # A node that is still joining has no cluster yet, and is rejected.
+            if isinstance(response.body, Ack) or not self._replica.is_member:
+                self.health.record_contact(response.source, LinkProbe(address=address), trio.current_time())
+
+    async def _count_traffic(self, hosts: set[str]) -> None:
+        try:
+            counters = await trio.to_thread.run_sync(read_tcp_counters, hosts)
+        except (OSError, struct.error) as error:
+            _LOG.warning("cannot read TCP statistics, so link speeds do not follow traffic: %s", error)
+            self._counters, self._next_count_at = {}, trio.current_time() + 3600
+            return
+        now = trio.current_time()
+        for host in counters.keys() & self._counters.keys():
+            traffic = summarize_traffic(self._counters[host], counters[host], now - self._counted_at)
+            if traffic.is_retransmitting or (traffic.is_saturated and traffic.bytes_per_second < SLOW_BYTES_PER_SECOND):
+                self.health.suspect(host, now)
+            self._tracker.record_traffic(host, traffic, now)
+        self._counters, self._counted_at, self._next_count_at = counters, now, now + TRAFFIC_SECONDS
+
+    async def _test(self, link: TrackedLink) -> None:
         result: Measurement | ProbeStatus
         try:
-            result = await self._measure(link) if link.needs_measurement else await self._probe_reachability(link)
+            result = await self._measure(link)
         except _TRANSPORT_ERRORS:
             result = ProbeStatus.BUSY
-        except OSError as error:
-            is_local = error.errno in {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
-            result = ProbeStatus.BUSY if is_local else ProbeStatus.FAILED
-        except (_WrongPeerError, ValueError):  # includes an invalid address or response
+        except (_WrongPeerError, ValueError, socket.gaierror):  # includes an invalid address or response
+            result = ProbeStatus.WRONG_PEER
+        except OSError:
             result = ProbeStatus.FAILED
-        members, state, now = self._replica.membership, self._replica.state, trio.current_time()
-        is_alive = members.is_alive(link.sink, now) or members.is_indirectly_reachable(link.sink, state, now)
-        self._tracker.record(link, result, now, is_peer_alive=is_alive)
-
-    async def _probe_reachability(self, link: TrackedLink) -> ProbeStatus:
-        with suppress(*_TRANSPORT_ERRORS):
-            await self._request(link, LinkProbe(), _PING_SECONDS)
-            return ProbeStatus.OK
-        await self._connect(link)
-        return ProbeStatus.BUSY
+        self._tracker.record(link, result, trio.current_time())
 
     async def _measure(self, link: TrackedLink) -> Measurement | ProbeStatus:
         first, host = await self._connect(link), split_address(link.address)[0]
@@ -162,8 +234,8 @@ class LinkProber:
     async def _connect(self, link: TrackedLink, count: int = 1) -> _Handshake:
         return await trio.to_thread.run_sync(_time_handshakes, link.address, count, abandon_on_cancel=True)
 
-    async def _request(self, link: TrackedLink, probe: LinkProbe, seconds: float = TEST_SECONDS) -> Message:
-        response = await self._event_loop.network.request_at(link.address, probe, seconds, data=True)
+    async def _request(self, link: TrackedLink, probe: LinkProbe) -> Message:
+        response = await self._event_loop.network.request_at(link.address, probe, TEST_SECONDS, data=True)
         if response.source != link.sink or not isinstance(response.body, Ack | BandwidthTestOffer):
             raise _WrongPeerError
         return response.body

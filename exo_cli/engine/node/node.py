@@ -60,7 +60,6 @@ from exo_cli.engine.node.event_loop import Diagnostics, EventLoop
 from exo_cli.engine.node.executor import ActionExecutor
 from exo_cli.engine.node.facts import FactsProbe, FactsReporter
 from exo_cli.engine.node.host_monitor import HostMonitor
-from exo_cli.engine.node.link_monitor import LinkMonitor
 from exo_cli.engine.node.link_prober import LinkProber
 from exo_cli.engine.node.log_monitor import LogMonitor
 from exo_cli.engine.node.model_sharing import SharingStore
@@ -238,15 +237,14 @@ class Node:
         """Accept peers, start the replica and the background tasks, and then accept clients."""
         nursery, event_loop = self._nursery, self.event_loop
         self.discovery = Discovery(self.options, self.paths, event_loop)
-        link_monitor = LinkMonitor(event_loop, self.discovery, self.condition_board)
-        self._link_prober = LinkProber(event_loop, event_loop.submit, link_monitor)
+        self._link_prober = LinkProber(event_loop, self.discovery, self.condition_board)
         self._facts_reporter = FactsReporter(self._facts_probe, event_loop, lambda: self.executor.pids)
         self.executor.report_facts = self._facts_reporter.report
         method_table = build_method_table(self, nursery)
         self.relay = RpcRelay(nursery, method_table)
         bandwidth = BandwidthServer(nursery, RING_PORTS)
         dispatcher = RequestDispatcher(
-            event_loop, self.relay, self.requests, self.store, bandwidth, link_monitor.health
+            event_loop, self.relay, self.requests, self.store, bandwidth, self._link_prober.health
         )
         ensure_private_dir(self.paths.control_socket.parent)
         self.control = ControlServer(self.paths.control_socket, partial(hello_item, self), method_table)

@@ -32,7 +32,7 @@ class PeerNetwork:
 
     def __init__(self, replica: Replica, transport: Transport) -> None:
         self._replica, self._transport = replica, transport
-        self._routes, self._sequence = RouteTable(), count()
+        self.routes, self._sequence = RouteTable(), count()
         self.refusals: dict[str, ReportRefusal] = {}
         self._refused_at: dict[str, float] = {}
 
@@ -47,23 +47,23 @@ class PeerNetwork:
         self._transport.publish(publish.topic, encode_envelope(envelope))
 
     def subscribe(self, subscription: Subscribe) -> None:
-        self._routes.set_subscription(subscription)
+        self.routes.set_subscription(subscription)
         self.sync()
 
     def sync(self) -> None:
         """Update the subscriptions if this node's addresses or those of a peer have changed."""
         replica = self._replica
-        for change in self._routes.sync(replica.state, replica.node_id, replica.facts):
+        for change in self.routes.sync(replica.state, replica.node_id, replica.facts):
             (self._transport.subscribe if change.enabled else self._transport.unsubscribe)(change.address, change.topic)
 
     def learn(self, envelope: Envelope) -> None:
         """Record the addresses in a peer's handshake."""
-        self._routes.learn(envelope, self._replica.node_id)
+        self.routes.learn(envelope, self._replica.node_id)
 
     def accept(self, message: TopicMessage) -> Envelope | None:
         """Decode a published message, or return None for a duplicate. Raises InvalidMessageError."""
         envelope = self._decode(message[1])
-        return envelope if self._routes.accept(envelope, message[0], message.address, trio.current_time()) else None
+        return envelope if self.routes.accept(envelope, message[0], message.address, trio.current_time()) else None
 
     def record_refusal(self, node_id: str, protocol: int) -> None:
         if node_id in self.refusals or len(self.refusals) < _MAX_REFUSALS:
@@ -99,19 +99,19 @@ class PeerNetwork:
             trio.BrokenResourceError, trio.TooSlowError: see `Transport.request`.
             InvalidMessageError: the response is malformed or uses another protocol.
         """
-        candidates = self._routes.candidates(self._replica.state, self._replica.node_id, name, message)
+        candidates = self.routes.candidates(self._replica.state, self._replica.node_id, name, message)
         if not candidates:
             raise trio.BrokenResourceError("this is the node's own address")
         if candidates != [name] and is_idempotent(message):
             with trio.fail_after(seconds):
                 return await self._hedge(name, candidates, message, seconds, data)
-        address = self._routes.select(name, candidates, trio.current_time())[0]
+        address = self.routes.select(name, candidates, trio.current_time())[0]
         return await self.request_at(address, message, seconds, data=data)
 
     async def _hedge(self, name: str, candidates: list[str], message: Message, seconds: float, data: bool) -> Envelope:
         """Repeat a request on another link whenever its link fails or goes silent, and return the first response."""
         started, responses, errors = set[str](), list[Envelope](), dict[str, Exception]()
-        owner = self._routes.owner(name)
+        owner = self.routes.owner(name)
 
         async def attempt(address: str, scope: trio.CancelScope) -> None:
             try:
@@ -132,7 +132,7 @@ class PeerNetwork:
                 scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            while selected := self._routes.select(name, candidates, trio.current_time(), errors):
+            while selected := self.routes.select(name, candidates, trio.current_time(), errors):
                 for address in selected:
                     if address not in started:
                         started.add(address)

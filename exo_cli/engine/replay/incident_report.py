@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Iterator
+from copy import deepcopy
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -11,11 +12,19 @@ from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay import reports
 from exo_cli.engine.core.replay.fold import LogFold
-from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, MAX_REQUESTS, RUNNER_KINDS, Incident, Outage, Position
+from exo_cli.engine.core.replay.incidents import (
+    ABSENCE_KINDS,
+    MAX_REQUESTS,
+    RUNNER_KINDS,
+    Incident,
+    IncidentTracker,
+    Outage,
+    Position,
+)
 from exo_cli.engine.core.replay.recurrence import Pattern, measure_pattern, merge_recurrences
 from exo_cli.engine.core.replay.root_cause import group_by_root_cause
-from exo_cli.engine.core.replay.signals import summarize_error
-from exo_cli.engine.replay.journal import read_journal_entries
+from exo_cli.engine.core.replay.signals import Signal, summarize_error
+from exo_cli.engine.replay.journal import read_journal_entries, read_link_conditions
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.remedies import choose_remedy, has_given_up
 from exo_cli.engine.store.catalogue import shorten_model_name
@@ -49,7 +58,7 @@ WHOLE_LOG = Period()
 
 def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> list[reports.Incident]:
     """Return the incidents of a replayed log, and the rejected placements in its journal, oldest first."""
-    names, tracker = Names.of_fold(fold), fold.incidents
+    names, tracker = Names.of_fold(fold), _add_unlogged_conditions(fold, path)
     incidents = group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances)
     # A recurring fault is counted and dated within the period.
     incidents = merge_recurrences(filter(period.overlaps, incidents))
@@ -58,6 +67,24 @@ def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> 
         later = (number for number, item in enumerate(items) if (item["at"] or "") > (rejection["at"] or ""))
         items.insert(next(later, len(items)), rejection)
     return items
+
+
+def _add_unlogged_conditions(fold: LogFold, path: str) -> IncidentTracker:
+    """Return the faults of a log, with the link conditions that began after its end, which they may explain."""
+    logged = {condition.key for condition in fold.state.conditions}
+    conditions = [] if fold.is_done else read_link_conditions(path)
+    tracker = fold.incidents
+    for condition in conditions:
+        if (
+            condition.key not in logged
+            and condition.since
+            and fold.last_at
+            and condition.since.timestamp() > fold.last_at.timestamp()
+        ):
+            tracker = deepcopy(tracker)
+            signal = Signal("condition_raised", condition.node_id, conditions=(condition.model_dump_json(),))
+            tracker.observe(signal, fold.state.index, condition.since)
+    return tracker
 
 
 def incident_mentions(incident: reports.Incident, entity_id: str) -> bool:

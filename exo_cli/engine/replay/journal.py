@@ -2,13 +2,16 @@
 
 import json
 import re
+from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.replay.reports import EventRow
+from exo_cli.engine.log.journal import LINK_CONDITIONS_ENTRY
 from exo_cli.engine.log.reader import ScannedLine
 from exo_cli.engine.replay.source import LogSource, SkipPolicy, find_node_home
 
@@ -32,6 +35,17 @@ def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
                     entry = json.loads(line)
                     if isinstance(entry, dict) and entry.get("kind") in kinds:
                         yield entry
+
+
+def read_link_conditions(path: str) -> list[Condition]:
+    """Return the link conditions that the node of a log observed last, each `since` they last changed."""
+    conditions = list[Condition]()
+    for entry in deque(read_journal_entries(path, LINK_CONDITIONS_ENTRY), maxlen=1):
+        for fields in entry.values():
+            with suppress(ValueError):
+                if isinstance(fields, dict):
+                    conditions.append(Condition.model_validate({**fields, "since": entry.get("at")}))
+    return conditions
 
 
 def read_node_id(path: str) -> str | None:

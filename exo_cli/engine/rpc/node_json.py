@@ -162,14 +162,11 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     impaired = {(condition.peer_id, condition.node_id) for condition in conditions if condition.kind in LINK_KINDS}
     problems = [*map(_condition_item, conditions), *_node_problems(node, link, nodes, impaired)]
     problems += _instance_problems(state, instances)
-    broken_links = list(link_problem_items(state))
-    unexplained = link_problem_items(state, impaired)
-    problems += [_problem_item(item["id"], item["what"]) for item in unexplained if not item["fallback"]]
     heartbeats = node.replica.membership.peers
     return {
         "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
         "faults": problems,
-        "broken_links": broken_links,
+        "broken_links": list(link_problem_items(state)),
         "shortened_contexts": [item for item in instances if "shortened_from_tokens" in item and item["nodes"]],
         "cluster_id": state.cluster_id,
         "master": state.master,

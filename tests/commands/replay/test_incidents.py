@@ -4,6 +4,8 @@ import json
 import shlex
 import shutil
 import time
+from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.replay import incidents
 from exo_cli.engine.core.tasks import Migration, TaskStatus
 from exo_cli.engine.core.topology import Edge, Endpoint
+from exo_cli.engine.log.journal import LINK_CONDITIONS_ENTRY, Journal
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import index, parallel, replay
 from exo_cli.engine.replay.incident_report import describe_incidents
@@ -210,6 +213,22 @@ def test_from_and_to_select_incidents_and_their_occurrences(exo, write_log):
         ("laptop.local", 1, 9)
     ]
     assert list_range("--from", "2026-01-02T00:00:00Z") == [("mini", 1, 4)]
+
+
+def test_node_that_is_cut_off_from_the_master_replays_the_link_from_its_journal(exo, tmp_path):
+    log = str(write_segments(tmp_path / "home" / "data" / "log", CLUSTER))
+    severed = Condition(kind="link_refused", node_id="n-a", observer_id="n-c", peer_id="n-c", is_mutual=True)
+
+    def journal(**fields):
+        with closing(
+            Journal(tmp_path / "home" / "state" / "journal", clock=lambda: datetime(2026, 1, 2, tzinfo=UTC))
+        ) as file:
+            file.record(LINK_CONDITIONS_ENTRY, **fields)
+        return [(item["host"], item["peer"], item["root_cause"]) for item in read_incidents(exo, log)]
+
+    assert journal(condition_0=severed.model_dump(mode="json"), condition_1={"kind": 7}) == [("studio", "mini", "link")]
+    assert read_incidents(exo, log, "--at", "2") == []
+    assert journal() == []
 
 
 def assert_runs(exo, command):

@@ -43,7 +43,7 @@ class ConditionTracker:
         previous = {condition.key: condition for condition in self.own}
         current = {condition.key: condition for condition in (*self._lagging, *self._reported)}
         own = [
-            copy_with(previous[key], {"detail": condition.detail})
+            copy_with(previous[key], {"detail": condition.detail, "is_mutual": condition.is_mutual})
             if key in previous
             else copy_with(name_hosts(condition, state, {self._node_id: self._name}), {"since": now.at})
             for key, condition in current.items()

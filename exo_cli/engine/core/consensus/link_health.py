@@ -1,17 +1,23 @@
-"""The link conditions that one node observes: whose paths it probes, and which faults it reports.
+"""One node's verdict on its links: whose paths it probes, and which faults it finds.
 
 A bad link can stop heartbeats, the log and joining, so none of them is required. Lost peers and the addresses that
 the node tries to join are probed too, and a node that a peer does not hear sends it small *greetings* instead.
 
-On each poll, call `update`, send the probes of `take_probes` and the requests of `take_greetings`, and pass what
-arrives to `record` and `record_contact`. Then report `list_conditions`, and give `faults` to the `LinkTracker`.
+On each poll, call `update` and `record_heartbeats`, send the due probes and greetings, and pass what arrives to
+`record` and `record_contact`. The `faults` then mark the edges of the `LinkTracker`, and `list_conditions` has one for
+each peer to which no path is healthy.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass, field
 from math import inf
 
-from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS, FailureDetector
+from exo_cli.engine.core.consensus.failure_detector import (
+    HEARTBEAT_INTERVAL_SECONDS,
+    LOST_SECONDS,
+    SUSPECT_SECONDS,
+    FailureDetector,
+)
 from exo_cli.engine.core.health import MAX_DETAIL_CHARS, Condition, ConditionKind
 from exo_cli.engine.core.links import candidate_endpoints
 from exo_cli.engine.core.protocol.messages import LinkProbe
@@ -25,6 +31,8 @@ GREETING_SECONDS = 2.0
 CONTACT_SECONDS = 20.0
 """How long a sign of life keeps a peer's faults reported."""
 _FORGET_SECONDS = 60.0
+_HEARSAY_SECONDS = SUSPECT_SECONDS + HEARTBEAT_INTERVAL_SECONDS
+"""How long another member may still vouch for a peer that has died."""
 _MAX_PEERS = 256
 _BEST_FIRST = (ConditionKind.LINK_SLOW, ConditionKind.LINK_LOSSY, ConditionKind.LINK_MTU, ConditionKind.LINK_REFUSED)
 
@@ -35,6 +43,7 @@ class _Peer:
 
     Attributes:
         contact_at: Its last sign of life, which counts until `alive_until`.
+        connected_at: Its last sign of life that needed a connection, unlike a beacon or another member's word.
         probe_until: When to stop probing it, unless it is a member.
         reported_until: Until when to report the black hole that it has found on its way here.
     """
@@ -46,14 +55,19 @@ class _Peer:
     addresses: tuple[str, ...] = ()
     contact_at: float = -inf
     alive_until: float = -inf
+    connected_at: float = -inf
     heard_at: float = -inf
     is_heard: bool = False
     next_greeting_at: float = inf
     reported_until: float = -inf
 
-    def record_contact(self, now: float, valid_seconds: float = CONTACT_SECONDS) -> None:
-        self.contact_at, self.alive_until = now, now + valid_seconds
-        self.probe_until = max(self.alive_until, now + _FORGET_SECONDS)
+    def record_sign_of_life(self, at: float, valid_seconds: float = CONTACT_SECONDS) -> None:
+        self.contact_at, self.alive_until = max(self.contact_at, at), at + valid_seconds
+        self.probe_until = max(self.alive_until, at + _FORGET_SECONDS)
+
+    def record_contact(self, now: float) -> None:
+        self.connected_at = now
+        self.record_sign_of_life(now)
 
     def list_faults(self, now: float) -> dict[str, LinkFault]:
         """Return the faults by address. Only a black hole needs no sign of life, since it may block them all."""
@@ -62,6 +76,14 @@ class _Peer:
             for address, path in self.paths.items()
             if path.fault and (now < self.alive_until or path.fault.kind is ConditionKind.LINK_MTU)
         }
+
+    def update_paths(self, own_hosts: Set[str], now: float) -> None:
+        """Keep a path for each address on another machine. A fault that has expired must not return with the peer."""
+        addresses = self.addresses if now < self.probe_until else ()
+        remote = (each for each in addresses if address_host(each) not in own_hosts and not each.startswith("127."))
+        faults = self.list_faults(now)
+        kept = {address: path for address, path in self.paths.items() if not path.fault or address in faults}
+        self.paths = {address: kept.get(address) or PathDiagnosis(address) for address in remote}
 
     def find_fault(self, now: float) -> tuple[str, LinkFault] | None:
         """Return the best path's address and fault, unless some path may work."""
@@ -78,6 +100,7 @@ class LinkHealth:
         self._node_id = node_id
         self._peers: dict[str, _Peer] = {}  # by node ID, or by address while that is unknown
         self._greeting = LinkProbe()
+        self._live_links: Set[tuple[str, str]] = frozenset()
 
     def update(
         self, state: State, facts: NodeFacts, membership: FailureDetector, sought: Iterable[str], now: float
@@ -97,17 +120,15 @@ class LinkHealth:
                 peer.heard_at = now
                 peer.record_contact(now)
                 _add_address(peer, membership.peers[node_id].address)
+            elif membership.is_indirectly_reachable(node_id, state, now):
+                peer.record_sign_of_life(now - _HEARSAY_SECONDS)
         self._update_unknown_peers(sought, now)
+        self._update_paths(state, facts, membership, now)
+
+    def _update_paths(self, state: State, facts: NodeFacts, membership: FailureDetector, now: float) -> None:
         own_hosts = {"localhost", "::1", *map(address_host, facts.all_addresses)}
         for peer in self._peers.values():
-            addresses = (
-                address
-                for address in (peer.addresses if now < peer.probe_until else ())
-                if address_host(address) not in own_hosts and not address.startswith("127.")
-            )
-            faults = peer.list_faults(now)  # the others have expired, and must not return with the peer
-            kept = {address: path for address, path in peer.paths.items() if not path.fault or address in faults}
-            peer.paths = {address: kept.get(address) or PathDiagnosis(address) for address in addresses}
+            peer.update_paths(own_hosts, now)
             was_heard, peer.is_heard = peer.is_heard, peer.heard_at == now
             for path in peer.paths.values() if was_heard != peer.is_heard else ():
                 path.recheck()
@@ -137,7 +158,7 @@ class LinkHealth:
 
     # Probes
 
-    def take_probes(self, now: float) -> list[PathProbe]:
+    def pop_due_probes(self, now: float) -> list[PathProbe]:
         """Return the probes to send now. Each needs a call of `record`."""
         probes = (path.take_due(peer.contact_at, now) for peer in self._peers.values() for path in peer.paths.values())
         return [probe for probe in probes if probe]
@@ -159,6 +180,13 @@ class LinkHealth:
         for path in self._iter_paths():
             if address_host(path.address) == host:
                 path.suspect(now)
+
+    def record_heartbeats(self, live_links: Set[tuple[str, str]]) -> None:
+        """Probe at once each path on which heartbeats have stopped or resumed. A link is a (node ID, address)."""
+        for node_id, address in live_links ^ self._live_links:
+            if node_id in self._peers and (path := self._peers[node_id].paths.get(address)):
+                path.recheck()
+        self._live_links = live_links
 
     def recheck(self) -> None:
         """Probe every path at once. `is_settled` tells when the results are in."""
@@ -183,7 +211,7 @@ class LinkHealth:
 
     # Signs of life
 
-    def take_greetings(self, now: float) -> list[tuple[str, LinkProbe]]:
+    def pop_due_greetings(self, now: float) -> list[tuple[str, LinkProbe]]:
         """Return the (address, request) pairs to send now."""
         greetings = list[tuple[str, LinkProbe]]()
         for peer in self._peers.values():
@@ -196,7 +224,7 @@ class LinkHealth:
         return greetings
 
     def record_contact(self, node_id: str, probe: LinkProbe, now: float) -> None:
-        """Note a peer's ping or greeting. For its answer to a greeting, pass a probe with the greeted address."""
+        """Note a peer's test or greeting. For its answer to a greeting, pass a probe with the greeted address."""
         is_new = node_id not in self._peers
         if node_id == self._node_id or (is_new and (not probe.address or len(self._peers) >= _MAX_PEERS)):
             return
@@ -212,7 +240,7 @@ class LinkHealth:
         """Note a discovery beacon, the only sign of life over a link that drops every packet in one direction."""
         for peer in self._peers.values():
             if address in peer.addresses:
-                peer.record_contact(now, valid_seconds)
+                peer.record_sign_of_life(now, valid_seconds)
 
     @property
     def needs_beacons(self) -> bool:
@@ -240,6 +268,8 @@ class LinkHealth:
             name = (peer.name or address_host(next(iter(peer.addresses), "")))[:128]
             if found := peer.find_fault(now):
                 address, fault = found
+                # Behind a firewall, it would still get its greetings through.
+                is_mutual = peer.contact_at - peer.connected_at > 2 * GREETING_SECONDS
                 conditions.append(
                     Condition(
                         kind=fault.kind,
@@ -250,6 +280,7 @@ class LinkHealth:
                         detail=fault.detail[:MAX_DETAIL_CHARS],
                         host=name,
                         peer_host=self._greeting.name or "",
+                        is_mutual=is_mutual and fault.kind is ConditionKind.LINK_REFUSED,
                     )
                 )
             elif now < peer.reported_until:

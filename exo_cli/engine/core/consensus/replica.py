@@ -114,6 +114,13 @@ class Replica:
         return self.context.is_master
 
     @property
+    def sought_addresses(self) -> tuple[str, ...]:
+        """The seed, lost and discovered addresses that this node tries to reach."""
+        follower = self.follower
+        joining = () if self.is_member else (*follower.link.seeds, follower.link.master_address)
+        return *joining, *follower.lost_addresses, *follower.discovered_addresses
+
+    @property
     def is_member(self) -> bool:
         return self.context.is_member
 

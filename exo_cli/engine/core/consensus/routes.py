@@ -130,6 +130,15 @@ class RouteTable:
             self._set_owner(envelope.body.address, envelope.source)
         return True
 
+    def list_live_links(self, now: float) -> set[tuple[str, str]]:
+        """Return the (node ID, address) of each link that delivers a peer's heartbeats."""
+        return {
+            (node_id, address)
+            for node_id, peer in self._peers.items()
+            for address, seen_at in peer.seen_at.items()
+            if now - seen_at <= SUSPECT_SECONDS
+        }
+
     def candidates(self, state: State, own_id: str, name: str, message: Message) -> list[str]:
         """Return all addresses that may serve a request to `name`, the best measured link first."""
         node_id = self._owners.get(name, "")

@@ -1,6 +1,6 @@
 """JSON views of the measured topology. Scripts depend on their keys."""
 
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from itertools import permutations
 from typing import get_args
 
@@ -59,18 +59,13 @@ def _working_edge(state: State, source: str, sink: str, endpoint: Endpoint) -> E
     return edge if edge and not edge.is_broken else None
 
 
-def link_problem_items(state: State, ignored: Container[tuple[str | None, str]] = ()) -> Iterator[rpc.BrokenLink]:
-    """Describe each link that has a fault. `fallback` is the address that requests use, if any works.
-
-    The (source, sink) pairs in `ignored` are left out.
-    """
+def link_problem_items(state: State) -> Iterator[rpc.BrokenLink]:
+    """Describe each link that has a fault. `fallback` is the address that requests use, if any works."""
     if all(edge.carries_ring and not edge.impairment for edge in state.edges.values()):
         return
     links = link_items(state)
     selected = {(link["source"], link["sink"]): link["address"] for link in links if link["selected"]}
     for link in links:
-        if (link["source"], link["sink"]) in ignored:
-            continue
         fallback = selected.get((link["source"], link["sink"]))
         has_client = any(state.nodes[end].facts.is_client for end in (link["source"], link["sink"]))
         if link["state"] == "blocked" and not has_client:  # no ring passes through a client

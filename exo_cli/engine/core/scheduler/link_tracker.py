@@ -1,7 +1,10 @@
-"""Link probing policy: which address to probe when, when a link counts as broken, and which changes are logged."""
+"""The edges that one node reports: when it measures each link, and which changes are logged.
+
+Whether a link works is the verdict of `LinkHealth`, which also yields the node's link conditions.
+"""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from enum import Enum, auto
 
 from exo_cli.engine.core.events import Event, TopologyEdgeCreated, TopologyEdgeDeleted
@@ -13,11 +16,7 @@ from exo_cli.engine.core.scheduler.link_traffic import Traffic
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Edge, Impairment, address_host, edge_key
 
-MIN_INTERVAL_SECONDS = 2.0
-MAX_PINGS_PER_SECOND = 0.75  # about 1.5 kB/s, with the pings that the node answers
-MAX_BACKOFF_SECONDS = 30.0
-BROKEN_AFTER_FAILURES = 3
-BROKEN_AFTER_SECONDS = 4.0  # longer than a stopped peer still counts as alive
+MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 2.0, 30.0
 BLOCKED_RETEST_SECONDS = 10.0
 STALLED_RING_SECONDS = 3.0
 _MATERIAL_RATIO = 1.5
@@ -32,11 +31,12 @@ _IMPAIRMENTS: Mapping[ConditionKind, Impairment] = {
 
 
 class ProbeStatus(Enum):
-    """The outcome of a probe without a measurement. `BUSY`: the peer's kernel answers, but its node does not."""
+    """Why a test has no measurement."""
 
-    OK = auto()
-    BUSY = auto()
-    FAILED = auto()
+    OK = auto()  # The peer answered, but the transfer failed.
+    BUSY = auto()  # Its kernel answered, but its node did not.
+    FAILED = auto()  # No connection was made.
+    WRONG_PEER = auto()  # The address is invalid or another node's, which a TCP handshake cannot tell.
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Measurement:
 
 @dataclass(slots=True)
 class TrackedLink:
-    """The probing state of one peer address. `edge` is None until there is a verdict.
+    """The measurement of one peer address. `edge` is None until there is a result.
 
     `blocked_tests` counts the consecutive measurements that could not connect to a ring port. `saturated_rate` is
     the speed of the latest traffic, if that filled the link. Once traffic has lowered the edge's speed from
@@ -62,11 +62,10 @@ class TrackedLink:
     address: str
     edge: Edge | None = None
     needs_measurement: bool = True
-    next_probe_at: float = float("-inf")
-    failures: int = 0
+    next_test_at: float = float("-inf")
+    has_failed: bool = False
     blocked_tests: int = 0
-    failing_since: float = 0.0
-    backoff_seconds: float = MIN_INTERVAL_SECONDS / 2
+    backoff_seconds: float = MIN_BACKOFF_SECONDS
     fault: LinkFault | None = None
     saturated_rate: int | None = None
     former_rate: int = 0
@@ -76,7 +75,7 @@ class TrackedLink:
 
 
 class LinkTracker:
-    """Tracks one node's outgoing links. A link is measured when it appears or recovers, and otherwise only pinged."""
+    """Tracks one node's outgoing links. A link is measured when it appears, recovers or stalls a ring."""
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
@@ -87,9 +86,9 @@ class LinkTracker:
 
     @property
     def is_settled(self) -> bool:
-        """Whether every link is measured, has a fault or has failed its latest probe."""
+        """Whether every link is measured, has a fault or has failed its latest test."""
         return all(
-            link.fault or link.failures or link.blocked_tests > 1 or not link.needs_measurement
+            link.fault or link.has_failed or link.blocked_tests > 1 or not link.needs_measurement
             for link in self._links.values()
         )
 
@@ -98,17 +97,18 @@ class LinkTracker:
         self._links, self._includes_loopback = {}, True
 
     def take_due(self, state: State, now: float) -> list[TrackedLink]:
-        """Return the links to probe now. Each is due again only after `record`."""
+        """Return the links to measure now. Each is due again only after `record`."""
         own = state.nodes.get(self._node_id)
         addresses = {endpoint.address for endpoint in own.facts.endpoints} if own else set[str]()
         if addresses != self._own_addresses:  # the routes may have changed too
             self._links, self._own_addresses = {}, addresses
         self._links = {key: self._links.get(key) or TrackedLink(key[0], key[2]) for key in self._targets(state)}
         self._retest_stalled_rings(state, now)
-        due = [link for link in self._links.values() if link.next_probe_at <= now]
+        # On a faulty link the test would fail, or take all of a slow one.
+        wanted = (link for link in self._links.values() if link.needs_measurement and link.fault is None)
+        due = [link for link in wanted if link.next_test_at <= now]
         for link in due:
-            link.needs_measurement &= link.fault is None  # the test would fail, or take all of a slow link
-            link.next_probe_at = float("inf")
+            link.next_test_at = float("inf")
         return due
 
     def set_faults(self, faults: Mapping[tuple[str, str], LinkFault]) -> None:
@@ -116,9 +116,9 @@ class LinkTracker:
         for link in self._links.values():
             had_fault, link.fault = link.fault is not None, faults.get((link.sink, link.address))
             if had_fault and link.fault is None:
-                link.needs_measurement, link.backoff_seconds = True, MIN_INTERVAL_SECONDS / 2
-                if link.next_probe_at < float("inf"):
-                    link.next_probe_at = float("-inf")
+                link.needs_measurement, link.backoff_seconds = True, MIN_BACKOFF_SECONDS
+                if link.next_test_at < float("inf"):
+                    link.next_test_at = float("-inf")
 
     def record_traffic(self, host: str, traffic: Traffic, now: float) -> None:
         """Let the speed of the links to a host follow the latest interval of real traffic."""
@@ -150,42 +150,23 @@ class LinkTracker:
                 if self._includes_loopback or is_logged or not is_loopback:
                     yield sink, node.incarnation, endpoint.address
 
-    def record(self, link: TrackedLink, result: Measurement | ProbeStatus, now: float, *, is_peer_alive: bool) -> None:
-        """Apply a probe's result. Failures count only while the peer is alive: a dead node is not a broken link."""
-        delay = max(MIN_INTERVAL_SECONDS, len(self._links) / MAX_PINGS_PER_SECOND)
-        if result is ProbeStatus.FAILED and is_peer_alive:
-            link.failing_since = link.failing_since if link.failures else now
-            link.failures += 1
-            if link.failures < BROKEN_AFTER_FAILURES or now - link.failing_since < BROKEN_AFTER_SECONDS:
-                link.next_probe_at = now
-                return
-            link.edge = Edge(source=self._node_id, sink=link.sink, address=link.address, is_broken=True)
-            link.needs_measurement = True
-        else:
-            link.failures = 0
-        if isinstance(result, Measurement):
-            link.blocked_tests = link.blocked_tests + 1 if result.blocked_port else 0
-            if link.blocked_tests == 1:  # packet loss can fail one test
-                link.next_probe_at = now
-                return
-        if result is ProbeStatus.OK and link.needs_measurement:  # reachable, but the bandwidth test failed
-            link.edge = Edge(source=self._node_id, sink=link.sink, address=link.address)
-        if isinstance(result, Measurement):
-            link.needs_measurement, link.backoff_seconds = bool(result.blocked_port), MIN_INTERVAL_SECONDS / 2
-            delay = max(delay, BLOCKED_RETEST_SECONDS) if result.blocked_port else delay
-            link.edge = Edge(
-                source=self._node_id,
-                sink=link.sink,
-                address=link.address,
-                interface=result.interface,
-                rtt_seconds=result.rtt_seconds,
-                bytes_per_second=result.bytes_per_second,
-                blocked_port=result.blocked_port,
-            )
-        elif link.needs_measurement and is_peer_alive:
+    def record(self, link: TrackedLink, result: Measurement | ProbeStatus, now: float) -> None:
+        """Apply the result of a test. One without a measurement is repeated with a backoff."""
+        edge = Edge(source=self._node_id, sink=link.sink, address=link.address)
+        link.has_failed = result in {ProbeStatus.FAILED, ProbeStatus.WRONG_PEER}
+        if isinstance(result, ProbeStatus):
+            if result in {ProbeStatus.OK, ProbeStatus.WRONG_PEER}:
+                link.edge = edge.model_copy(update={"is_broken": result is ProbeStatus.WRONG_PEER})
+            link.next_test_at = now + link.backoff_seconds
             link.backoff_seconds = min(MAX_BACKOFF_SECONDS, 2 * link.backoff_seconds)
-            delay = max(delay, link.backoff_seconds)
-        link.next_probe_at = now + delay
+            return
+        link.blocked_tests = link.blocked_tests + 1 if result.blocked_port else 0
+        if link.blocked_tests == 1:  # packet loss can fail one test
+            link.next_test_at = now
+            return
+        link.edge = edge.model_copy(update=asdict(result))
+        link.needs_measurement, link.backoff_seconds = bool(result.blocked_port), MIN_BACKOFF_SECONDS
+        link.next_test_at = now + (BLOCKED_RETEST_SECONDS if result.blocked_port else MIN_BACKOFF_SECONDS)
 
     def pending_report(self, state: State) -> ReportLinks | None:
         """Return a report if the state differs materially from the probes, which it also does after a rollback."""

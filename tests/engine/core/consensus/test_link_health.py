@@ -9,13 +9,13 @@ import pytest
 from exo_cli.engine.core.consensus.conditions import ConditionTracker
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.link_health import LinkHealth
-from exo_cli.engine.core.health import ConditionKind, describe_condition
+from exo_cli.engine.core.health import ConditionKind, describe_condition, diagnose_condition
 from exo_cli.engine.core.links import best_link
 from exo_cli.engine.core.placement.connectivity import find_broken_links, format_broken_link_suffix
 from exo_cli.engine.core.protocol.link_json import link_items
 from exo_cli.engine.core.protocol.messages import LinkProbe
 from exo_cli.engine.core.scheduler.link_diagnosis import CHECK_SECONDS, LinkFault, PathSample, classify_sample
-from exo_cli.engine.core.scheduler.link_tracker import LinkTracker, Measurement, ProbeStatus, decide_link_report
+from exo_cli.engine.core.scheduler.link_tracker import LinkTracker, Measurement, decide_link_report
 from exo_cli.engine.core.scheduler.link_traffic import TcpCounters, Traffic, summarize_traffic
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.core.topology import Endpoint, edge_key
@@ -77,11 +77,14 @@ class Desk:
                 self.membership.record_contact("lap", 1, LAN, self.now)
             elif sign == "ping":
                 health.record_contact("lap", LinkProbe(), self.now)
+            elif sign == "hearsay":
+                mini = self.membership.record_contact("mini", 1, "127.0.0.1:7104", self.now)
+                mini.term, mini.unreachable_peers = self.state.term, frozenset()
             health.update(self.state, self.state.nodes["desk"].facts, self.membership, self.sought, self.now)
-            for probe in health.take_probes(self.now):
+            for probe in health.pop_due_probes(self.now):
                 self.probes.append(probe)
                 health.record(probe, network(probe), self.now)
-            self.greetings += health.take_greetings(self.now)
+            self.greetings += health.pop_due_greetings(self.now)
             history.append([condition.kind for condition in health.list_conditions(self.now)])
         return history
 
@@ -166,6 +169,30 @@ def test_beacons_reveal_a_link_that_only_receives():
     assert desk.run(60, refused, sign=None) == [[REFUSED]] * 120
 
 
+@pytest.mark.parametrize(("sign", "advice"), [("ping", "firewall of lap"), ("hearsay", "client isolation")])
+def test_firewall_is_blamed_only_if_the_peer_can_connect_to_us(sign, advice):
+    desk = Desk()
+    desk.run(10, healthy)
+    desk.run(15, refused, sign)
+    [condition] = desk.health.list_conditions(desk.now)
+    assert advice in diagnose_condition(condition).advice
+
+
+def test_word_of_a_third_node_does_not_turn_a_death_into_a_link_fault():
+    desk = Desk()
+    desk.run(10, healthy)
+    assert not any([*desk.run(3, refused, "hearsay"), *desk.run(20, refused, None)])
+
+
+def test_path_is_probed_as_soon_as_its_heartbeats_stop():
+    desk = Desk(LAN, CABLE)
+    desk.health.record_heartbeats({("lap", LAN), ("lap", CABLE)})
+    desk.run(1, healthy)
+    desk.health.record_heartbeats({("lap", LAN)})
+    desk.run(4, lambda probe: refused(probe) if probe.address == CABLE else healthy(probe))
+    assert list(desk.health.faults(desk.now)) == [("lap", CABLE)]
+
+
 def test_healthy_second_link_leaves_no_condition():
     desk = Desk(LAN, CABLE)
     assert not any(desk.run(30, lambda probe: black_hole(probe) if probe.address == CABLE else healthy(probe)))
@@ -208,13 +235,11 @@ def test_node_that_nobody_can_connect_to_is_firewalled():
 def probe_and_log(tracker, state, now, bytes_per_second):
     """Answer the due probes and log the report. Return the number of bandwidth tests."""
     due = tracker.take_due(state, now)
-    n_tests = sum(link.needs_measurement for link in due)
     for link in due:
-        result = Measurement(0.001, bytes_per_second) if link.needs_measurement else ProbeStatus.OK
-        tracker.record(link, result, now, is_peer_alive=True)
+        tracker.record(link, Measurement(0.001, bytes_per_second), now)
     for event in decide_link_report(state, report) if (report := tracker.pending_report(state)) else ():
         state.edges[edge_key("desk", "lap", event.edge.address)] = event.edge
-    return n_tests
+    return len(due)
 
 
 @pytest.mark.parametrize(
@@ -230,7 +255,9 @@ def test_fault_marks_its_edge_until_it_ends(fault, label, rate):
     assert (best_link(state, "desk", "lap").address, find_broken_links(state, state.nodes)) == (CABLE, [])
     tracker.set_faults({("lap", LAN): fault, ("lap", CABLE): fault})
     probe_and_log(tracker, state, 20, 10**8)
-    assert ("drops large packets" in format_broken_link_suffix(state, state.nodes)) == (label == "mtu")
+    assert ("large packets from desk do not reach lap" in format_broken_link_suffix(state, state.nodes)) == (
+        label == "mtu"
+    )
     tracker.set_faults({})
     assert probe_and_log(tracker, state, 20.5, 10**8) == 2
     assert (link_items(state)[0]["state"], link_items(state)[0]["bytes_per_second"]) == ("up", 10**8)

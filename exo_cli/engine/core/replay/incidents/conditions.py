@@ -120,4 +120,4 @@ def _classify(condition: Condition) -> RootCause:
     default: RootCause = (
         "link" if condition.kind in LINK_KINDS else "runner" if condition.kind.startswith("runner_") else "host"
     )
-    return _ROOT_CAUSES.get(condition.kind, default)
+    return default if condition.is_mutual else _ROOT_CAUSES.get(condition.kind, default)
