@@ -167,6 +167,7 @@ class Placement(FrozenModel):
         default_context_tokens: The original context, if exo chose it. Replacements may then have a shorter one.
         min_context_tokens: The longest context that a user has asked of it since, which replacements must keep.
         failed_plans: The instances that have been replaced for a failure since the placement last served.
+        is_trial: Whether `exo bench --tune` is trying the instance's options. A failure then corrects no plan.
     """
 
     placement_id: Identifier
@@ -181,6 +182,7 @@ class Placement(FrozenModel):
     default_context_tokens: int | None = Field(default=None, ge=1, exclude_if=lambda value: value is None)
     min_context_tokens: int = omitted_if_unset(0)
     failed_plans: tuple[FailedPlan, ...] = omitted_if_unset(())
+    is_trial: bool = omitted_if_unset(False)
 
 
 class _InstanceFields(FrozenModel):

@@ -66,6 +66,7 @@ class ReconfigureInstance(FrozenModel):
     type: Literal["ReconfigureInstance"] = "ReconfigureInstance"
     instance_id: Identifier
     options: TunableOptions
+    is_trial: bool = False
 
 
 class SaveTuning(FrozenModel):

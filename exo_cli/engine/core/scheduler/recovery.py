@@ -160,8 +160,13 @@ class _FailedInstance:
 
 
 def _is_replaceable(state: State, instance: Instance) -> bool:
-    """`--force` has accepted the risk of running out of memory, and a self-test must not pass on another device."""
+    """`--force` has accepted the risk of running out of memory, and a self-test must not pass on another device.
+
+    A tuning trial that fails says nothing about the options that worked.
+    """
     if instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
+        return False
+    if instance.placement is not None and instance.placement.is_trial:
         return False
     if instance.placement is None or instance.placement.force or not state.nodes.keys() >= {*instance.node_ids}:
         return False

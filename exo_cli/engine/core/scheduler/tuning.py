@@ -1,6 +1,6 @@
 """Tuning: the options worth trying on an instance, how trials compare, and the winners' reuse by later placements."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from statistics import median
 
@@ -8,7 +8,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import placement_status
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import TuningSaved
-from exo_cli.engine.core.instance import Instance, TunableOptions
+from exo_cli.engine.core.instance import Instance, Placement, TunableOptions
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.draft import validate_draft
@@ -69,10 +69,15 @@ def list_trial_values(state: State, instance: Instance, key: str) -> list[object
 
 def _list_processors(state: State, instance: Instance) -> Iterator[object]:
     """Only a GPU that shares the RAM can be slower than the CPU."""
-    shard, *others = instance.shards
-    devices = [device for device in state.nodes[shard.node_id].facts.devices if device.llamacpp_name]
-    if shard.offload and not others and devices and all(device.is_integrated for device in devices):
+    shard = instance.shards[0]
+    if shard.offload and _has_processor_choice(state, instance.node_ids):
         yield "cpu" if shard.devices else "gpu"
+
+
+def _has_processor_choice(state: State, node_ids: Collection[str]) -> bool:
+    """Return whether there is one node, on which llama.cpp has only integrated GPUs."""
+    devices = [each for node_id in node_ids for each in state.nodes[node_id].facts.devices if each.llamacpp_name]
+    return len(node_ids) == 1 and bool(devices) and all(device.is_integrated for device in devices)
 
 
 def _list_threads(state: State, instance: Instance) -> Iterator[object]:
@@ -118,9 +123,11 @@ def decide_reconfigure(state: State, command: ReconfigureInstance, command_id: s
     """Return the events that load an instance again with other options; none if it has them."""
     if (instance := placement_status(state, command.instance_id).instance) is None:
         return Rejection("not_found", f"instance {command.instance_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
-    if TunableOptions.of(instance) == command.options:
+    placement = instance.placement or Placement(placement_id=instance.instance_id)
+    if TunableOptions.of(instance) == command.options and placement.is_trial == command.is_trial:
         return ()
-    return replace_in_place(state, copy_with(instance, dict(command.options)), command_id)
+    changes = {**dict(command.options), "placement": copy_with(placement, {"is_trial": command.is_trial})}
+    return replace_in_place(state, copy_with(instance, changes), command_id)
 
 
 def decide_save(state: State, command: SaveTuning) -> Decision:
@@ -140,6 +147,8 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
     node_ids = _find_nodes(state, command)
     saved = next((each.options for each in tunings if {*each.node_ids} == node_ids), TunableOptions())
     options = {key: value for key, value in saved if value is not None and getattr(command, key) is None}
+    if not _has_processor_choice(state, node_ids):  # A CPU that beat an integrated GPU must not keep a new card idle.
+        options.pop("processor", None)
     if not options:
         return command, None
     tuned, flags = copy_with(command, options), TunableOptions.model_validate(options).format()

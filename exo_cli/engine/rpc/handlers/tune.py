@@ -86,7 +86,7 @@ class _TuningSession:
                 profile, best_row = winner
         best = TunableOptions.of(self._best)
         best_row["is_chosen"] = True
-        instance = await self._load(best)
+        instance = await self._load(best, is_trial=False)
         if best != original:
             await self._save({key: value for key, value in best if value != getattr(original, key)})
         return [{**row, "instance_id": instance.instance_id} for row in self._rows]
@@ -128,9 +128,8 @@ class _TuningSession:
 
         self._require_idle(is_shared=await has_requests(self._node, self._find_instance()))
         await emit_progress({"type": "progress", "text": "loading"})
-        session = BenchmarkSession(
-            self._node, self._generation, await self._load(options), self._workload, emit_progress
-        )
+        instance = await self._load(options, is_trial=options != TunableOptions.of(self._original))
+        session = BenchmarkSession(self._node, self._generation, instance, self._workload, emit_progress)
         profile = await session.measure_profile()
         self._require_idle(is_shared=session.was_shared)
         self._baseline = self._baseline or profile
@@ -175,9 +174,10 @@ class _TuningSession:
         handlers = InstanceHandlers(self._node)
         await handlers.wait_applied(await handlers.submit(command, self._origin))
 
-    async def _load(self, options: TunableOptions) -> Instance:
+    async def _load(self, options: TunableOptions, *, is_trial: bool) -> Instance:
         """Return the instance once it serves with these options. Its first failure to load is an error."""
-        await self._submit(ReconfigureInstance(instance_id=self._find_instance().instance_id, options=options))
+        instance_id = self._find_instance().instance_id
+        await self._submit(ReconfigureInstance(instance_id=instance_id, options=options, is_trial=is_trial))
         with trio.move_on_after(_LOAD_SECONDS):
             while True:
                 instance, state = self._find_instance(), self._node.state

@@ -4,6 +4,7 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import NodeGatheredInfo, NodeJoined, RecoveryDecided
+from exo_cli.engine.core.instance import TunableOptions
 from exo_cli.engine.core.memory_limits import LIMIT_LIFETIME
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.protocol import commands
@@ -87,6 +88,16 @@ def test_card_that_holds_70_percent_takes_three_loads_and_then_one(model, option
     home.delete()
     home.place("qwen3-32b", engine="llamacpp")
     assert 0 < sum(home.count_gpu_bytes()) <= limit.limit_bytes
+
+
+def test_tuning_trial_that_runs_out_of_memory_changes_no_later_plan():
+    home = Household(make_card_pc(12))
+    first, larger = home.place("qwen3-14b", engine="llamacpp"), TunableOptions(batch_tokens=1024)
+    home.submit(commands.ReconfigureInstance(instance_id=first.placement_id, options=larger, is_trial=True))
+    assert [home.fail("device_memory"), home.fail("device_memory")] == ["restart", "stop"]
+    home.submit(commands.ReconfigureInstance(instance_id=first.placement_id, options=TunableOptions()))
+    assert (home.state.memory_limits, home.instance.shards[0].devices) == ((), first.shards[0].devices)
+    assert home.fail("device_memory") == "replace"
 
 
 def test_gpu_that_allocates_nothing_is_left_by_this_model_only():

@@ -106,6 +106,22 @@ def test_integrated_gpu_is_compared_with_the_cpu(run_tune):
     delete(node)
     assert "gpu_warnings" not in node.place(DENSE)["item"]
     assert find_instance(node).shards[0].devices == ()
+    with_card = make_node(make_gpu(12, llamacpp="cuda"))
+    with_card.state.tunings = node.state.tunings
+    assert with_card.place(DENSE)["item"]["reservations"]
+
+
+def test_only_other_options_run_as_trials(run_tune):
+    node, trials = make_node(), {}
+    node.place(DENSE, nodes=["pc"])
+
+    def speed(instance):
+        trials[TunableOptions.of(instance).format()] = instance.placement.is_trial
+        return 20 if instance.draft == "none" else 10
+
+    run_tune(node, speed)
+    assert [options for options, is_trial in trials.items() if not is_trial] == [""]
+    assert (find_instance(node).draft, find_instance(node).placement.is_trial) == ("none", False)
 
 
 def test_failed_trial_is_reported_and_skipped(run_tune):
