@@ -1,7 +1,7 @@
 """Routing between two replicas with CPU quotas of three to one, against nginx's least_conn over two llama.cpp servers.
 
 It needs a writable cpu cgroup, and nginx on PATH. ROUTING_CASES selects among exo and nginx. Each replica has its own
-core. Only the runners are limited, so that the nodes cannot see the quotas.
+core. Only the runners are limited, so that the nodes cannot see the quotas. ROUTING_ROWS sets the size of the batch.
 """
 
 import os
@@ -25,7 +25,7 @@ from tests.support.ports import free_port
 
 SLOW_CPUS, FAST_CPUS = 0.3, 0.9
 N_LONE_REQUESTS, LONE_TOKENS = 80, 12
-N_SLOW_ROWS = 32
+N_SLOW_ROWS = int(os.environ.get("ROUTING_ROWS", "128")) // 4
 NGINX_CONFIG = """
 daemon off; master_process off; pid {folder}/pid; error_log {folder}/errors; events {{}}
 http {{
