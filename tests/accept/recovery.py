@@ -54,7 +54,6 @@ def assert_answers(home):
 
 def assert_one_incident(home, root_cause):
     report = home.exo("replay", "--check", "-o", "json").ok().item
-    print(home.exo("replay").out)
     assert [(each["root_cause"], each["status"]) for each in report["incidents"]] == [(root_cause, "recovered")]
 
 
@@ -94,7 +93,6 @@ def test_gpu_that_runs_out_during_a_request(new_home, tmp_path):
     chat = home.spawn("chat", "--max-tokens", 1, stdin="one two three " * 25)
     wait_until(lambda: list_statuses(home, "RunnerFailed") or chat.process.poll() is not None, "the failure", 120)
     limit_file.write_text(str(4096 * MIB))
-    print(list_statuses(home, "RunnerFailed"))
     chat.wait(LOAD_SECONDS).ok()
     assert get_instance(home)["shards"][0]["devices"][0]["n_layers"] < first["shards"][0]["devices"][0]["n_layers"]
     assert_one_incident(home, "memory")
@@ -135,7 +133,6 @@ def test_model_leaves_a_node_whose_cgroup_is_too_small(new_home, engine, record_
         wait_until(survivor.runner_processes, "the move", LOAD_SECONDS)
         assert_answers(survivor)
         record_metric(f"{engine}: failures before the move", str(len(list_statuses(survivor, "RunnerFailed"))))
-        print(survivor.exo("replay", "--events").out)
         assert_one_incident(survivor, "memory")
 
 
@@ -150,11 +147,9 @@ def test_model_returns_with_its_disk(new_home, engine, tmp_path):
     unmounted = disk.rename(tmp_path / "unmounted")
     home.runner_processes()[0].kill()
     wait_until(lambda: str(model) in (home.runners()[0]["error"] or ""), "the cause")
-    print(home.exo("status", "--check"), home.exo("chat", "hi"), home.exo("runners"))
     assert home.exo("status", "--check").code
     n_records = len(home.events("NodeDownloadProgress"))
     time.sleep(2.5 * FILE_RETRY_SECONDS)
-    print(home.exo("replay", "--events").out)
     assert len(home.events("NodeDownloadProgress")) <= n_records + 1
     unmounted.rename(disk)
     home.exo("status", "--wait", "2m", seconds=LOAD_SECONDS).ok()

@@ -102,8 +102,8 @@ def record_runner_failure(
 
     Without a cause, a permanent failure or `FAILURES_MAX` others are terminal. Network errors do not count toward that.
     """
-    instance_id, runner = instance.instance_id, state.runners.get(runner_id)
-    if runner is not None and runner.status.type in SERVING and _is_stable(runner.since, at):
+    instance_id = instance.instance_id
+    if _has_served(state.runners.get(runner_id), at):
         _forget_failed_plans(state, instance)
     siblings = [state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id]
     failed = [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
@@ -112,9 +112,7 @@ def record_runner_failure(
     is_repeat = failed and (status.is_network_error or not all(other.is_network_error for other in failed))
     if is_repeat and not _supersedes(status, previous):
         return
-    count, network_count = 0, 0
-    if previous is not None and not _has_recovered(previous, at):
-        count, network_count = previous.count, previous.network_count or 0
+    count, network_count = _count_earlier_failures(previous, at)
     if is_repeat:
         count = max(count, 1)
     elif failed and network_count:
@@ -135,6 +133,13 @@ def record_runner_failure(
         path=status.path,
         is_held=is_held,
     )
+
+
+def _count_earlier_failures(previous: Failures | None, at: datetime | None) -> tuple[int, int]:
+    """Return how many failures a new one follows in a row, and how many of those were network errors."""
+    if previous is None or _has_recovered(previous, at):
+        return 0, 0
+    return previous.count, previous.network_count or 0
 
 
 def _supersedes(status: RunnerFailed, previous: Failures | None) -> bool:
@@ -182,6 +187,10 @@ def track_recovery(state: State, instance: Instance, status: RunnerStatus, at: d
 
 def _has_recovered(failures: Failures, at: datetime | None) -> bool:
     return _is_stable(failures.serving_since, at)
+
+
+def _has_served(runner: Runner | None, at: datetime | None) -> bool:
+    return runner is not None and runner.status.type in SERVING and _is_stable(runner.since, at)
 
 
 def _is_stable(since: datetime | None, at: datetime | None) -> bool:
