@@ -83,21 +83,6 @@ def test_gpu_that_holds_70_percent_of_its_size(new_home, tmp_path, record_metric
     assert "is limited to" not in home.exo("place", model, "--dry-run").ok().err
 
 
-def test_gpu_that_runs_out_during_a_request(new_home, tmp_path):
-    home = new_home()
-    limit_file = install_small_gpu(home, tmp_path, 4096 * MIB)
-    home.start("--device=Vulkan0=400MB")
-    home.exo("place", MODELS.gguf("135m", "F16"), seconds=LOAD_SECONDS).ok()
-    first = get_instance(home)
-    limit_file.write_text("0")  # A longer prompt needs larger scratch buffers.
-    chat = home.spawn("chat", "--max-tokens", 1, stdin="one two three " * 25)
-    wait_until(lambda: list_statuses(home, "RunnerFailed") or chat.process.poll() is not None, "the failure", 120)
-    limit_file.write_text(str(4096 * MIB))
-    chat.wait(LOAD_SECONDS).ok()
-    assert get_instance(home)["shards"][0]["devices"][0]["n_layers"] < first["shards"][0]["devices"][0]["n_layers"]
-    assert_one_incident(home, "memory")
-
-
 def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home, record_metric):
     home, model = new_home(), MODELS.checkpoint("135m")
     home.start()

@@ -207,9 +207,10 @@ class Ledger:
         if facts.host is None:
             return facts.memory_available_bytes if facts.model_memory_bytes is None else facts.model_memory_bytes
         # Nodes report at different times. The lowest free figure is the one that has seen every load.
-        reports = [host for other in self.neighbors(node_id) if (host := self._facts[other].host)]
-        size_bytes = min(each.free_bytes for each in reports) + sum(each.runner_bytes for each in reports)
-        return min(size_bytes, facts.memory_bytes)
+        reports = [(each, each.host) for each in map(self._facts.__getitem__, self.neighbors(node_id)) if each.host]
+        # A neighbor with less memory in all has been given a cgroup limit since it started, and reports only that.
+        free_bytes = min(host.free_bytes for each, host in reports if each.memory_bytes >= facts.memory_bytes)
+        return min(free_bytes + sum(host.runner_bytes for _, host in reports), facts.memory_bytes)
 
     def _measure_device(self, node_id: str, device: Device) -> int:
         if device.shares_ram:

@@ -17,7 +17,7 @@ from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.engine.core.scheduler.test_rescheduler import Master
 from tests.support.builders import make_card, make_place_command, make_record, make_task
-from tests.support.households import RPC_BUILD, make_gpu, make_household, make_mac, make_pc
+from tests.support.households import RPC_BUILD, make_gpu, make_household, make_mac, make_neighbor, make_pc
 
 GIB = 1 << 30
 
@@ -190,6 +190,14 @@ def test_buffers_beyond_the_reservation_are_charged_and_replanned_if_they_do_not
         home.report("Loaded", [0], device_bytes=(home.count_gpu_bytes()[0] + GIB,))
         home.tick()
         assert home.instance == second
+
+
+def test_model_leaves_a_new_cgroup_limit_for_another_node_of_its_host():
+    home = Household(first := make_pc("a", 16), make_neighbor(first, "b"))
+    home.place(nodes=("a", "b"))
+    host = first.host.model_copy(update={"free_bytes": 1 << 20})
+    home.append(NodeGatheredInfo(node_id="a", facts=first.model_copy(update={"memory_bytes": 1 << 20, "host": host})))
+    assert (home.fail("host_memory"), home.instance.node_ids) == ("replace", ("b",))
 
 
 def fail_until_stopped(home, cause="engine_error", **fields):
