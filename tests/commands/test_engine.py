@@ -272,3 +272,13 @@ def test_configured_program_still_wins(install, monkeypatch):
 def test_one_installation_at_a_time(install):
     with InstalledBuilds(find_paths()):
         assert install().code == ExitCode.CONFLICT
+
+
+def test_build_that_misses_the_card_replaces_none_that_drives_it(install, mirror, tmp_path):
+    install("--backend", "cuda")
+    working = find_llama_server()
+    folder = write_llama_server(tmp_path / "integrated", ("Vulkan0", "Intel(R) UHD Graphics 770", 8192)).parent
+    mirror.publish({name_archive("vulkan"): pack(folder, TOP)})
+    result = install()
+    assert (result.code, find_llama_server()) == (ExitCode.FAILED, working)
+    assert "it does not find RTX 3060, which the current build drives" in result.err

@@ -9,8 +9,8 @@ import trio
 
 from exo_cli.engine.core.errors import FailedError, UsageError
 from exo_cli.engine.rpc.handlers.self_test import run_llamacpp_trials
-from exo_cli.engine.system.device_inventory import discover_devices
-from exo_cli.engine.system.llama_server import SERVER_NAME, choose_build, run_listing
+from exo_cli.engine.system.device_inventory import DeviceInventory, discover_devices
+from exo_cli.engine.system.llama_server import AUTO, SERVER_NAME, choose_build, run_listing
 from exo_cli.engine.system.node_options import NodeOptions
 
 _GPU_LIBRARIES = {"cuda": "libggml-cuda.so", "rocm": "libggml-hip.so", "vulkan": "libggml-vulkan.so"}
@@ -43,11 +43,19 @@ def _test_devices(folder: Path, backend: str, options: NodeOptions) -> list[str]
     if backend != "cpu" and not build.devices:
         raise FailedError(_explain_missing_gpu(folder, backend))
     inventory = discover_devices(replace(options, llama_server=build.setting, client=False))
+    if backend != "cpu" and not options.devices and not _list_driven_cards(inventory):
+        current = discover_devices(replace(options, llama_server=AUTO, client=False))
+        if cards := _list_driven_cards(current):
+            raise FailedError(f"it does not find {cards[0]}, which the current build drives")
     names = {gpu.device_id: gpu.llamacpp_name for gpu in inventory.gpus if gpu.llamacpp_name}
     for trial in trio.run(run_llamacpp_trials, names, inventory.environment):
         if trial["status"] != "ok":
             raise FailedError(f"the self-test failed on {trial['device']}: {trial['detail']}")
     return ["cpu", *names]
+
+
+def _list_driven_cards(inventory: DeviceInventory) -> list[str]:
+    return [gpu.name for gpu in inventory.gpus if gpu.llamacpp_name and not gpu.shares_ram]
 
 
 def _explain_missing_gpu(folder: Path, backend: str) -> str:
