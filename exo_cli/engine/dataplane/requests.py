@@ -226,7 +226,7 @@ class RequestManager:
             return
         is_deleted = done.code == "instance_deleted" and not self._state().was_deleted_automatically(task.instance_id)
         status = TaskStatus.CANCELLED if is_deleted else _STATUS_BY_FINISH_REASON[done.reason]
-        if timing and status is TaskStatus.COMPLETE and self._is_typical(task, params):
+        if timing and self._is_typical(task, params, status):
             timing = add_speed_sample(self._state(), task.instance_id, timing, usage)
         finished_task = task.model_copy(
             update={
@@ -243,11 +243,16 @@ class RequestManager:
         )
         await self._submit_input(TaskEnded(finished_task))
 
-    def _is_typical(self, task: GenerationTask, params: GenerationParams | None) -> bool:
-        """Return whether a task ran alone, and did only the work that the speed model predicts."""
+    def _is_typical(self, task: GenerationTask, params: GenerationParams | None, status: TaskStatus) -> bool:
+        """Return whether a task ran alone to its end, and did only the work that the speed model predicts."""
         if task.task_id != self._lone_task_id or task.migration or not isinstance(params, ChatParams):
             return False
-        return not params.images and not params.count_only and params.prompt_logprobs is None
+        return (
+            status is TaskStatus.COMPLETE
+            and not params.images
+            and not params.count_only
+            and params.prompt_logprobs is None
+        )
 
     @property
     def running(self) -> list[tuple[GenerationTask, Stream]]:

@@ -151,14 +151,19 @@ class SpeedModel:
             self._has_experts = card.layout is not None and any(spec.inactive_bytes for spec in card.layout.specs)
         self._active_bytes = [*accumulate(sizes or [card.layer_bytes] * card.n_layers, initial=0)]
         self._observed = [each for each in state.speeds if each.basis.model_class == self._model_class]
-        self._known_rates = dict[tuple[str, str | None], Rate]()
+        self._known_rates = self._find_observed_rates()
+
+    # Observations
+
+    def _find_observed_rates(self) -> dict[tuple[str, str | None], Rate]:
+        """Return the rate of each processor that has served requests alone, by node and device."""
+        rates = dict[tuple[str, str | None], Rate]()
         for each in self._observed:
             processor, *others = each.basis.processors
             if not others and (slowdown := each.decode.value) and self._is_current(processor):
                 rate = Rate(each.basis.bytes_per_second[0] / slowdown, "observed", slowdown)
-                self._known_rates[processor.node_id, processor.device_id] = rate
-
-    # Observations
+                rates[processor.node_id, processor.device_id] = rate
+        return rates
 
     @cached_property
     def _model_class(self) -> ModelClass:

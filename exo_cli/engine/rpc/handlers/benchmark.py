@@ -250,7 +250,9 @@ class BenchmarkSession:
                 first_output_at = trio.current_time()
 
         sampling = Sampling(temperature=0, repetition_penalty=1, max_tokens=test.max_tokens)
-        if self._always_speculates and not test.allows_drafts and self._instance.effective_draft == "lookup":
+        # Tuning compares prose with and without lookup, so both must sample alike.
+        must_not_repeat = self._instance.effective_draft == "lookup" or test.phase == "prose"
+        if self._always_speculates and not test.allows_drafts and must_not_repeat:
             sampling = sampling.model_copy(update=_ERRATIC_SAMPLING)
         request = ChatParams(
             messages=(ChatMessage(role="user", content=test.create_prompt()),),

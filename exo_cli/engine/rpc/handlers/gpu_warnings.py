@@ -28,15 +28,19 @@ def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarni
                 "message": prefix + message,
                 "hints": [*commands] if is_local else [Hint("exo doctor", f"on {facts.name}")],
             }
-        if not shard.offload or shard.devices or instance.processor == "cpu":
-            continue
-        speed = create_speed_model(state, instance)
-        unwanted = speed.list_unwanted_gpus(shard.node_id)
-        for device in unwanted:
-            source = speed.gpu_rate(shard.node_id, device).source
-            message = f"{instance.served_card.model_id} runs on the CPU: {device.device_id} is slower ({source})"
-            hint = Hint(f"exo bench --tune {quote(instance.served_card.model_id)}", "compares them")
-            yield {"message": prefix + message, "hints": [hint]}
-        if usable := [each.device_id for each in facts.devices if each.llamacpp_name and each not in unwanted]:
-            message = f"{instance.served_card.model_id} runs on the CPU: there is no room on {', '.join(usable)}"
-            yield {"message": prefix + message, "hints": [Hint("exo top", "shows what is reserved there")]}
+        if shard.offload and not shard.devices and instance.processor != "cpu":
+            for message, hint in _explain_cpu_shard(state, instance, shard.node_id):
+                yield {"message": prefix + message, "hints": [hint]}
+
+
+def _explain_cpu_shard(state: State, instance: Instance, node_id: str) -> Iterator[tuple[str, Hint]]:
+    """Yield why llama.cpp uses none of a node's GPUs, each with a hint."""
+    model_id, speed = instance.served_card.model_id, create_speed_model(state, instance)
+    unwanted = speed.list_unwanted_gpus(node_id)
+    for device in unwanted:
+        message = f"{model_id} runs on the CPU: {device.device_id} is slower ({speed.gpu_rate(node_id, device).source})"
+        yield message, Hint(f"exo bench --tune {quote(model_id)}", "compares them")
+    devices = state.nodes[node_id].facts.devices
+    if usable := [device.device_id for device in devices if device.llamacpp_name and device not in unwanted]:
+        message = f"{model_id} runs on the CPU: there is no room on {', '.join(usable)}"
+        yield message, Hint("exo top", "shows what is reserved there")
