@@ -241,7 +241,8 @@ class InstanceHandlers:
         if (error := no_quorum_error(self._node)) is not None:
             raise error
         command_id = params.get("command_id") or random_id("x")
-        fields = {"command_id": command_id, "by": origin, "precondition": params.get("precondition")}
+        precondition = cast("rpc.Conditional", params).get("precondition")
+        fields = {"command_id": command_id, "by": origin, "precondition": precondition}
         result = await self._node.submit(Submission.model_validate({**fields, "command": command}))
         if result.status == "refused" and result.refusal is not None:
             raise rejection_to_error(result.refusal)
