@@ -135,7 +135,7 @@ def test_model_returns_with_its_disk(new_home, engine, tmp_path):
     assert home.exo("status", "--check").code
     n_records = len(home.events("NodeDownloadProgress"))
     time.sleep(2.5 * FILE_RETRY_SECONDS)
-    assert len(home.events("NodeDownloadProgress")) <= n_records + 1
+    assert len(home.events("NodeDownloadProgress")) <= n_records + 2  # The restarted runner tries once more.
     unmounted.rename(disk)
     home.exo("status", "--wait", "2m", seconds=LOAD_SECONDS).ok()
     assert_answers(home)
