@@ -217,10 +217,10 @@ class ProcessHost:
         log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)
         runner = RunnerSupervisor(process, log, self._shutdown_timeouts, Watchdog(self._stall_timeouts))
         await runner.supervise(assign, on_start, on_report)
-        if isinstance(status := await runner.final_status(), RunnerFailed):
+        if isinstance(final_status := await runner.final_status(), RunnerFailed):
             with closing(log):  # A runner that is killed says nothing itself.
-                log.write(f"runner failed: {status.error_message}".partition("\n")[0].encode() + b"\n")
-        await on_report(StatusReport(status=status))
+                log.write(f"runner failed: {final_status.error_message}".partition("\n")[0].encode() + b"\n")
+        await on_report(StatusReport(status=final_status))
 
     async def _spawn(self, assign: Assign) -> trio.Process:
         # BLAS threads busy-wait, so the assigned count overrides the environment.
