@@ -77,7 +77,8 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
         case "runner" if incident.failure_cause is FailureCause.SIGNAL:
             return Hint("exo status", f"another program on {host} keeps killing the runner, such as earlyoom")
         case "runner" if incident.runner_id in fold.state.runners:
-            return Hint(runner_logs, "restarts have not helped; this shows what the runner did before each failure")
+            outcome = "restarts have not helped" if incident.end is None else "it recovers, but keeps failing"
+            return Hint(runner_logs, f"{outcome}; this shows what the runner did before each failure")
         case _ if incident.kind == "files_damaged":
             return Hint(
                 f"exo models verify {quote(incident.model_id)}", f"check the disk of {host}, and what else writes to it"

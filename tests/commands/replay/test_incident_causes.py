@@ -303,6 +303,22 @@ def test_failure_has_the_remedy_of_its_cause(cause, kind, root_cause, advice):
     )
 
 
+def heal_from(cause):
+    return [report("i-old-1", "Failed", error_message="failed", cause=cause), *STOP, 5, *ready(), 50]
+
+
+def test_healed_failures_with_different_causes_are_separate_incidents():
+    causes = ["signal", "stall", "health_check"]
+    incidents = replay(*SERVING, *(step for cause in causes for step in heal_from(cause)))
+    assert [(each["kind"], each["failure_cause"]) for each in incidents] == [("runner_crashed", c) for c in causes]
+
+
+def test_restarts_that_healed_are_not_called_useless():
+    [incident] = replay(*SERVING, *heal_from("stall") * 3)
+    assert (incident["kind"], incident["status"]) == ("crash_loop", RECOVERED)
+    assert incident["advice"].startswith("it recovers, but keeps failing")
+
+
 def test_replaced_local_file_is_placed_again():
     instance = place().instance
     card = instance.model_card.model_copy(update={"path": "/my models/m.gguf"})

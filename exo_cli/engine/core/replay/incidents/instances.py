@@ -153,7 +153,7 @@ def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> No
     is_down = bool(history.list_open_outages(signal.instance_id))
     kind: IncidentKind = "runner_crashed" if instance.was_ready or signal.is_repeat else "placement_failed"
     kind = "connection_lost" if signal.is_network else kind
-    incident = _find_runner_incident(history, signal.instance_id, kind, now)
+    incident = _find_runner_incident(history, signal, kind, now)
     if signal.is_network and is_down and (incident is None or incident.end or incident.kind != kind):
         return  # a symptom of an open incident
     if incident is None:
@@ -162,7 +162,7 @@ def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> No
         incident.count += 1
     elif signal.is_network or incident.kind != "connection_lost":
         return  # a second rank adds nothing, unless its crash is what broke the connection
-    elif incident.count == 1 and (earlier := _find_runner_incident(history, signal.instance_id, kind, now, incident)):
+    elif incident.count == 1 and (earlier := _find_runner_incident(history, signal, kind, now, incident)):
         earlier.absorb(incident)
         earlier.count += 1
         history.incidents.remove(incident)
@@ -177,18 +177,19 @@ def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> No
 
 
 def _find_runner_incident(
-    history: FaultHistory, instance_id: str, kind: IncidentKind, now: Position, excluded: Incident | None = None
+    history: FaultHistory, signal: Signal, kind: IncidentKind, now: Position, excluded: Incident | None = None
 ) -> Incident | None:
-    """Return the incident that a runner failure continues: an open one, or a recent one of the same kind."""
+    """Return the incident that a runner failure continues: an open one, or a recent one of its kind and cause."""
     for incident in reversed(history.incidents):
         if (
             incident is not excluded
             and incident.kind in RUNNER_KINDS
-            and instance_id in incident.outages[0].instance_ids
+            and signal.instance_id in incident.outages[0].instance_ids
         ):
             end = incident.end
             seconds = STABLE_CONNECTION_SECONDS if kind == "connection_lost" else CORRELATION_SECONDS
-            if end is None or (incident.kind == kind and now.is_within(seconds, end)):
+            is_same_failure = (incident.kind, incident.failure_cause) == (kind, signal.failure_cause)
+            if end is None or (is_same_failure and now.is_within(seconds, end)):
                 return incident
     return None
 
