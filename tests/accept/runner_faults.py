@@ -225,12 +225,12 @@ FAULTS = {
     "file-truncated": Fault(lambda d: damage(d, d.weights, lambda file: os.truncate(file, 1 << 20)), None),
     "file-deleted-and-kill": Fault(damage_weights(Path.unlink), "file_missing", "model.* was not found"),
     "file-truncated-and-kill": Fault(
-        damage_weights(lambda file: os.truncate(file, 1 << 20)), "file_changed", "model.* (differs|has changed)"
+        damage_weights(lambda file: os.truncate(file, 1 << 20)), "file_missing", "model.* is incomplete"
     ),
     "file-replaced-and-kill": Fault(
         damage_weights(lambda file: shutil.copy(MODELS.gguf("135m", "F16"), file)),
-        "file_changed",
-        "model.* (differs|has changed)",
+        "file_(changed|missing)",  # MLX cannot load a GGUF file under the name of its weights.
+        "model.* (differs|has changed|is incomplete)",
     ),
     "file-unreadable-and-kill": Fault(
         damage_weights(lambda file: file.chmod(0)), "file_unreadable", "model.* cannot be read .Permission denied"

@@ -11,7 +11,7 @@ class FailureCause(StrEnum):
     Attributes:
         HOST_MEMORY: The kernel killed it for memory, or an allocation in RAM failed.
         DEVICE_MEMORY: An allocation on a GPU failed.
-        FILE_MISSING: A file of the model is gone, perhaps with its disk.
+        FILE_MISSING: A file of the model is gone, perhaps with its disk, or is too damaged to be placed again.
         FILE_CHANGED: A file of the model was overwritten, truncated or replaced.
         FILE_UNREADABLE: A file of the model exists, but its permissions or its disk keep it from being read.
         DISK_FULL: A write found no space.

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.models.weight_files import FileSelection, LayerRanges
 from exo_cli.engine.store import inventory
@@ -97,6 +98,10 @@ class PinnedModels:
                 return fault
         if path.is_dir() and (names := missing_files(path)) and (fault := check_readable(path / names[0])):
             return fault
+        try:
+            inventory.card_from_path(path)
+        except ExoError:  # Placing it again would fail too, so it has to be restored.
+            return FileFault(FailureCause.FILE_MISSING, path, "is incomplete or damaged")
         return FileFault(FailureCause.FILE_CHANGED, path, "differs from the model that was placed")
 
     def describe(self, card: ModelCard, files: Mapping[str, Path]) -> Manifest | None:

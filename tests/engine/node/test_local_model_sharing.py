@@ -267,6 +267,16 @@ async def test_replacement_fetches_from_replica_once_it_is_reachable(cluster, tm
     assert (await cluster.nodes["c"].resolve("mine")).digest == card.digest
 
 
+async def test_truncated_original_must_be_restored_instead_of_placed_again(cluster, tmp_path):
+    await cluster.place_path(folder := write_files(tmp_path / "mine"))
+    weights = (folder / WEIGHTS_FILE).read_bytes()
+    (folder / WEIGHTS_FILE).write_bytes(weights[:-1])
+    assert await cluster.load("a") is None
+    assert (cluster.reports["a"].cause, cluster.reports["a"].path) == ("file_missing", str(folder))
+    (folder / WEIGHTS_FILE).write_bytes(weights)
+    assert await cluster.load("a") == folder
+
+
 async def test_original_changed_after_placement_fails_only_split_instance(cluster, tmp_path):
     card = await cluster.place_path(folder := write_files(tmp_path / "mine"))
     corrupt(folder / WEIGHTS_FILE)
