@@ -1,5 +1,6 @@
 """Request routing: find, await or place an instance of a model, and choose among its replicas."""
 
+import os
 import shlex
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -69,6 +70,8 @@ class RequestRouter:
     def __init__(self, node: RpcContext) -> None:
         self._node, self._commands = node, InstanceHandlers(node)
         self.conversations = ConversationHistory()
+        self._fallback_key = os.urandom(32)
+        """Without a key, a reader of the log could confirm a guessed prompt from its digest."""
 
     async def route(
         self,
@@ -278,7 +281,7 @@ class RequestRouter:
         ready = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)] or ready
         if len(ready) > 1:
             ready = _prefer_unimpaired(ready, self._node.list_conditions())
-        ready, key = prefer_not_draining(state, ready), node.secret.key if node.secret else b""
+        ready, key = prefer_not_draining(state, ready), node.secret.key if node.secret else self._fallback_key
         instance, routing = node.routing_table.choose(state, ready, request, node.now().at, key)
         return self.route_to(instance, copy_with(routing, {"n_excluded": n_ready - len(ready)}))
 
