@@ -5,7 +5,7 @@ import json
 import sqlite3
 from collections.abc import Iterable, Iterator
 
-from exo_serve.batch.journal import KEY_PREFIX, Extent
+from exo_serve.batch.journal import KEY_DIGITS, KEY_PREFIX, Extent
 from exo_serve.batch.requests import RowRequest, get_capability
 from exo_serve.validation import field_error
 
@@ -33,7 +33,7 @@ class RowIndex:
 
     def add_row(self, line: int, request: RowRequest) -> None:
         """Raises UsageError if the `custom_id` is taken."""
-        digest = hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()[:24]
+        digest = hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()[:KEY_DIGITS]
         custom_id = None if request.custom_id is None else ascii(request.custom_id)
         if earlier := self._database.execute("SELECT line FROM rows WHERE custom_id = ?", [custom_id]).fetchone():
             raise field_error("custom_id", f"{custom_id} is also on line {earlier[0]}")

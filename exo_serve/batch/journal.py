@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from exo_cli.api import ConflictError, Hint, JsonObject, open_atomic, quote
 
-KEY_PREFIX = "row_"
+KEY_PREFIX, KEY_DIGITS = "row_", 24
 _JSONL_START = f'{{"id": "{KEY_PREFIX}'.encode()
 _RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
 _FORMULA = re.compile(r"(?![-+]\d+(\.\d+)?\Z)(\s*[-+=@]|[\t\r])")
@@ -50,7 +50,9 @@ class Journal:
         with self._path.open("rb") as file:
             first = file.readline(1 << 20)
         if self._columns is None:
-            return _JSONL_START.startswith(first[: len(_JSONL_START)])
+            # The first record may be torn. A user's own IDs, such as `row_1`, are no digests.
+            start, digits = first[: len(_JSONL_START)], first[len(_JSONL_START) :][:KEY_DIGITS]
+            return _JSONL_START.startswith(start) and re.fullmatch(rb"[0-9a-f]*", digits) is not None
         return self._header.startswith(first) or first.endswith(_format_csv(_RESULT_COLUMNS))
 
     def close(self) -> None:

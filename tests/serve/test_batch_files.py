@@ -47,7 +47,8 @@ def test_unreadable_file_is_refused(tmp_path, name, text, message):
 
 
 def build_record(number, text):
-    return {"id": f"row_{number}", "input": {"output": text}, "output": text, "finish_reason": "stop", "error": None}
+    key = f"row_{number:024x}"
+    return {"id": key, "input": {"output": text}, "output": text, "finish_reason": "stop", "error": None}
 
 
 def write_journal(path, columns, texts):
@@ -99,7 +100,9 @@ def test_csv_text_is_never_a_formula(tmp_path):
 
 
 @pytest.mark.parametrize("columns", [None, ["prompt"]])
-@pytest.mark.parametrize("content", [b'{"prompt": "a"}', b"prompt\r\na\r\n", b"\nnotes\n", b"\0\0\0\0"])
+@pytest.mark.parametrize(
+    "content", [b'{"prompt": "a"}', b'{"id": "row_1", "prompt": "a"}\n', b"prompt\r\na\r\n", b"\nnotes\n", b"\0\0\0\0"]
+)
 def test_foreign_file_is_refused(tmp_path, columns, content):
     (tmp_path / "out").write_bytes(content)
     with pytest.raises(ConflictError):
