@@ -41,7 +41,8 @@ def run_job(
             index = stack.enter_context(closing(RowIndex()))
             is_csv = out.suffix.lower() == ".csv"
             columns = _check_rows(file, rows, builder, index, is_csv=is_csv)
-            path = Path(os.path.realpath(out)) if out.is_file() else out
+            is_special = out.exists() and not out.is_file()
+            path = out if is_special else Path(os.path.realpath(out))
             stack.enter_context(lock_target(path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB))
             journal = stack.enter_context(closing(Journal(path, columns if is_csv else None)))
             index.add_records(journal.recover(host.console.info))

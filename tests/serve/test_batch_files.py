@@ -1,13 +1,16 @@
 """The input forms and the journal of `exo batch`."""
 
 import csv
+import fcntl
 import resource
 
 import pytest
 
-from exo_cli.api import BadDataError, ConflictError
+from exo_cli.api import BadDataError, ConflictError, lock_target
+from exo_serve.batch.job import run_job
 from exo_serve.batch.journal import Journal
-from exo_serve.batch.rows import read_rows
+from exo_serve.batch.requests import RequestBuilder
+from exo_serve.batch.rows import Row, read_rows
 
 
 def read(tmp_path, name, text, template=None, encoding="utf-8"):
@@ -107,3 +110,10 @@ def test_foreign_file_is_refused(tmp_path, columns, content):
     (tmp_path / "out").write_bytes(content)
     with pytest.raises(ConflictError):
         Journal(tmp_path / "out", columns)
+
+
+def test_link_to_a_new_file_shares_the_lock_of_that_file(tmp_path):
+    (tmp_path / "link").symlink_to("out")
+    rows, builder = [Row(1, {"line": "a"}, "a")], RequestBuilder("m", str, True, None, {}, {})
+    with lock_target(tmp_path / "out", "a", fcntl.LOCK_EX), pytest.raises(ConflictError, match="another exo batch"):
+        run_job(None, "-", rows, builder, tmp_path / "link", None)
