@@ -23,6 +23,10 @@ from exo_cli.api import (
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 HELP_HINT = "exo batch --help"
 InputFormat = Literal["lines", "csv", "jsonl"]
+_CHAT_OPTIONS = (
+    *chat_options.SAMPLING_OPTIONS, "system", "system_file", "logit_bias", "stop", "response_format", "json_schema",
+    "tools", "think", "reasoning_effort",
+)  # fmt: skip
 
 
 @app.command()
@@ -103,6 +107,12 @@ def batch(
     host = Host.of(ctx)
     if [file, template_file, system_file, json_schema, tools].count("-") > 1:
         raise UsageError("only one argument or option can read stdin (-)", HELP_HINT)
+    if str(out) == "-":
+        raise UsageError("--out must be a file, since a job resumes from it", "exo batch FILE --out results.jsonl")
+    if embed:
+        _reject_chat_options(ctx)
+    elif _is_typed(ctx, "dimensions") or _is_typed(ctx, "prompt_name"):
+        raise UsageError("--dimensions and --prompt-name require --embed", HELP_HINT)
     if template_file is not None:
         if template is not None:
             raise UsageError("--template cannot be used with --template-file", HELP_HINT)
@@ -118,6 +128,20 @@ def batch(
     host.interrupt_message = "interrupted; run the same command to continue"
     rows = read_rows(file, input_format, template, host.console.info)
     run_job(host, file, rows, builder, out, ReplicaOptions(start, place, spread))
+
+
+def _is_typed(ctx: typer.Context, name: str) -> bool:
+    """Return whether an option is on the command line, as opposed to a setting or a default."""
+    source = ctx.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
+
+
+def _reject_chat_options(ctx: typer.Context) -> None:
+    """Raise UsageError if the command line has an option that does not apply to embeddings."""
+    for param in ctx.command.params:
+        if param.name in _CHAT_OPTIONS and _is_typed(ctx, param.name):
+            flags = "/".join([*param.opts, *param.secondary_opts])
+            raise UsageError(f"{flags} cannot be used with --embed", HELP_HINT)
 
 
 def _build_chat_defaults(ctx: typer.Context, warn: Callable[[str], None]) -> JsonObject:

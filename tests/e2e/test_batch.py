@@ -102,6 +102,18 @@ def test_bad_rows_and_foreign_files_stop_the_job_before_it_starts(home, take_req
     assert (out.read_text(), take_requests()) == ("my notes", [])
 
 
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (("--embed", "--system", "query:"), "--system cannot be used with --embed"),
+        (("--dimensions", 8), "require --embed"),
+        (("--out", "-"), "--out must be a file"),
+    ],
+)
+def test_option_that_would_be_ignored_is_refused(home, tmp_path, options, message):
+    home.exo("batch", "-", "--out", tmp_path / "out", *options, stdin="a").failed(2, message)
+
+
 def test_job_yields_a_seat_excludes_a_second_copy_and_stops_on_ctrl_c(home, script, tmp_path):
     instance_id = home.place("slow", script("seats 3", "request 3:", "echo", "always:", "block"))
     argv = ("batch", "-", "--out", tmp_path / "out.jsonl", "-m", "slow")
