@@ -17,9 +17,8 @@ from exo_serve.generation import ChoiceDelta, Generation
 
 MAX_REPORTED_ROWS = 10
 MAX_OUTAGE_SECONDS = 300.0
-_DEFAULT_SEATS = 16
-_ROWS_PER_SEAT = 2
-"""One runs and one waits in the runner, so that a free seat is taken in the same step."""
+_ROWS_PER_REPLICA = 32
+"""Twice the most seats that an engine has. The rest wait in the runner, so a free seat is taken in the same step."""
 _MAX_CONCURRENT_ROWS = 192
 """Each has a socket, and macOS allows 256 open files by default."""
 _POLL_SECONDS, _RETRY_SECONDS = 1.0, 1.0
@@ -74,9 +73,8 @@ class Dispatcher:
                     raise
             else:
                 heard_at = time.monotonic()
-                ready = [item for item in instances if item["status"] == "ready"]
-                n_seats = sum(item.get("max_concurrent_requests", _DEFAULT_SEATS) for item in ready)
-                self._window.total_tokens = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_SEAT * n_seats))
+                n_ready = sum(item["status"] == "ready" for item in instances)
+                self._window.total_tokens = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_REPLICA * n_ready))
             self._show_progress()
             await trio.to_thread.run_sync(self._journal.sync)
             await trio.sleep(_POLL_SECONDS)
