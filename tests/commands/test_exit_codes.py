@@ -83,6 +83,7 @@ TESTED_ELSEWHERE = {
     "node restart": "test_node_restart",
     "serve": "test_serve", "bench": "test_bench", "embed": "test_embed", "image": "test_diffusion",
     "launch": "test_launch", "batch": "test_batch",
+    "engine install": "test_engine", "engine rollback": "test_engine", "engine uninstall": "test_engine",
 }  # fmt: skip
 RPC_ERRORS = (
     NotFoundError(f"{HOSTILE_NAME} not found", "exo runners"),

@@ -57,7 +57,7 @@ def remember_model(home, name):
 def test_chat_asks_for_a_model_and_has_no_default(idle_node, terminal, answer, model):
     chat = terminal("chat", "hi")
     chat.wait_for_output(QUESTION)
-    assert "1  big      20.0 GiB, 40k context, ~31 tokens/s estimated, 2 nodes" in chat.output
+    assert "1  big      20.0 GiB, 40k context, ~31 tok/s estimated, 2 nodes" in chat.output
     chat.press("\n", QUESTION)
     chat.press("7\n", QUESTION)
     chat.press(f"{answer}\n", "Hello.")
@@ -105,7 +105,7 @@ def test_fit_recommends_on_a_terminal_and_keeps_its_rows_in_a_pipe(idle_node, te
     idle_node.methods["fit_models"] = reply_with({"items": [{"model": "org/a", "name": "a"}]})
     fit = terminal("models", "fit")
     fit.wait_for_output("exo models fit --all")
-    assert "Chat: big (20.0 GiB, 40k context, ~31 tokens/s estimated, 2 nodes)\r\n  exo chat -m big\r\n" in fit.output
+    assert "Chat: big (20.0 GiB, 40k context, ~31 tok/s estimated, 2 nodes)\r\n  exo chat -m big\r\n" in fit.output
     assert [line.split()[0] for line in exo("models", "fit").out.splitlines()] == ["MODEL", "a"]
     assert json.loads(exo("models", "fit", "-o", "json").out)["kind"] == "ModelFitList"
     assert json.loads(exo("models", "fit", "--recommended", "-o", "json").out)["items"] == [BIG]

@@ -33,7 +33,7 @@ def test_an_option_is_named_in_few_files():
     files = [path for package in ("exo_cli", "exo_serve") for path in (ROOT / package).rglob("*.py")]
     # These choose a value that fits, instead of passing the option on.
     choosers = ("scheduler/placement_advice.py", "placement/reports.py", "protocol/rpc/*.py", "launch/*.py")
-    choosers += ("rpc/recommendations.py",)
+    choosers += ("rpc/recommendations.py", "batch/replicas.py")
     others = [path for path in files if not any(map(path.match, choosers))]
     assert 0 < sum("kv_bits" in path.read_text("utf-8") for path in others) <= 10
 

@@ -6,7 +6,7 @@ from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.models.capabilities import read_pooling_settings
 from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, ImageParams
-from exo_cli.engine.rpc.handlers.benchmark import BenchmarkHandlers
+from exo_cli.engine.rpc.handlers.benchmark import select_instance
 from exo_cli.engine.rpc.handlers.router import RequestRouter
 from exo_cli.engine.rpc.server import discard_event
 from tests.engine.rpc.handlers.test_router import FakeNode, make_chat
@@ -127,4 +127,4 @@ async def test_error_for_a_request_without_a_model(models, params, expected):
 async def test_embedding_model_is_no_default_for_chat_or_bench():
     node = make_node_running(("mlx-embedding", ("embedding",)), ("mlx", None))
     assert (await RequestRouter(node).route(None, make_chat("hi"), discard_event)).instance.instance_id == "j"
-    assert (await BenchmarkHandlers(node, None)._select_instance(None)).instance_id == "j"
+    assert (await select_instance(node, None)).instance_id == "j"
