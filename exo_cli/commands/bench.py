@@ -73,7 +73,7 @@ def _format_speedup(item: rpc.TuningTrial) -> str:
 
 
 def _format_result(item: rpc.TuningTrial) -> str:
-    return item["result"].replace("_", " ") + (", kept" if item["is_chosen"] else "")
+    return str(item["result"]).replace("_", " ") + (", kept" if item["is_chosen"] else "")
 
 
 TRIAL = Kind(

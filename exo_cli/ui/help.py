@@ -11,7 +11,7 @@ COMMAND_GROUPS = {
     "": {
         "Run models": "chat launch batch embed image serve",
         "Manage models": "place delete models apply diff",
-        "Manage the cluster": "node cluster",
+        "Manage the cluster": "node cluster engine",
         "Monitor": "status top runners tasks bench",
         "Troubleshoot": "doctor replay",
         "Script": "wait events state schema",

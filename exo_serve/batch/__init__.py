@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import typer
 
@@ -19,10 +19,9 @@ from exo_cli.api import (
     read_lines,
     rpc,
 )
+from exo_serve.batch.rows import HELP_HINT, InputFormat
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-HELP_HINT = "exo batch --help"
-InputFormat = Literal["lines", "csv", "jsonl"]
 _CHAT_OPTIONS = (
     *chat_options.SAMPLING_OPTIONS, "system", "system_file", "logit_bias", "stop", "response_format", "json_schema",
     "tools", "think", "reasoning_effort",

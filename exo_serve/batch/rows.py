@@ -6,11 +6,12 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, dropwhile, islice
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import Literal, NamedTuple, cast
 
 from exo_cli.api import BadDataError, Hint, JsonObject, UsageError, parse_json_line, quote, read_lines
-from exo_serve.batch import HELP_HINT, InputFormat
 
+HELP_HINT = "exo batch --help"
+InputFormat = Literal["lines", "csv", "jsonl"]
 Line = tuple[int, str]
 _FORMAT_BY_SUFFIX: dict[str, InputFormat] = {
     ".csv": "csv", ".tsv": "csv", ".json": "jsonl", ".jsonl": "jsonl", ".ndjson": "jsonl",
