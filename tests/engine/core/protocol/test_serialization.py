@@ -159,6 +159,9 @@ def build_model_strategy(model: type[BaseModel]) -> st.SearchStrategy[Any]:
         fields["native_bytes"] = st.sampled_from([None, (1, 2)])  # The layer's size, and the rest.
     if model.__name__ in ("ModelLayout", "GgufLayout"):
         fields["pattern"] = st.just((0,))  # It must index the layer types.
+    if model.__name__ == "SpeedBasis":  # There is one rate per processor.
+        fields["processors"] = fields["processors"].map(lambda processors: processors[:1])
+        fields["bytes_per_second"] = st.tuples(st.integers(1, 2**53))
     return st.fixed_dictionaries(fields).map(lambda data: model(**data))
 
 
