@@ -18,6 +18,8 @@ _FORMAT_BY_SUFFIX: dict[str, InputFormat] = {
 }  # fmt: skip
 _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20
+_MAX_CELL_CHARACTERS = 16 << 20
+"""No request holds more. The default of `csv` is shorter than many contexts."""
 # Quotes and colons rule out the braces of a JSON example.
 _PLACEHOLDER = re.compile(r"""\\\{|\{\{([^{}"':\n]+)\}\}|\{([^{}"':\n]+)\}""")
 
@@ -159,6 +161,7 @@ def _split_records(
     file: str, lines: Iterable[Line], first_line: int, delimiter: str
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield the cells of each CSV record with the line on which it starts."""
+    csv.field_size_limit(_MAX_CELL_CHARACTERS)
     reader = csv.reader((f"{text}\n" for _, text in lines), delimiter=delimiter, strict=True)
     number = first_line
     try:

@@ -49,6 +49,10 @@ def test_unreadable_file_is_refused(tmp_path, name, text, message):
         read(tmp_path, name, text)
 
 
+def test_csv_cell_can_hold_a_long_document(tmp_path):
+    assert read(tmp_path, "a.csv", "prompt\n" + "a" * 200_000) == [(2, "a" * 200_000)]
+
+
 def build_record(number, text):
     key = f"row_{number:024x}"
     return {"id": key, "input": {"output": text}, "output": text, "finish_reason": "stop", "error": None}
