@@ -26,7 +26,8 @@ def _list_levels(client: ClientId) -> tuple[ClientId, ClientId]:
     return client[:1], client
 
 
-def _is_background(client: ClientId) -> bool:
+def is_background(client: ClientId) -> bool:
+    """Return whether a client gets only the seats that nobody else wants."""
     return client[:1] == (BACKGROUND_ACCOUNT,)
 
 
@@ -101,7 +102,7 @@ class FairQueue(Generic[T]):
         A background task leaves the last free seat to such a client, who may also use `n_spare` seats beyond the limit.
         """
         client = self._waiting[self._select_next()]
-        if _is_background(client):
+        if is_background(client):
             return n_free > (1 if self._seated else 0)
         return n_free > (0 if client in self._seated.values() else -n_spare)
 
@@ -111,7 +112,7 @@ class FairQueue(Generic[T]):
         def rank(task_id: str) -> tuple[bool, list[tuple[int, int]]]:
             client = self._waiting[task_id]
             levels = zip(_list_levels(client), self._rotation.rank(client), strict=True)
-            return _is_background(client), [(n_seats[level], turn) for level, turn in levels]
+            return is_background(client), [(n_seats[level], turn) for level, turn in levels]
 
         return min(self._waiting, key=rank)
 

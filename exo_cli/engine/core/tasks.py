@@ -110,14 +110,16 @@ class Routing(FrozenModel):
     """Why a task went to its instance, and what that instance has cached since.
 
     Attributes:
-        prefixes: Short digests of the system prompt and of all messages, keyed with any cluster secret.
+        prefixes: Short digests of the system prompt and of all messages, under a secret key.
         predictions: One for each candidate if there were several, the chosen one first.
         n_excluded: The ready replicas that were no candidates, because of their nodes' health or capabilities.
+        is_background: Whether the task gets only the seats that nobody else wants.
     """
 
     prefixes: tuple[str, ...] = omitted_if_unset(())
     predictions: tuple[ReplicaPrediction, ...] = omitted_if_unset(())
     n_excluded: int = omitted_if_unset(0)
+    is_background: bool = omitted_if_unset(False)
 
 
 def _is_none(value: object) -> bool:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.conversations import digest_conversation
 from exo_cli.engine.core.events import Event, RunnerStatusUpdated, TaskCreated, TaskStatusUpdated
-from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, MLX_SEATS
+from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, MLX_SEATS, is_background
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.instance_speed import InstanceRates, predict_rates
@@ -55,6 +55,15 @@ class _Demand(NamedTuple):
     new_prefixes: tuple[str, ...] = ()
 
 
+class _Request(NamedTuple):
+    instance_id: str
+    is_background: bool
+
+
+def _describe_request(instance_id: str, routing: Routing | None) -> _Request:
+    return _Request(instance_id, routing is not None and routing.is_background)
+
+
 class _Prefill(NamedTuple):
     instance_id: str
     ends_at: datetime
@@ -67,7 +76,7 @@ class RoutingTable:
         self._prefixes = OrderedDict[tuple[str, str], None]()
         self._output_tokens = deque[int](maxlen=_RECENT_OUTPUTS)
         self._prefills = dict[str, _Prefill]()
-        self._in_flight = dict[str, str]()
+        self._in_flight = dict[str, _Request]()
 
     def observe(self, event: Event, now: datetime) -> None:
         """Learn from an event of the log."""
@@ -85,7 +94,7 @@ class RoutingTable:
     @contextmanager
     def track_request(self, task_id: str, instance_id: str, routing: Routing | None, now: datetime) -> Iterator[None]:
         """Count one of this node's requests at once, since it reaches the log only after a second."""
-        self._in_flight[task_id] = instance_id
+        self._in_flight[task_id] = _describe_request(instance_id, routing)
         if routing is not None:
             self._record(task_id, instance_id, routing, now)
         try:
@@ -110,24 +119,25 @@ class RoutingTable:
     ) -> tuple[Instance, Routing]:
         """Return the quickest replica and the record of the choice. `key` keeps the digests from being guessed."""
         demand = self._estimate_demand(request, key)
+        routing = Routing(prefixes=demand.new_prefixes, is_background=is_background(request.client_id))
         if len(replicas) == 1:
-            return replicas[0], Routing(prefixes=demand.new_prefixes)
+            return replicas[0], routing
         load, by_id = self._count_requests(state), {replica.instance_id: replica for replica in replicas}
-        predictions = [
-            self._predict(replica, rates, demand, load[replica.instance_id], now)
-            for replica, rates in zip(replicas, _list_rates(state, replicas, now), strict=True)
-        ]
+        predictions = list[ReplicaPrediction]()
+        for replica, rates in zip(replicas, _list_rates(state, replicas, now), strict=True):
+            n_ahead = _count_requests_ahead(load, replica, routing)
+            predictions.append(self._predict(replica, rates, demand, n_ahead, now))
 
         def rank(prediction: ReplicaPrediction) -> tuple[bool, float, int]:
             is_full = prediction.n_requests >= _count_seats(by_id[prediction.instance_id]) + MAX_WAITING_TASKS - 1
             return is_full, prediction.seconds, prediction.n_requests
 
         predictions.sort(key=rank)
-        return by_id[predictions[0].instance_id], Routing(prefixes=demand.new_prefixes, predictions=tuple(predictions))
+        return by_id[predictions[0].instance_id], routing.model_copy(update={"predictions": tuple(predictions)})
 
-    def _count_requests(self, state: State) -> Counter[str]:
+    def _count_requests(self, state: State) -> Counter[_Request]:
         logged = {
-            task_id: task.instance_id
+            task_id: _describe_request(task.instance_id, task.routing)
             for task_id, task in state.tasks.items()
             if isinstance(task, GenerationTask) and task.task_status in ACTIVE_TASK_STATUSES
         }
@@ -188,6 +198,15 @@ def _count_seats(instance: Instance) -> int:
     if offload := instance.shards[0].offload:
         return offload.n_slots
     return MLX_SEATS if instance.engine == "mlx" else 1
+
+
+def _count_requests_ahead(load: Counter[_Request], replica: Instance, routing: Routing) -> int:
+    """Other requests pass the background requests that wait, and those that run leave them a seat."""
+    n_foreground = load[_Request(replica.instance_id, is_background=False)]
+    n_background = load[_Request(replica.instance_id, is_background=True)]
+    if not routing.is_background:
+        n_background = min(n_background, max(0, _count_seats(replica) - 1 - n_foreground))
+    return n_foreground + n_background
 
 
 def _list_rates(state: State, replicas: Sequence[Instance], now: datetime) -> list[InstanceRates]:

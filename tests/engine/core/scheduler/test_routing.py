@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from exo_cli.engine.core.events import RunnerStatusUpdated, TaskCreated
+from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT
 from exo_cli.engine.core.observed_speeds import SpeedSample, add_sample
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.replay.routing_report import explain_routing
@@ -60,6 +61,17 @@ def test_faster_replica_wins_until_it_is_busy_enough():
     assert (cluster.choose(make_chat("hi")), cluster.reason) == ("j", "it is faster")
     start_tasks(cluster.state, "j", 20)
     assert cluster.choose(make_chat("hi")) == "i"
+
+
+def test_waiting_background_requests_delay_only_each_other():
+    cluster = Cluster(i=7, j=1)
+    row = make_chat("row").model_copy(update={"client_id": (BACKGROUND_ACCOUNT, "job")})
+    assert cluster.choose(row) == "j"
+    with ExitStack() as stack:
+        for index in range(40):
+            stack.enter_context(cluster.table.track_request(f"t-{index}", "j", cluster.routing, NOW))
+        later = wall_time(60)
+        assert (cluster.choose(make_chat("hi"), later), cluster.choose(row, later)) == ("j", "i")
 
 
 @pytest.mark.parametrize("slowdown", [0.1, 10])
