@@ -58,7 +58,8 @@ def add_blocking_instances(rejection: Rejection, blockers: Sequence[Instance]) -
     names = [instance.instance_id for instance in blockers]
     description = ", ".join(f"{instance.instance_id} ({instance.served_card.model_id})" for instance in blockers)
     reason = f"{rejection.reason}\nblocked by instances in use: {description}"
-    return replace(rejection, reason=reason, details={**rejection.details, "in_use": names})
+    hint = f"exo delete {' '.join(names)}"
+    return replace(rejection, reason=reason, hint=hint, details={**rejection.details, "in_use": names})
 
 
 def reject_overcommitment(instance: Instance, exceeded: Overcommitment, hint: str) -> Rejection:

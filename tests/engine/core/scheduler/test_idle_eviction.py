@@ -252,6 +252,7 @@ def test_busy_instances_are_not_evicted_and_are_named_in_rejection():
     rejection = plan_evictions(state, busy={"y", "x"})
     assert (rejection.exit_code, rejection.details["in_use"]) == (ExitCode.INFEASIBLE, ["x"])
     assert rejection.reason.splitlines()[-1] == "blocked by instances in use: x (old)"
+    assert rejection.hint == "exo delete x"
     assert state.instances.keys() == {"x", "y", "z"}
 
 
