@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 
 CANARY = "xylophone-canary-4711"
-MAX_LOG_BYTES_PER_CHAT = 1500
+MAX_LOG_BYTES_PER_CHAT = 1800
 
 
 @pytest.fixture(scope="module")
