@@ -17,6 +17,7 @@ ROOT = Path(exo_cli.__file__).parents[1]
 PLACED = reply_with({"revision": 1, "item": {"instance_id": "i", "model": "tiny"}})
 
 
+@pytest.mark.long
 def test_a_new_option_needs_only_its_declaration():
     result = subprocess.run(
         [sys.executable, "-m", "tests.support.added_option"], cwd=ROOT, capture_output=True, text=True, check=False

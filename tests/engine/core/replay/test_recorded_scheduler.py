@@ -234,6 +234,7 @@ def rerun(monkeypatch):
     return run
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("patch_planner", PLANNERS)
 def test_released_recordings_rerun_with_any_planner(patch_planner, monkeypatch):
     patch_planner(monkeypatch)

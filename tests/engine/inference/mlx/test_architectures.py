@@ -60,7 +60,8 @@ def test_tensor_parallelism_is_offered_wherever_mlx_lm_can_shard():
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    ("strategy", "size"), [pytest.param("pipeline", 1, marks=pytest.mark.accept), ("pipeline", 2), ("tensor", 2)]
+    ("strategy", "size"),
+    [*(pytest.param("pipeline", size, marks=pytest.mark.accept) for size in (1, 2)), ("tensor", 2)],
 )
 def test_logits_match_mlx_lm(models, strategy, size):
     assert find_mismatches(models.measure_errors(strategy, size)) == {}

@@ -99,7 +99,8 @@ UNSPLIT_LAYERS = {
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    ("size", "strategy"), [pytest.param(1, "pipeline", marks=pytest.mark.accept), (2, "pipeline"), (2, "tensor")]
+    ("size", "strategy"),
+    [*(pytest.param(size, "pipeline", marks=pytest.mark.accept) for size in (1, 2)), (2, "tensor")],
 )
 def test_logits_match_the_reference(tmp_path, size, strategy):
     runs = [(name, "stored") for name in WRITERS if strategy != "tensor" or name not in UNSPLIT_LAYERS]
