@@ -10,7 +10,7 @@ from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance, Placement, Tuning
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
 from exo_cli.engine.core.runners import RunnerStatus
@@ -203,7 +203,7 @@ class DownloadProgress(FrozenModel):
     missing_disk_bytes: int = omitted_if_unset(0)
     damaged_files: tuple[str, ...] = omitted_if_unset(())
     cause: FailureCause | None = omitted_if_unset(None)
-    path: str | None = omitted_if_unset(None)
+    path: str | None = Field(default=None, exclude_if=is_none)
 
     def has_layers(self, layers: range | None) -> bool:
         """Return whether the node has the files for `layers`, or for the whole model if `layers` is None."""

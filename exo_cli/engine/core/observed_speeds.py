@@ -12,7 +12,7 @@ from pydantic import Field, model_validator
 
 from exo_cli.engine.core.devices import Backend, DeviceId
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 
 MAX_AGE = timedelta(days=14)
 MAX_ENTRIES = 64
@@ -28,7 +28,7 @@ class Processor(FrozenModel):
     node_id: Identifier
     device_id: DeviceId | None = omitted_if_unset(None)
     backend: Backend | None = omitted_if_unset(None)
-    threads: int | None = omitted_if_unset(None)
+    threads: int | None = Field(default=None, exclude_if=is_none)
 
 
 class ModelClass(FrozenModel):
@@ -40,10 +40,10 @@ class ModelClass(FrozenModel):
     """
 
     engine: str
-    bits: int | None = omitted_if_unset(None)
+    bits: int | None = Field(default=None, exclude_if=is_none)
     has_experts: bool = omitted_if_unset(False)
     is_small: bool = omitted_if_unset(False)
-    batch_tokens: int | None = omitted_if_unset(None)
+    batch_tokens: int | None = Field(default=None, exclude_if=is_none)
 
 
 class SpeedBasis(FrozenModel):

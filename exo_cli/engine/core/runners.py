@@ -13,7 +13,7 @@ from pydantic import Field
 from exo_cli.engine.core.devices import MAX_DEVICES, Bytes
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback, FallbackKind
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 
 
 class RunnerIdle(FrozenModel):
@@ -100,7 +100,7 @@ class RunnerFailed(FrozenModel):
     is_network_error: bool | None = Field(default=None, exclude_if=lambda value: value is None)
     is_permanent: bool | None = Field(default=None, exclude_if=lambda value: value is None)
     cause: FailureCause | None = omitted_if_unset(None)
-    path: str | None = omitted_if_unset(None)
+    path: str | None = Field(default=None, exclude_if=is_none)
 
 
 RunnerStatus = Annotated[

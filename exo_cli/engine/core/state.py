@@ -18,7 +18,7 @@ from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard, Tuning
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.observed_speeds import ObservedSpeed
 from exo_cli.engine.core.runners import SERVING, RunnerStatus
@@ -92,7 +92,7 @@ class Failures(FrozenModel):
     terminal: bool = False
     network_count: int | None = None
     cause: FailureCause | None = omitted_if_unset(None)
-    path: str | None = omitted_if_unset(None)
+    path: str | None = Field(default=None, exclude_if=is_none)
     is_held: bool = omitted_if_unset(False)
 
     @property

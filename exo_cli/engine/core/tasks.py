@@ -15,7 +15,7 @@ from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.fair_share import ClientId
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize, InputImage
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.observed_speeds import SpeedSample
@@ -122,10 +122,6 @@ class Routing(FrozenModel):
     is_background: bool = omitted_if_unset(False)
 
 
-def _is_none(value: object) -> bool:
-    return value is None
-
-
 class _GenerationBase(FrozenModel):
     task_id: Identifier
     instance_id: Identifier
@@ -138,7 +134,7 @@ class _GenerationBase(FrozenModel):
     client: str | None = None
     sampling: Sampling | None = None
     error_message: str | None = None
-    migration: Migration | None = Field(default=None, exclude_if=_is_none)
+    migration: Migration | None = Field(default=None, exclude_if=is_none)
     timing: RequestTiming | None = omitted_if_unset(None)
     routing: Routing | None = omitted_if_unset(None)
     is_runner_fault: bool = omitted_if_unset(False)
@@ -334,22 +330,22 @@ class ChatParams(ToolParams):
     top_logprobs: int | None = Field(default=None, ge=0, le=20)
     raw: Literal[True] | None = None
     # Omitted when unset, because 0.1.0 nodes reject unknown fields.
-    reasoning_effort: str | None = Field(default=None, min_length=1, max_length=32, exclude_if=_is_none)
-    reasoning_budget: int | None = Field(default=None, ge=0, exclude_if=_is_none)
-    template_kwargs: dict[str, object] | None = Field(default=None, max_length=64, exclude_if=_is_none)
-    relax_schema: Literal[True] | None = Field(default=None, exclude_if=_is_none)
-    suffix: str | None = Field(default=None, exclude_if=_is_none)
+    reasoning_effort: str | None = Field(default=None, min_length=1, max_length=32, exclude_if=is_none)
+    reasoning_budget: int | None = Field(default=None, ge=0, exclude_if=is_none)
+    template_kwargs: dict[str, object] | None = Field(default=None, max_length=64, exclude_if=is_none)
+    relax_schema: Literal[True] | None = Field(default=None, exclude_if=is_none)
+    suffix: str | None = Field(default=None, exclude_if=is_none)
     prompt_token_ids: tuple[Annotated[int, Field(ge=0, lt=2**31)], ...] | None = Field(
-        default=None, min_length=1, exclude_if=_is_none
+        default=None, min_length=1, exclude_if=is_none
     )
-    prompt_logprobs: int | None = Field(default=None, ge=0, le=20, exclude_if=_is_none)
-    report_prompt: Literal[True] | None = Field(default=None, exclude_if=_is_none)
-    stream_calls: Literal[True] | None = Field(default=None, exclude_if=_is_none)
-    only_offered_tools: Literal[True] | None = Field(default=None, exclude_if=_is_none)
-    count_only: Literal[True] | None = Field(default=None, exclude_if=_is_none)
-    tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=_is_none)
-    benchmark: Literal[True, "speculative"] | None = Field(default=None, exclude_if=_is_none)
-    checkpoint: PartialResponse | None = Field(default=None, exclude_if=_is_none)
+    prompt_logprobs: int | None = Field(default=None, ge=0, le=20, exclude_if=is_none)
+    report_prompt: Literal[True] | None = Field(default=None, exclude_if=is_none)
+    stream_calls: Literal[True] | None = Field(default=None, exclude_if=is_none)
+    only_offered_tools: Literal[True] | None = Field(default=None, exclude_if=is_none)
+    count_only: Literal[True] | None = Field(default=None, exclude_if=is_none)
+    tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=is_none)
+    benchmark: Literal[True, "speculative"] | None = Field(default=None, exclude_if=is_none)
+    checkpoint: PartialResponse | None = Field(default=None, exclude_if=is_none)
     client_id: ClientId = omitted_if_unset(())
 
     @property
@@ -376,9 +372,9 @@ class ImageParams(FrozenModel):
     size: ImageSize = "auto"
     image: ImageData | None = None
     seed: int | None = Field(default=None, ge=0, lt=2**32)
-    steps: int | None = Field(default=None, ge=1, le=200, exclude_if=_is_none)
-    guidance: float | None = Field(default=None, ge=0, le=30, allow_inf_nan=False, exclude_if=_is_none)
-    report_progress: Literal[True] | None = Field(default=None, exclude_if=_is_none)
+    steps: int | None = Field(default=None, ge=1, le=200, exclude_if=is_none)
+    guidance: float | None = Field(default=None, ge=0, le=30, allow_inf_nan=False, exclude_if=is_none)
+    report_progress: Literal[True] | None = Field(default=None, exclude_if=is_none)
     client_id: ClientId = omitted_if_unset(())
     sampling: ClassVar[None] = None  # image requests have no sampling parameters to log
 

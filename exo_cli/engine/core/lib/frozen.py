@@ -21,6 +21,11 @@ def omitted_if_unset(default: _T) -> _T:
     return Field(default=default, exclude_if=not_)
 
 
+def is_none(value: object) -> bool:
+    """The `exclude_if` of an optional field whose zero or empty value must be serialized."""
+    return value is None
+
+
 _V = TypeVar("_V", bound=FrozenModel)
 
 
