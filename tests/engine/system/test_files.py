@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from exo_cli.engine.system.files import _lock_target, atomic_write, clean_up_partial, create_once, exclusive_lock
+from exo_cli.engine.system.files import atomic_write, clean_up_partial, create_once, exclusive_lock, lock_target
 
 
 def test_create_once_runs_once_and_removes_lock(tmp_path):
@@ -27,7 +27,7 @@ def test_lock_stays_exclusive_when_lock_file_is_deleted(tmp_path):
     def contend(_number):
         nonlocal holders, max_holders
         for _ in range(30):
-            with _lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
+            with lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
                 holders += 1
                 max_holders = max(max_holders, holders)
                 (tmp_path / "work").touch()  # lets the others run
@@ -41,7 +41,7 @@ def test_lock_stays_exclusive_when_lock_file_is_deleted(tmp_path):
 
 def test_cleanup_removes_partial_files_unless_locked(tmp_path):
     (temporary := tmp_path / ".m.draft-x").mkdir()
-    with _lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
+    with lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
         clean_up_partial(tmp_path / "m")
         assert temporary.exists()
     (tmp_path / ".m.lock").touch()
