@@ -11,7 +11,7 @@ from typing import Annotated, Self
 from pydantic import Field, model_validator
 
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
 from exo_cli.engine.core.models.capabilities import (
     EMBEDDING_MODELS,
     MAX_EMBEDDING_CONTEXT,
@@ -71,39 +71,33 @@ class ModelCard(FrozenModel):
     path: str | None = None
     commit: Identifier | None = None
     own_code: bool | None = None
-    digest: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$", exclude_if=lambda value: value is None)
-    origin: Identifier | None = Field(default=None, exclude_if=lambda value: value is None)
-    splittable: bool | None = Field(default=None, exclude_if=lambda value: value is None)
+    digest: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$", exclude_if=is_none)
+    origin: Identifier | None = Field(default=None, exclude_if=is_none)
+    splittable: bool | None = Field(default=None, exclude_if=is_none)
     """Whether the MLX engine can split the model. GGUF cards and those of 0.1.0 lack this and `tensor_sizes`."""
-    split_refusal: str | None = Field(default=None, max_length=1000, exclude_if=lambda value: value is None)
+    split_refusal: str | None = Field(default=None, max_length=1000, exclude_if=is_none)
     """Why the split check found that it cannot."""
-    cuts: tuple[int, ...] | None = Field(default=None, max_length=10_000, exclude_if=lambda value: value is None)
+    cuts: tuple[int, ...] | None = Field(default=None, max_length=10_000, exclude_if=is_none)
     """The layers with which a pipeline stage after the first can start, unless any layer can."""
-    tensor_sizes: tuple[int, ...] | None = Field(
-        default=None, max_length=MAX_TENSOR_RANKS, exclude_if=lambda value: value is None
-    )
+    tensor_sizes: tuple[int, ...] | None = Field(default=None, max_length=MAX_TENSOR_RANKS, exclude_if=is_none)
     """The node counts that tensor parallelism can use, if the architecture supports it."""
-    tensor_units: TensorUnits | None = Field(default=None, exclude_if=lambda value: value is None)
+    tensor_units: TensorUnits | None = Field(default=None, exclude_if=is_none)
     """How finely tensor parallelism can divide the layers. Without it, all ranks get equal shares."""
-    layout: ModelLayout | None = Field(default=None, exclude_if=lambda value: value is None)
+    layout: ModelLayout | None = Field(default=None, exclude_if=is_none)
     """Each layer's weights and cache in the MLX engine. Without it, all layers are equal and have full attention."""
-    gguf_layout: GgufLayout | None = Field(default=None, exclude_if=lambda value: value is None)
+    gguf_layout: GgufLayout | None = Field(default=None, exclude_if=is_none)
     """The same for the llamacpp engine. Only a card that is placed on that engine has it."""
-    native_bytes: tuple[Annotated[int, Field(ge=0, lt=1 << 60)], ...] | None = Field(
-        default=None, exclude_if=lambda value: value is None
-    )
+    native_bytes: tuple[Annotated[int, Field(ge=0, lt=1 << 60)], ...] | None = Field(default=None, exclude_if=is_none)
     """The size of a GGUF model's weights on a node with `gguf_kernels`: each layer's, and then all others'."""
-    capabilities: tuple[Capability, ...] | None = Field(
-        default=None, max_length=16, exclude_if=lambda value: value is None
-    )
+    capabilities: tuple[Capability, ...] | None = Field(default=None, max_length=16, exclude_if=is_none)
     """The kinds of request that the model serves. Absent for a plain language model."""
-    loaded_bytes: int | None = Field(default=None, ge=0, lt=1 << 62, exclude_if=lambda value: value is None)
+    loaded_bytes: int | None = Field(default=None, ge=0, lt=1 << 62, exclude_if=is_none)
     """The size after the MLX engine has converted another library's quantization. The embeddings then have 16 bits."""
-    lora: LoraInfo | None = Field(default=None, exclude_if=lambda value: value is None)
+    lora: LoraInfo | None = Field(default=None, exclude_if=is_none)
     """Present if this is a LoRA adapter, whose card has only its size and origin."""
     has_unused_adapter: bool = Field(default=False, exclude_if=lambda value: not value)
     """Whether an adapter lies beside the weights, into which it may or may not have been merged."""
-    projector_bytes: int | None = Field(default=None, ge=0, lt=1 << 60, exclude_if=lambda value: value is None)
+    projector_bytes: int | None = Field(default=None, ge=0, lt=1 << 60, exclude_if=is_none)
     """The size of a GGUF model's image encoder, its `mmproj` file, which `storage_bytes` does not include."""
 
     @model_validator(mode="after")

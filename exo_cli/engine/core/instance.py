@@ -16,7 +16,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import MAX_DEVICES, DeviceReservation, OffloadPlan
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.ids import Identifier, ModelName, NodeId, RunnerId
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
 from exo_cli.engine.core.placement_options import InstanceOptions, ProcessorKind, Transport, option_values, options_of
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES, load_strategy
@@ -55,7 +55,7 @@ class ResolvedOptions(InstanceOptions, OptionsModel, FrozenModel):
     """The options of a command or instance, in which each model's name has become its card."""
 
     draft: Draft | None = None  # type: ignore[assignment]  # narrows a name to what it resolves to
-    adapter: ModelCard | None = Field(default=None, exclude_if=lambda value: value is None)  # type: ignore[assignment]
+    adapter: ModelCard | None = Field(default=None, exclude_if=is_none)  # type: ignore[assignment]
 
 
 def display_value(value: object) -> object:
@@ -179,7 +179,7 @@ class Placement(FrozenModel):
     is_auto: bool = Field(default=False, exclude_if=lambda value: not value)
     original_shards: tuple[Shard, ...] | None = None
     node_names: tuple[str, ...] = omitted_if_unset(())
-    default_context_tokens: int | None = Field(default=None, ge=1, exclude_if=lambda value: value is None)
+    default_context_tokens: int | None = Field(default=None, ge=1, exclude_if=is_none)
     min_context_tokens: int = omitted_if_unset(0)
     failed_plans: tuple[FailedPlan, ...] = omitted_if_unset(())
     is_trial: bool = omitted_if_unset(False)
@@ -196,7 +196,7 @@ class _InstanceFields(FrozenModel):
     shards: tuple[Shard, ...] = Field(min_length=1)
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     replaces: Identifier | None = None
-    placement: Placement | None = Field(default=None, exclude_if=lambda value: value is None)
+    placement: Placement | None = Field(default=None, exclude_if=is_none)
     is_resumed: bool = omitted_if_unset(False)
     defaults_to_tls: bool = omitted_if_unset(False)
 

@@ -97,8 +97,8 @@ class RunnerFailed(FrozenModel):
     phase: str | None = None
     signal: int | None = None
     exit_code: int | None = None
-    is_network_error: bool | None = Field(default=None, exclude_if=lambda value: value is None)
-    is_permanent: bool | None = Field(default=None, exclude_if=lambda value: value is None)
+    is_network_error: bool | None = Field(default=None, exclude_if=is_none)
+    is_permanent: bool | None = Field(default=None, exclude_if=is_none)
     cause: FailureCause | None = omitted_if_unset(None)
     path: str | None = Field(default=None, exclude_if=is_none)
 

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
 
 ToolName = Annotated[str, Field(min_length=1, max_length=256)]
 
@@ -30,8 +30,8 @@ class Tool(FrozenModel):
     name: ToolName
     description: str = ""
     parameters: dict[str, object] = Field(default_factory=dict)
-    strict: Literal[True] | None = Field(default=None, exclude_if=lambda value: value is None)
-    deferred: Literal[True] | None = Field(default=None, exclude_if=lambda value: value is None)
+    strict: Literal[True] | None = Field(default=None, exclude_if=is_none)
+    deferred: Literal[True] | None = Field(default=None, exclude_if=is_none)
 
 
 class ToolParams(FrozenModel):

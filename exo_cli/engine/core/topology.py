@@ -10,7 +10,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.devices import MAX_DEVICES, Device, Host
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none, omitted_if_unset
 
 MAX_ENDPOINTS = 16
 UNKNOWN_BUILD = "unknown"
@@ -121,7 +121,7 @@ class NodeFacts(FrozenModel):
     memory_bytes: int = Field(ge=0)
     memory_available_bytes: int = Field(ge=0)
     model_memory_bytes: int | None = Field(default=None, ge=0)
-    gpu_limit_bytes: int | None = Field(default=None, ge=0, exclude_if=lambda value: value is None)
+    gpu_limit_bytes: int | None = Field(default=None, ge=0, exclude_if=is_none)
     backends: tuple[str, ...] = ()
     cores: int = Field(ge=1)
     bytes_per_second: float | None = Field(default=None, gt=0, allow_inf_nan=False)
@@ -133,23 +133,23 @@ class NodeFacts(FrozenModel):
     trusts_code: bool | None = None
     votes: bool | None = None
     founds_strict: bool | None = None
-    fast_kernels: bool | None = Field(default=None, exclude_if=lambda value: value is None)
+    fast_kernels: bool | None = Field(default=None, exclude_if=is_none)
     gguf_kernels: bool = omitted_if_unset(False)
     widens: bool | None = None
     protocol: int | None = None
-    speed: NodeSpeed | None = Field(default=None, exclude_if=lambda value: value is None)
-    max_memory_bytes: int | None = Field(default=None, ge=0, exclude_if=lambda value: value is None)
-    free_disk_bytes: int | None = Field(default=None, ge=0, exclude_if=lambda value: value is None)
+    speed: NodeSpeed | None = Field(default=None, exclude_if=is_none)
+    max_memory_bytes: int | None = Field(default=None, ge=0, exclude_if=is_none)
+    free_disk_bytes: int | None = Field(default=None, ge=0, exclude_if=is_none)
     is_stopping: bool = omitted_if_unset(False)
     saves_prefixes: bool = omitted_if_unset(False)
-    rdma: RdmaFacts | None = Field(default=None, exclude_if=lambda value: value is None)
+    rdma: RdmaFacts | None = Field(default=None, exclude_if=is_none)
     endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
     host: Host | None = omitted_if_unset(None)
     devices: tuple[Device, ...] = Field(default=(), max_length=MAX_DEVICES, exclude_if=lambda value: not value)
-    build: str | None = Field(default=None, max_length=64, exclude_if=lambda value: value is None)
+    build: str | None = Field(default=None, max_length=64, exclude_if=is_none)
     is_client: bool = omitted_if_unset(False)
     llama_rpc: LlamaRpcFacts | None = omitted_if_unset(None)
-    threads: int | None = Field(default=None, ge=1, exclude_if=lambda value: value is None)
+    threads: int | None = Field(default=None, ge=1, exclude_if=is_none)
 
     @property
     def all_addresses(self) -> tuple[str, ...]:
@@ -173,12 +173,12 @@ class Edge(FrozenModel):
     source: Identifier
     sink: Identifier
     address: str = Field(max_length=256)
-    interface: str | None = Field(default=None, max_length=64, exclude_if=lambda value: value is None)
-    rtt_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False, exclude_if=lambda value: value is None)
-    bytes_per_second: int | None = Field(default=None, ge=1, lt=1 << 60, exclude_if=lambda value: value is None)
+    interface: str | None = Field(default=None, max_length=64, exclude_if=is_none)
+    rtt_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False, exclude_if=is_none)
+    bytes_per_second: int | None = Field(default=None, ge=1, lt=1 << 60, exclude_if=is_none)
     is_broken: bool = Field(default=False, exclude_if=lambda value: not value)
     is_preferred: bool = Field(default=False, exclude_if=lambda value: not value)
-    blocked_port: int | None = Field(default=None, ge=1, le=65535, exclude_if=lambda value: value is None)
+    blocked_port: int | None = Field(default=None, ge=1, le=65535, exclude_if=is_none)
     impairment: Impairment | None = omitted_if_unset(None)
 
     @property

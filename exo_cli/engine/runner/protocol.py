@@ -23,7 +23,7 @@ from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.rdma import DeviceMatrix
@@ -63,8 +63,8 @@ class Connect(FrozenModel):
 
     type: Literal["Connect"] = "Connect"
     ring: tuple[str, ...]
-    rdma_devices: DeviceMatrix | None = Field(default=None, exclude_if=lambda value: value is None)
-    key: str | None = Field(default=None, repr=False, exclude_if=lambda value: value is None)
+    rdma_devices: DeviceMatrix | None = Field(default=None, exclude_if=is_none)
+    key: str | None = Field(default=None, repr=False, exclude_if=is_none)
 
 
 class Load(FrozenModel):
@@ -72,9 +72,9 @@ class Load(FrozenModel):
 
     type: Literal["Load"] = "Load"
     model_path: str
-    draft_path: str | None = Field(default=None, exclude_if=lambda value: value is None)
-    adapter_path: str | None = Field(default=None, exclude_if=lambda value: value is None)
-    projector_path: str | None = Field(default=None, exclude_if=lambda value: value is None)
+    draft_path: str | None = Field(default=None, exclude_if=is_none)
+    adapter_path: str | None = Field(default=None, exclude_if=is_none)
+    projector_path: str | None = Field(default=None, exclude_if=is_none)
 
 
 class Warmup(FrozenModel):
@@ -152,8 +152,8 @@ class StepText(FrozenModel):
     kind: TextKind = "text"
     logprobs: tuple[SampledTokenLogprob, ...] = ()
     call: ToolCall | None = None
-    progress: ImageProgress | PrefillProgress | None = Field(default=None, exclude_if=lambda value: value is None)
-    prompt_usage: Usage | None = Field(default=None, exclude_if=lambda value: value is None)
+    progress: ImageProgress | PrefillProgress | None = Field(default=None, exclude_if=is_none)
+    prompt_usage: Usage | None = Field(default=None, exclude_if=is_none)
     generated: tuple[GeneratedToken, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 
@@ -185,8 +185,8 @@ class Done(FrozenModel):
     digest: str | None = None
     stopped_by: str | None = None
     queue_seconds: float = Field(default=0.0, exclude_if=lambda value: not value)
-    embeddings: Embeddings | None = Field(default=None, exclude_if=lambda value: value is None)
-    prompt_checksums: PromptChecksums | None = Field(default=None, exclude_if=lambda value: value is None)
+    embeddings: Embeddings | None = Field(default=None, exclude_if=is_none)
+    prompt_checksums: PromptChecksums | None = Field(default=None, exclude_if=is_none)
 
 
 class Memory(FrozenModel):

@@ -15,7 +15,7 @@ from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL, Frame
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.health import MAX_CONDITIONS, Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.model_sharing import FetchStatus
 from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration, Routing
@@ -264,10 +264,10 @@ class StartGeneration(FrozenModel):
     instance_id: Identifier
     params: GenerationParams
     client: str | None = Field(default=None, max_length=64)
-    migration: Migration | None = Field(default=None, exclude_if=lambda value: value is None)
+    migration: Migration | None = Field(default=None, exclude_if=is_none)
     load_seconds: float = Field(default=0.0, ge=0, allow_inf_nan=False, exclude_if=lambda value: not value)
-    previous_turn: PreviousTurn | None = Field(default=None, exclude_if=lambda value: value is None)
-    routing: Routing | None = Field(default=None, exclude_if=lambda value: value is None)
+    previous_turn: PreviousTurn | None = Field(default=None, exclude_if=is_none)
+    routing: Routing | None = Field(default=None, exclude_if=is_none)
 
 
 class AdmitTask(FrozenModel):
