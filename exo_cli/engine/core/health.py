@@ -4,7 +4,7 @@ Each node publishes the conditions that it observes in its heartbeats, so they r
 not. The master copies them to the log, where placement and replay find them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum, StrEnum, auto
@@ -15,6 +15,7 @@ from pydantic import Field
 from exo_cli.engine.core.diagnostics import LINK_SEVERED, Diagnostic
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
 MAX_CONDITIONS = 16
@@ -197,6 +198,16 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
 def impact_of(condition: Condition) -> Impact:
     """Return how the scheduler responds to a condition."""
     return CONDITION_TYPES[condition.kind].impact
+
+
+def affects(condition: Condition, instances: Collection[Instance], *, via: str | None = None) -> bool:
+    """Return whether a condition concerns a runner, node or link that `instances`, or a client on `via`, depend on."""
+    if condition.kind in {ConditionKind.RUNNER_STALLED, ConditionKind.RUNNER_MISSING, ConditionKind.RUNNER_UNTRACKED}:
+        return any(condition.subject in instance.runner_ids for instance in instances)
+    node_ids = {via, *(node_id for instance in instances for node_id in instance.node_ids)}
+    if condition.peer_id is not None:
+        return {condition.node_id, condition.peer_id} <= node_ids
+    return condition.node_id in node_ids
 
 
 def diagnose_condition(condition: Condition) -> Diagnostic:

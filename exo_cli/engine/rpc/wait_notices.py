@@ -8,9 +8,9 @@ import trio
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.health import (
     LINK_KINDS,
-    Condition,
     ConditionKind,
     Impact,
+    affects,
     describe_condition,
     diagnose_condition,
     impact_of,
@@ -85,16 +85,6 @@ def format_notice(node: RpcContext, status: str, seconds: float, instances: Coll
     )
     causes = [cause for cause in dict.fromkeys(causes) if cause not in status]
     return "; ".join([f"{status} ({seconds:.0f} s)", *causes[:MAX_CAUSES]])
-
-
-def affects(condition: Condition, instances: Collection[Instance], *, via: str | None = None) -> bool:
-    """Return whether a condition concerns a runner, node or link that `instances`, or a client on `via`, depend on."""
-    if condition.kind in {ConditionKind.RUNNER_STALLED, ConditionKind.RUNNER_MISSING, ConditionKind.RUNNER_UNTRACKED}:
-        return any(condition.subject in instance.runner_ids for instance in instances)
-    node_ids = {via, *(node_id for instance in instances for node_id in instance.node_ids)}
-    if condition.peer_id is not None:
-        return {condition.node_id, condition.peer_id} <= node_ids
-    return condition.node_id in node_ids
 
 
 def host_name(node: RpcContext, node_id: str) -> str:

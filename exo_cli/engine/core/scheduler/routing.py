@@ -16,6 +16,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.conversations import digest_conversation
 from exo_cli.engine.core.events import Event, RunnerStatusUpdated, TaskCreated, TaskStatusUpdated
 from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, MLX_SEATS, is_background
+from exo_cli.engine.core.health import Condition, ConditionKind, Impact, affects, impact_of
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.instance_speed import InstanceRates, predict_rates
@@ -188,6 +189,22 @@ class RoutingTable:
             decode_seconds=_round(decode_seconds),
             is_observed=rates.decode_source == "observed",
         )
+
+
+def prefer_unimpaired(
+    replicas: Sequence[Instance], conditions: Sequence[Condition], request: GenerationParams
+) -> list[Instance]:
+    """Return the replicas without conditions, or else those that are only slow and not stuck, or else all."""
+    if is_background(request.client_id):
+        # Nobody waits for this request, and a throttled replica still adds to the rate of a job.
+        conditions = [condition for condition in conditions if condition.kind != ConditionKind.CPU_THROTTLED]
+
+    def rate_impairment(replica: Instance) -> int:
+        impacts = (impact_of(condition) for condition in conditions if affects(condition, [replica]))
+        return max((1 if impact is Impact.AVOID else 2 for impact in impacts), default=0)
+
+    least = min(map(rate_impairment, replicas))
+    return [replica for replica in replicas if rate_impairment(replica) == least]
 
 
 def _round(seconds: float) -> float:

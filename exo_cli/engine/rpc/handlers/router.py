@@ -20,7 +20,6 @@ from exo_cli.engine.core.errors import (
     UsageError,
 )
 from exo_cli.engine.core.events import PendingReason
-from exo_cli.engine.core.health import Condition, Impact, impact_of
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -34,6 +33,7 @@ from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PRE
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
+from exo_cli.engine.core.scheduler.routing import prefer_unimpaired
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 from exo_cli.engine.core.tasks import (
     ChatParams,
@@ -49,7 +49,7 @@ from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, pl
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
-from exo_cli.engine.rpc.wait_notices import affects, require_enabled
+from exo_cli.engine.rpc.wait_notices import require_enabled
 from exo_cli.engine.store.presets import Preset
 
 MIGRATION_POLL_SECONDS = 0.25
@@ -280,7 +280,7 @@ class RequestRouter:
             ready = [instance for instance in ready if "vision" in instance_capabilities(state, instance)] or ready
         ready = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)] or ready
         if len(ready) > 1:
-            ready = _prefer_unimpaired(ready, self._node.list_conditions())
+            ready = prefer_unimpaired(ready, node.list_conditions(), request)
         ready, key = prefer_not_draining(state, ready), node.secret.key if node.secret else self._fallback_key
         instance, routing = node.routing_table.choose(state, ready, request, node.now().at, key)
         return self.route_to(instance, copy_with(routing, {"n_excluded": n_ready - len(ready)}))
@@ -289,17 +289,6 @@ class RequestRouter:
         """Return the route to an instance. Raises UnavailableError if its rank 0 has no known address."""
         node_id = instance.shards[0].node_id
         return Route(instance, None if node_id == self._node.node_id else peer_address(self._node, node_id), routing)
-
-
-def _prefer_unimpaired(instances: Sequence[Instance], conditions: Sequence[Condition]) -> list[Instance]:
-    """Return the instances without conditions, or else those that are only slow and not stuck, or else all."""
-
-    def rate_impairment(instance: Instance) -> int:
-        impacts = (impact_of(condition) for condition in conditions if affects(condition, [instance]))
-        return max((1 if impact is Impact.AVOID else 2 for impact in impacts), default=0)
-
-    least = min(map(rate_impairment, instances))
-    return [instance for instance in instances if rate_impairment(instance) == least]
 
 
 def _can_serve(

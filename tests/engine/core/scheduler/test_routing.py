@@ -7,12 +7,13 @@ import pytest
 
 from exo_cli.engine.core.events import RunnerStatusUpdated, TaskCreated
 from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT
+from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.observed_speeds import SpeedSample, add_sample
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.replay.routing_report import explain_routing
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler import routing
-from exo_cli.engine.core.scheduler.routing import MAX_SPEED_AGE, RoutingTable
+from exo_cli.engine.core.scheduler.routing import MAX_SPEED_AGE, RoutingTable, prefer_unimpaired
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, EmbeddingParams, ImageParams
 from tests.engine.rpc.handlers.test_router import make_chat, start_tasks
 from tests.support.builders import make_instance, make_state, make_task, wall_time
@@ -72,6 +73,21 @@ def test_waiting_background_requests_delay_only_each_other():
             stack.enter_context(cluster.table.track_request(f"t-{index}", "j", cluster.routing, NOW))
         later = wall_time(60)
         assert (cluster.choose(make_chat("hi"), later), cluster.choose(row, later)) == ("j", "i")
+
+
+@pytest.mark.parametrize(
+    ("kind", "account", "n_usable"),
+    [
+        (ConditionKind.CPU_THROTTLED, "person", 1),
+        (ConditionKind.CPU_THROTTLED, BACKGROUND_ACCOUNT, 2),
+        (ConditionKind.MEMORY_PRESSURE, BACKGROUND_ACCOUNT, 1),
+    ],
+)
+def test_only_a_job_uses_a_throttled_replica(kind, account, n_usable):
+    replicas = [*Cluster().state.instances.values()]
+    request = make_chat("hi").model_copy(update={"client_id": (account, "user")})
+    conditions = [Condition(kind=kind, node_id="b", observer_id="b")]
+    assert prefer_unimpaired(replicas, conditions, request) == replicas[:n_usable]
 
 
 @pytest.mark.parametrize("slowdown", [0.1, 10])
