@@ -30,7 +30,7 @@ def start(home, engine, *options):
 
 
 def tune(home):
-    rows = home.exo("bench", "--tune", *SHORT, "-o", "json", seconds=280).ok().items
+    rows = home.exo("bench", "--tune", "-o", "json", seconds=900).ok().items
     print(
         *((row["options"], row["result"], row["error"], [round(x, 2) for x in row["samples"]]) for row in rows),
         sep="\n",

@@ -1,5 +1,7 @@
 """The RPC handler of `exo bench --tune`: loads one instance with other options in turn, and keeps the fastest."""
 
+from typing import NamedTuple
+
 import trio
 
 from exo_cli.engine.core.desired_state import placement_status
@@ -18,6 +20,7 @@ from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 
 _LOAD_SECONDS, _RESTORE_SECONDS = 1800.0, 20.0
 _PROMPT_TOKENS = 256
+_N_WINS = 2
 
 
 class TuneHandlers:
@@ -48,12 +51,17 @@ class TuneHandlers:
             raise
 
 
+class _Trial(NamedTuple):
+    profile: Profile
+    row: rpc.TuningTrial
+
+
 class _InterruptedError(BadStateError):
     """Something else used or changed the instance, so no further trial would be valid."""
 
 
 class _TuningSession:
-    """A search along one option at a time. A winner must beat the best options twice, on separate loads."""
+    """A search along one option at a time. A winner must beat the best options in two of three separate loads."""
 
     def __init__(
         self,
@@ -91,23 +99,28 @@ class _TuningSession:
             await self._save({key: value for key, value in best if value != getattr(original, key)})
         return [{**row, "instance_id": instance.instance_id} for row in self._rows]
 
-    async def _tune_option(self, key: str, profile: Profile) -> tuple[Profile, rpc.TuningTrial] | None:
+    async def _tune_option(self, key: str, profile: Profile) -> _Trial | None:
         """Try the values of one option against the best options, which have `profile`. Return a confirmed winner."""
         best, leaders = TunableOptions.of(self._best), list[tuple[Profile, TunableOptions]]()
         for value in list_trial_values(self._node.state, self._best, key):
             options = copy_with(best, {key: value})
-            if (trial := await self._try(options, profile)) and trial[0].is_clearly_faster(profile):
-                leaders.append((trial[0], options))
+            if (trial := await self._try(options, profile)) and trial.profile.has_better_median(profile):
+                leaders.append((trial.profile, options))
         if not leaders:
             return None
-        options = min(leaders, key=lambda leader: leader[0].median_seconds)[1]
-        profile, _ = await self._measure(best, "repeated")  # Other load may have slowed its first runs.
-        if not (trial := await self._try(options, profile)) or not trial[0].is_clearly_faster(profile):
-            return None
-        self._best = self._find_instance()
-        return trial
+        leader, options = min(leaders, key=lambda leader: leader[0].median_seconds)
+        wins = [leader.is_clearly_faster(profile)]
+        while wins.count(False) < _N_WINS:
+            rival = await self._measure(best, "repeated")  # Other load may have slowed its earlier runs.
+            if (trial := await self._try(options, rival.profile)) is None:
+                return None
+            wins.append(trial.profile.is_clearly_faster(rival.profile))
+            if wins.count(True) == _N_WINS:
+                self._best = self._find_instance()
+                return trial
+        return None
 
-    async def _try(self, options: TunableOptions, rival: Profile) -> tuple[Profile, rpc.TuningTrial] | None:
+    async def _try(self, options: TunableOptions, rival: Profile) -> _Trial | None:
         """Measure options and judge them against a rival. Return None if they do not fit, load or run."""
         try:
             profile, row = await self._measure(options, "within_noise")
@@ -120,9 +133,9 @@ class _TuningSession:
             row["result"] = "faster"
         elif rival.is_clearly_faster(profile):
             row["result"] = "slower"
-        return profile, row
+        return _Trial(profile, row)
 
-    async def _measure(self, options: TunableOptions, result: str) -> tuple[Profile, rpc.TuningTrial]:
+    async def _measure(self, options: TunableOptions, result: str) -> _Trial:
         async def emit_progress(event: rpc.ProgressEvent) -> None:
             await self._emit({"type": "progress", "text": f"{options.format() or 'defaults'}: {event.get('text')}"})
 
@@ -137,7 +150,7 @@ class _TuningSession:
         row["prefill_tokens_per_second"], row["decode_tokens_per_second"], row["edit_tokens_per_second"] = profile.rates
         row["speedup"] = self._baseline.median_seconds / profile.median_seconds
         row["samples"] = [self._baseline.median_seconds / seconds for seconds in profile.seconds]
-        return profile, row
+        return _Trial(profile, row)
 
     def _require_idle(self, *, is_shared: bool) -> None:
         if is_shared:

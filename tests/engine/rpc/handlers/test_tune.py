@@ -99,6 +99,14 @@ def test_noise_changes_nothing(run_tune, rates):
     assert (TunableOptions.of(find_instance(node)), node.state.tunings) == (TunableOptions(), ())
 
 
+@pytest.mark.parametrize("disturbed", range(3))
+def test_one_disturbed_trial_does_not_hide_a_gain(run_tune, disturbed):
+    node, trials = make_node(), iter([[8, 20, 20] if index == disturbed else 20 for index in range(3)])
+    node.place(DENSE, nodes=["pc"])
+    run_tune(node, lambda each: next(trials, 20) if each.threads == 4 else 10)
+    assert find_instance(node).threads == 4
+
+
 def test_integrated_gpu_is_compared_with_the_cpu(run_tune):
     node = make_node(make_gpu(16, "amd", llamacpp="vulkan", shares_ram=True))
     assert node.place(DENSE)["item"]["reservations"]
