@@ -32,8 +32,9 @@ def _build_parameter(key: str, option: Option) -> inspect.Parameter:
     value_type: Any = str if option.value_type is tuple or option.metavar == "TIME" else option.value_type
     if option.choices:
         value_type = Literal[option.choices]
+    can_be_negated = option.value_type is bool and option.default is not False
     flag = typer.Option(
-        f"{option.flag}/{option.flag_for(False)}" if option.default is True else option.flag,
+        f"{option.flag}/{option.flag_for(False)}" if can_be_negated else option.flag,
         help=option.help,
         metavar=option.metavar,
         min=option.minimum,

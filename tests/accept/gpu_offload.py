@@ -1,6 +1,7 @@
 """Real nodes with two capped lavapipe devices: accuracy, the API, and what is left after each kind of failure."""
 
 import json
+import subprocess
 from pathlib import Path
 
 import openai
@@ -64,6 +65,17 @@ def test_real_dense_model(new_home, record_metric):
     home.clear()
     wait_for_cleanup()
     home.stop()
+
+
+def test_expert_cache_gives_the_same_logprobs(new_home, moe):
+    """LLAMACPP_PREFIX must name a recent build with Vulkan, such as that of `llamacpp-native.sh --vulkan`."""
+    if b"--moe-cache-mib" not in subprocess.run([find_program("llama-server"), "--help"], capture_output=True).stdout:
+        pytest.skip("not run: needs a llama-server with an expert cache")
+    home = start_node(new_home(), (30_000_000, 1_000_000))
+    item = home.exo("place", moe, "--context", 256, "--expert-cache", "-o", "json", seconds=LOAD_SECONDS).ok().item
+    assert "gpu_warnings" not in item
+    assert "--moe-cache-mib" in find_server(home).cmdline()
+    assert measure_logprob_error(home, moe, tuple(b"hi"), 8) < MAX_LOGPROB_ERROR
 
 
 def stream_story(home, on_start=lambda: None):

@@ -96,6 +96,7 @@ class OffloadPlan(FrozenModel):
         prompt_cache_bytes: The RAM that is reserved for the caches of idle conversations, which may borrow more.
         n_checkpoints: How many copies of its sliding-window and recurrent state each slot keeps in RAM.
         cpu_expert_layers: The layers on a GPU whose experts are in RAM instead.
+        expert_cache_bytes: The part of the GPU's reservation that caches those experts.
         mapped_bytes: The experts for which no RAM is reserved. They are paged in from the file.
         has_gpu_head: Whether the shard's last GPU, if any, holds the output head. In a split, only rank 0 has one.
         defaults_to_lookup: Whether prompt lookup is on without `--draft`. Absent before format 6.
@@ -107,6 +108,7 @@ class OffloadPlan(FrozenModel):
     prompt_cache_bytes: Bytes = 0
     n_checkpoints: int = Field(default=0, ge=0, le=256)
     cpu_expert_layers: tuple[int, ...] = Field(default=(), max_length=10_000)
+    expert_cache_bytes: Bytes = omitted_if_unset(0)
     mapped_bytes: Bytes = 0
     has_gpu_head: bool = Field(default=True, exclude_if=bool)
     defaults_to_lookup: bool = omitted_if_unset(False)

@@ -44,6 +44,7 @@ class ModelClass(FrozenModel):
     has_experts: bool = omitted_if_unset(False)
     is_small: bool = omitted_if_unset(False)
     batch_tokens: int | None = Field(default=None, exclude_if=is_none)
+    has_expert_cache: bool = omitted_if_unset(False)
 
 
 class SpeedBasis(FrozenModel):

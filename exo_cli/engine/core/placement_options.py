@@ -151,6 +151,15 @@ class InstanceOptions(EngineOptions):
             since_protocol=6,
         ),
     ]
+    expert_cache: Annotated[
+        bool | None,
+        Option(
+            "--expert-cache",
+            "Keep all experts in RAM, and cache the recently used ones on the card. Needs a GGUF file.",
+            default_help="only if tuning chose it",
+            since_protocol=6,
+        ),
+    ]
 
 
 class PresetOptions(EngineOptions):

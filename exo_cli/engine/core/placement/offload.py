@@ -53,17 +53,12 @@ class MachineBudget(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Offload:
-    """A model's place on a machine.
-
-    `excess_bytes` is what it takes beyond the budget that it was planned for. `gpu_weight_bytes` has the dense weights
-    on GPUs, then the experts there.
-    """
+    """A model's place on a machine. `excess_bytes` is what it takes beyond the budget that it was planned for."""
 
     plan: OffloadPlan
     devices: tuple[DeviceReservation, ...]
     memory_bytes: int
     excess_bytes: int
-    gpu_weight_bytes: tuple[int, int]
 
     def holds_on_gpus(self, n_layers: int) -> bool:
         """Return whether all of a shard's `n_layers` are on GPUs, with their experts."""
@@ -140,6 +135,7 @@ class _Assignment(NamedTuple):
     first_layer: int
     first_expert_layer: int
     devices: tuple[_GpuPart, ...] = ()
+    expert_cache_bytes: int = 0
 
 
 class _Planner:
@@ -196,7 +192,7 @@ class _Planner:
 
     def plan(self) -> Offload:
         devices = self._select_devices()
-        options = [self._reserve(self._assign(devices))]
+        options = [self._reserve(self._use_expert_cache(self._assign(devices)))]
         # Metal would wire the whole span of a mapped file in which it has tensors, including the experts between them.
         can_map = all(device.backend != "metal" for device, _ in devices)
         if options[0].excess_bytes or (options[0].plan.mapped_bytes and not can_map):
@@ -217,6 +213,15 @@ class _Planner:
             ordered = sorted(devices[:count], key=lambda entry: _split_name(entry[0].llamacpp_name or ""))
             options += self._list_assignments(ordered, with_experts=with_experts)
         return max(options, key=self._count_gpu_weights)
+
+    def _use_expert_cache(self, assignment: _Assignment) -> _Assignment:
+        """On request, turn the room of a card's experts into a cache, if it holds some of them but not all."""
+        if not self._command.expert_cache or self._stage is not None or len(assignment.devices) != 1:
+            return assignment
+        _, room_bytes = self._count_gpu_weights(assignment)
+        if not 0 < room_bytes < self._expert_sums[self._end]:
+            return assignment
+        return assignment._replace(first_expert_layer=self._n_layers, expert_cache_bytes=room_bytes)
 
     def _list_assignments(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool) -> Iterator[_Assignment]:
         """Yield the assignments that use all of `devices`: without experts, and with as many as fit."""
@@ -327,6 +332,7 @@ class _Planner:
             prompt_cache_bytes=conversation_bytes,
             n_checkpoints=settings.n_checkpoints,
             cpu_expert_layers=tuple(index for index in split_layers if sums[index + 1] > sums[index]),
+            expert_cache_bytes=assignment.expert_cache_bytes,
             has_gpu_head=self._has_gpu_head,
             defaults_to_lookup=self._defaults_to_lookup(assignment),
         )
@@ -345,5 +351,4 @@ class _Planner:
             tuple(part.to_reservation() for part in assignment.devices),
             total_bytes - mapped_bytes,
             excess_bytes - mapped_bytes,
-            self._count_gpu_weights(assignment),
         )

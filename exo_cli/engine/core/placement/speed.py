@@ -173,6 +173,7 @@ class SpeedModel:
             has_experts=self._has_experts,
             is_small=self._active_bytes[-1] < _SMALL_MODEL_BYTES,
             batch_tokens=self._command.batch_tokens,
+            has_expert_cache=bool(self._command.expert_cache),
         )
 
     def _identify(self, node_id: str, device: Device | None) -> Processor:
@@ -341,6 +342,10 @@ class SpeedModel:
         n_gpu_layers = sum(device.n_layers for device in rank.devices) - rank.offload.has_gpu_head
         gpu_bytes = sums[layers.stop] - sums[layers.stop - n_gpu_layers] + rank.offload.has_gpu_head * self._head_bytes
         gpu_bytes -= sum(self._expert_bytes[layer] for layer in rank.offload.cpu_expert_layers)
+        if rank.offload.expert_cache_bytes and (layout := self._card.gguf_layout):
+            # At worst, all experts are equally likely to be used.
+            cached_fraction = rank.offload.expert_cache_bytes / sum(layer.expert_bytes for layer in layout.layers)
+            gpu_bytes += cached_fraction * sum(self._expert_bytes)
         return _Reads(gpu_bytes, total_bytes - gpu_bytes, n_gpu_layers)
 
     def _list_devices(self, rank: Rank) -> list[Device]:

@@ -108,7 +108,9 @@ def resolve_command(
     if command.kv_bits:
         _check_kv_bits(command)
     if command.mmap_experts:
-        _check_mmap_experts(command)
+        _check_expert_option(command, "--mmap-experts", without={"mmap_experts": False})
+    if command.expert_cache:
+        _check_expert_option(command, "--expert-cache", without={"expert_cache": None})
     _check_llamacpp_options(command)
     return resolve_transport(command, has_secret=has_secret)
 
@@ -135,12 +137,12 @@ def _check_kv_bits(command: PlaceInstance) -> None:
         raise _unsupported(f"--kv-bits: the head size of {card.model_id} is not a multiple of {GROUP_SIZE}", hint)
 
 
-def _check_mmap_experts(command: PlaceInstance) -> None:
-    card, hint = command.model_card, format_place_command(copy_with(command, {"mmap_experts": False}))
+def _check_expert_option(command: PlaceInstance, flag: str, without: dict[str, object]) -> None:
+    card, hint = command.model_card, format_place_command(copy_with(command, without))
     if card.gguf_layout is None:
-        raise _unsupported("--mmap-experts requires a GGUF file on the llamacpp engine", hint)
+        raise _unsupported(f"{flag} requires a GGUF file on the llamacpp engine", hint)
     if not card.gguf_layout.has_experts:
-        raise _unsupported(f"--mmap-experts: {card.model_id} is not a mixture of experts", hint)
+        raise _unsupported(f"{flag}: {card.model_id} is not a mixture of experts", hint)
 
 
 def _unsupported(reason: str, *hints: str) -> InfeasibleError:

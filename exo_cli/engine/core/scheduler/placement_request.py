@@ -188,7 +188,7 @@ def _rate_failure(state: State, outcome: Outcome) -> tuple[bool, bool, bool]:
 
 def _find_implied_engine(command: PlaceInstance) -> str | None:
     """Return the only engine that has one of a command's options, if there is such an option."""
-    if command.mmap_experts or command.batch_tokens or command.processor:
+    if command.mmap_experts or command.expert_cache or command.batch_tokens or command.processor:
         return "llamacpp"
     if command.draft == "mtp":
         return "llamacpp" if command.model_card.source == "gguf" else "mlx"

@@ -19,7 +19,7 @@ from exo_cli.engine.core.scheduler.instances import Decision, find_existing_inst
 from exo_cli.engine.core.scheduler.rescheduler import replace_in_place
 from exo_cli.engine.core.state import State
 
-TUNED_KEYS = ("processor", "threads", "batch_tokens", "draft")
+TUNED_KEYS = ("processor", "threads", "batch_tokens", "expert_cache", "draft")
 """In the order in which they are tried. Each can change which values of the later ones matter."""
 MIN_TUNING_RUNS, _MIN_TUNING_GAIN = 3, 1.1
 _GPU_BATCH_TOKENS = (512, 1024, 2048, 4096)
@@ -66,6 +66,7 @@ def list_trial_values(state: State, instance: Instance, key: str) -> list[object
         "processor": _list_processors,
         "threads": _list_threads,
         "batch_tokens": _list_batches,
+        "expert_cache": _list_expert_caches,
         "draft": _list_drafts,
     }
     return list(values[key](state, instance))
@@ -108,6 +109,17 @@ def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
         min_tokens = offload.batch_tokens if instance.model_card.projector_bytes else 0  # Less would shrink images.
         sizes = (size for size in _GPU_BATCH_TOKENS if min_tokens <= size <= instance.context_tokens // 2)
         yield from (size for size in sizes if size != offload.batch_tokens)
+
+
+def _list_expert_caches(_state: State, instance: Instance) -> Iterator[object]:
+    """The cache takes the place of the experts on a card that holds only some."""
+    shard, *others = instance.shards
+    if others or shard.offload is None or len(shard.devices) != 1:
+        return
+    if shard.offload.expert_cache_bytes:
+        yield None
+    elif not instance.expert_cache and 0 < len(shard.offload.cpu_expert_layers) < len(shard.layers):
+        yield True
 
 
 def _list_drafts(_state: State, instance: Instance) -> Iterator[object]:

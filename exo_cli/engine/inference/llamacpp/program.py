@@ -17,6 +17,7 @@ from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment, describe_exit_code
 from exo_cli.engine.inference.llamacpp.server_log import count_buffer_bytes, load_error
 from exo_cli.engine.inference.llamacpp.settings import (
+    EXPERT_CACHE_OPTION,
     LOOKUP_OPTION,
     RECENT_BUILD_OPTION,
     ServerSettings,
@@ -146,6 +147,8 @@ def _check_options(program: Path, arguments: list[str], options: frozenset[str])
     missing = [argument for argument in arguments if argument.startswith("--") and argument not in options]
     if missing and all(option.startswith("--spec-") for option in missing) and options & VERSION_MARKERS:
         raise _draft_error(program, missing[0])
+    if missing == [EXPERT_CACHE_OPTION]:
+        raise EngineError(f"{program} cannot follow --expert-cache: run exo engine install", "no_backend")
     if missing or not options & VERSION_MARKERS:
         reason = f"{program} is unsupported (it has no {[*missing, min(VERSION_MARKERS)][0]})"
         remedy = f"install llama.cpp b{OLDEST_BUILD} or later, or start the node with --llama-server wheel"

@@ -27,7 +27,7 @@ _NO_GPU = re.compile(r"no usable GPU found")
 _NO_SPECULATION = re.compile(r"speculative decoding not supported|failed to initialize speculative decoding")
 _LINE_PREFIX = re.compile(r"^(?:[\d.]+ )?(?:[EWID] )?(?:srv +)?(?:\w+: )*(?:error loading model: )?(?:/\S+/)?")
 _INFO_LINE = re.compile(r"(?:[\d.]+ )?I ")
-_BUFFER = re.compile(r": +(\S+) +(\w[\w ]*) buffer size = +(\d{1,9}\.\d+) MiB")
+_BUFFER = re.compile(r": +(\S+) +(\w[\w ]* buffer|MoE cache) size = +(\d{1,9}\.\d+) MiB")
 _MAX_CAUSE_CHARACTERS = 300
 _REMEDIES = {"unsupported_model": "; a newer llama.cpp may support it"}
 
@@ -60,7 +60,7 @@ def count_buffer_bytes(lines: Sequence[str], devices: Sequence[str]) -> tuple[in
     totals, compute = dict.fromkeys(devices, 0), dict.fromkeys(devices, 0)
     for match in filter(None, map(_BUFFER.search, lines)):
         device, kind, size_bytes = match[1], match[2], int(float(match[3]) * (1 << 20))
-        if device in totals and kind == "compute":
+        if device in totals and kind == "compute buffer":
             compute[device] = max(compute[device], size_bytes)
         elif device in totals:
             totals[device] += size_bytes

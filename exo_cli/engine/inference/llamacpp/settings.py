@@ -22,7 +22,8 @@ ALL_LAYERS = 99_999
 _GPU_LOGICAL_BATCH_TOKENS = 2048
 _CHECKPOINTS, _MIN_CHECKPOINTS_CONTEXT_TOKENS = 3, 16384
 """Without a plan: checkpoints of sliding-window and recurrent layers per slot, and the context that can hold them."""
-RECENT_BUILD_OPTION = "--moe-cache-mib"
+EXPERT_CACHE_OPTION = "--moe-cache-mib"
+RECENT_BUILD_OPTION = EXPERT_CACHE_OPTION
 """No option announces complete and compact slot files. The builds that are known to have them also have this one."""
 _CACHE_TYPES = {None: "f16", 8: "q8_0", 4: "q4_0"}
 
@@ -234,6 +235,7 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--cache-ram": -(-plan.prompt_cache_bytes >> 20) if keeps_own_cache else 0,
         "--ctx-checkpoints": plan.n_checkpoints if keeps_own_cache else settings.n_server_checkpoints,
         "--override-tensor": settings.tensor_override,
+        EXPERT_CACHE_OPTION: plan.expert_cache_bytes >> 20 or None,
         "--mmproj": settings.projector_path,
         "--pooling": settings.pooling,
         "--log-verbosity": _select_log_level(settings, options),

@@ -73,6 +73,8 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
         params.load_mode = modes.LLAMA_LOAD_MODE_NONE
     if settings.tensor_override:
         params.tensor_buft_overrides = settings.tensor_override
+    if plan.expert_cache_bytes:
+        params.moe_cache_size = plan.expert_cache_bytes
     if settings.projector_path:
         params.mmproj.path, params.mmproj_use_gpu = str(settings.projector_path), settings.gpu_layers != {}
         if settings.first_device:

@@ -31,6 +31,9 @@ def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarni
         if shard.offload and not shard.devices and instance.processor != "cpu":
             for message, hint in _explain_cpu_shard(state, instance, shard.node_id):
                 yield {"message": prefix + message, "hints": [hint]}
+    if instance.expert_cache and not ((offload := instance.shards[0].offload) and offload.expert_cache_bytes):
+        message = "--expert-cache has no effect: it needs one node whose only card holds some experts, but not all"
+        yield {"message": message, "hints": [Hint("exo runners -o wide", "shows where the experts are")]}
 
 
 def _explain_cpu_shard(state: State, instance: Instance, node_id: str) -> Iterator[tuple[str, Hint]]:

@@ -183,10 +183,18 @@ def test_experts_stay_on_disk_only_on_request(machine):
 @pytest.mark.parametrize(
     ("name", "engine", "reason"), [("qwen3-8b", "auto", "not a mixture"), ("qwen3-30b-a3b", "mlx", "llamacpp engine")]
 )
-def test_mmap_experts_is_refused_where_it_would_do_nothing(name, engine, reason):
+@pytest.mark.parametrize("option", ["mmap_experts", "expert_cache"])
+def test_expert_options_are_refused_where_they_would_do_nothing(name, engine, reason, option):
     with pytest.raises(InfeasibleError, match=reason) as raised:
-        resolve_real_model(state_of("12+64"), name, engine=engine, mmap_experts=True)
-    assert "--mmap-experts" not in raised.value.hints[0]
+        resolve_real_model(state_of("12+64"), name, engine=engine, **{option: True})
+    assert "expert" not in raised.value.hints[0]
+
+
+def test_expert_cache_takes_the_room_of_the_experts_on_the_card():
+    options = {"context_tokens": 16384, "batch_tokens": 2048}
+    [plain], [cached] = (place("12+64", "qwen3-30b-a3b", **options, expert_cache=on).shards for on in (None, True))
+    assert (cached.devices, len(cached.offload.cpu_expert_layers)) == (plain.devices, 48)
+    assert cached.memory_bytes - plain.memory_bytes == cached.offload.expert_cache_bytes > 0
 
 
 def test_engine_that_fits_is_taken():

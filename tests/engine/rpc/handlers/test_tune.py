@@ -76,6 +76,17 @@ def test_winners_are_kept_and_become_the_defaults_on_those_nodes(run_tune):
     assert TunableOptions.of(find_instance(node)) == TunableOptions(threads=2, batch_tokens=4096)
 
 
+def test_expert_cache_is_tried_where_it_has_an_effect(run_tune):
+    node = make_node(make_gpu(12, llamacpp="cuda"))
+    node.place(MOE, context_tokens=16384)
+    run_tune(node, lambda each: 20 if each.shards[0].offload.expert_cache_bytes else 10)
+    delete(node)
+    assert node.place(MOE, context_tokens=16384)["item"]["tuning_note"] == "using --expert-cache from exo bench --tune"
+    assert "tuning_note" not in node.place(MOE, context_tokens=16384, expert_cache=False, dry_run=True)["item"]
+    [warning] = make_node(make_gpu(48, llamacpp="cuda")).place(MOE, expert_cache=True)["item"]["gpu_warnings"]
+    assert warning["message"].startswith("--expert-cache has no effect")
+
+
 def test_tuning_again_can_return_to_the_default(run_tune):
     node = make_node()
     node.place(DENSE, nodes=["pc"])
