@@ -21,8 +21,9 @@ from exo_cli.api import (
     normalize_model_name,
 )
 from exo_cli.cmdutil.option_flags import parse_option_flags, with_option_flags
-from exo_cli.config.chat_options import read_system_prompt
-from exo_cli.config.input_files import load_json
+from exo_cli.config.chat_options import Seed, Stop, build_sampling_params, read_system_prompt
+from exo_cli.config.input_files import load_json, read_text
+from exo_cli.config.modelfile import Modelfile, parse_modelfile
 from exo_cli.engine.client.placement import require_option_support
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -59,13 +60,10 @@ def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
 
 _CopyT = TypeVar("_CopyT", bound=rpc.ModelCopy)
 _EXPORT_HINT = "exo models show NAME -o json > card.json"
-_SAMPLING_PARAMS = (
-    "temperature", "top_p", "top_k", "min_p", "repetition_penalty", "repetition_context", "presence_penalty",
-    "frequency_penalty", "max_tokens",
-)  # fmt: skip
 
 PresetNameArgument = Annotated[
-    str | None, typer.Argument(metavar="NAME", help="Preset name.", show_default="the name in --file")
+    str | None,
+    typer.Argument(metavar="NAME", help="Preset name, with an optional :TAG.", show_default="the name in --file"),
 ]
 BaseModelOption = Annotated[
     str | None, typer.Option("--from", metavar="MODEL", help="Base model: a name, directory, GGUF file or preset.")
@@ -97,6 +95,9 @@ PresetFileOption = Annotated[
     str | None,
     typer.Option("--file", "-f", metavar="FILE", help="Preset from exo models show NAME -o json; - reads stdin."),
 ]
+ModelfileOption = Annotated[
+    str | None, typer.Option(metavar="FILE", help="Preset from an Ollama Modelfile; - reads stdin.")
+]
 Replace = Annotated[bool, typer.Option("--replace", help="Overwrite an existing preset with this name.")]
 
 
@@ -121,33 +122,46 @@ def add(
     output: OutputOption = None,
     endpoint: EndpointOption = None,
     max_tokens: MaxTokens = None,
+    seed: Seed = None,
+    stop: Stop = None,
+    modelfile: ModelfileOption = None,
     **flags: Any,
 ) -> None:
     """Create a preset (a model alias with its own settings) and print its name.
 
     exo place, exo chat and exo serve accept the preset on the node where it was added; the model may run elsewhere.
-    Request parameters override the preset, which overrides the model's defaults. Options override --file, and both
-    override a preset named by --from.
+    Request parameters override the preset, which overrides the model's defaults. Options override --file or
+    --modelfile, and both override a preset named by --from.
 
     To copy a preset to another node: exo models show NAME -o json | exo models add -f - --endpoint HOST:PORT
     """
     host = Host.of(ctx)
-    params = {} if file is None else _parse_preset_document(load_json(file, "--file", _EXPORT_HINT))
+    if file is not None and modelfile is not None:
+        raise UsageError("--file cannot be used with --modelfile", "exo models add --help")
+    parsed = Modelfile("") if modelfile is None else load_modelfile(modelfile, host.console.info)
+    params = dict(parsed.params) if file is None else _parse_preset_document(load_json(file, "--file", _EXPORT_HINT))
     overrides = {
         "name": name,
         "from": source and normalize_model_name(source),
         "system": read_system_prompt(ctx),
+        "stop": stop or None,
     } | parse_option_flags(flags)
     params |= {key: value for key, value in overrides.items() if value is not None}
     if logit_bias:
         params["logit_bias"] = [_parse_logit_bias(bias) for bias in logit_bias]
-    if sampling := {key: ctx.params[key] for key in _SAMPLING_PARAMS if ctx.params[key] is not None}:
+    if sampling := build_sampling_params(ctx.params):
         params["sampling"] = {**(params.get("sampling") or {}), **sampling}
     for key, option in (("name", "NAME"), ("from", "--from")):
         if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
-    reply = call_model_rpc(host, rpc.add_preset(**params, replace=replace))
+    with parsed.locate_errors(params):
+        reply = call_model_rpc(host, rpc.add_preset(**params, replace=replace))
     host.show_field(views.MODEL, reply, "model")
+
+
+def load_modelfile(file: str, warn: Callable[[str], None]) -> Modelfile:
+    """Read a Modelfile (`-` for stdin). Raises ExoError."""
+    return parse_modelfile(read_text(file, ""), file, warn, normalize_model_name)
 
 
 def _parse_logit_bias(text: str) -> tuple[int, float]:
@@ -161,9 +175,8 @@ def _parse_preset_document(document: object) -> JsonObject:
     match document:
         case {"item": {"model": str(name), "from": str(source)} as item}:
             fields = cast("Mapping[str, Any]", item)
-            settings = {
-                key: fields.get(key) for key in (*options_of(PresetOptions), "sampling", "logit_bias", "system")
-            }
+            keys = (*options_of(PresetOptions), "sampling", "logit_bias", "system", "stop", "messages")
+            settings = {key: fields.get(key) for key in keys}
             if isinstance(settings["sampling"], dict | None):
                 return {"name": name, "from": source, **settings}
         case _:
@@ -280,14 +293,14 @@ def show(
 ) -> None:
     """Show a model's size, quantization and context length, its download status and its instances."""
     host = Host.of(ctx)
-    host.show_item(views.MODEL, _find_model(host, model, details=True))
+    host.show_item(views.MODEL, find_model(host, model, details=True))
 
 
 @app.command()
 def path(ctx: typer.Context, model: ModelArgument, endpoint: EndpointOption = None) -> None:
     """Print the path of a fully downloaded model."""
     host = Host.of(ctx)
-    item = _find_model(host, model)["item"]
+    item = find_model(host, model)["item"]
     if item.get("state") == "absent":
         raise NotFoundError(f"{item.get('from')} is not downloaded", f"exo models pull {quote(item.get('model'))}")
     if missing := item.get("missing"):
@@ -298,7 +311,7 @@ def path(ctx: typer.Context, model: ModelArgument, endpoint: EndpointOption = No
     host.console.data(sanitize(str(item.get("path"))))
 
 
-def _find_model(host: Host, model: str, *, details: bool = False) -> rpc.ItemResult[rpc.Model]:
+def find_model(host: Host, model: str, *, details: bool = False) -> rpc.ItemResult[rpc.Model]:
     """Return the stored copy of a model that would be loaded, preferring complete ones. Raises NotFoundError."""
     name = normalize_model_name(model)
     reply = call_model_rpc(host, rpc.models(model=name, details=True) if details else rpc.models(model=name))

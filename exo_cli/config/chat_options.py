@@ -188,6 +188,8 @@ SAMPLING_OPTIONS = (
     "frequency_penalty", "max_tokens", "seed",
 )  # fmt: skip
 JSON_OBJECT_SCHEMA = '{"type": "object"}'
+WHOLE_CONTEXT = 1 << 30
+"""A token count larger than any context length."""
 
 
 def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:

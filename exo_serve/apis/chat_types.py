@@ -163,8 +163,13 @@ class SamplingRequest(GenerationRequest):
         biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()] or None
         constraints = chat_params(logit_bias=biases) | build_schema_params(self.response_format)
         chat = chat_params(model=model, stop=normalize_stops(self.stop)) | constraints | extra_params
-        seeds = [None if self.seed is None else (self.seed + choice) % SEED_LIMIT for choice in range(self.n)]
-        return NodeRequest(rpc.chat, [chat | chat_params(sampling=sampling | drop_none(seed=seed)) for seed in seeds])
+        choices = []
+        for index in range(self.n):
+            if self.seed is None:  # The node may have a preset's seed.
+                choices.append(chat | chat_params(sampling=sampling, choice_index=index or None))
+            else:
+                choices.append(chat | chat_params(sampling=sampling | {"seed": (self.seed + index) % SEED_LIMIT}))
+        return NodeRequest(rpc.chat, choices)
 
 
 Schema = dict[str, Any]

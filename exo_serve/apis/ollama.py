@@ -6,7 +6,7 @@ from typing import Any, Literal, Unpack
 
 from pydantic import Field, ValidationInfo, field_validator
 
-from exo_cli.api import ExoError, JsonObject, rpc
+from exo_cli.api import ExoError, JsonObject, chat_options, rpc
 from exo_serve.apis.chat_types import (
     AnyTool,
     Message,
@@ -43,8 +43,6 @@ from exo_serve.validation import (
 API_VERSION = "0.14.0"
 """The Ollama release whose API is emulated. Clients compare it with their minimum version."""
 _NANOSECONDS_PER_SECOND = 1_000_000_000
-_WHOLE_CONTEXT = 1 << 30
-"""A token count larger than any context length."""
 
 
 class Options(RequestModel):
@@ -109,8 +107,8 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
         sampling = build_sampling_params(options.temperature, options.top_p) | drop_none(
             top_k=options.top_k,
             min_p=options.min_p,
-            repetition_penalty=None if repeat_window == 0 else options.repeat_penalty or None,
-            repetition_context=_WHOLE_CONTEXT if repeat_window == -1 else repeat_window or None,
+            repetition_penalty=1.0 if repeat_window == 0 else options.repeat_penalty or None,
+            repetition_context=chat_options.WHOLE_CONTEXT if repeat_window == -1 else repeat_window or None,
             presence_penalty=options.presence_penalty,
             frequency_penalty=options.frequency_penalty,
             seed=options.seed,

@@ -5,9 +5,8 @@ import shlex
 
 import pytest
 
-from exo_cli.commands.ollama.modelfile import translate_modelfile
 from exo_cli.commands.ollama.ps import format_processor
-from exo_cli.engine.core.errors import BadDataError, UsageError
+from exo_cli.engine.core.errors import UsageError
 from tests.support.fake_hub import write_stub_model
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat
 
@@ -44,22 +43,6 @@ def test_ps_without_a_node_lists_nothing_unless_one_was_selected(exo, tmp_path):
 @pytest.mark.parametrize(("gpu_bytes", "text"), [(0, "100% CPU"), (520, "48%/52% CPU/GPU"), (1000, "100% GPU")])
 def test_processor_column(gpu_bytes, text):
     assert format_processor({"reserved_bytes": 1000, "gpu_bytes": gpu_bytes}) == text
-
-
-def test_modelfile_paths_are_relative_to_it_and_omissions_are_reported(tmp_path):
-    (tmp_path / "m.gguf").touch()
-    file, warnings = tmp_path / "Modelfile", []
-    file.write_text('from ./m.gguf\nTEMPLATE """a\nSYSTEM b"""\nPARAMETER num_ctx 4096\nPARAMETER mirostat 1\n')
-    options = translate_modelfile(str(file), ["--context"], warnings.append)
-    assert options == [f"--from={tmp_path}/m.gguf", "--context=4096"]
-    assert [warning.split(": ")[1] for warning in warnings] == [f"{file}:2", f"{file}:5"]
-
-
-@pytest.mark.parametrize("text", ["SYSTEM hi", "FROM a\nRUN ls", 'FROM a\nSYSTEM """hi', "FROM"])
-def test_invalid_modelfile_is_rejected(tmp_path, text):
-    (tmp_path / "Modelfile").write_text(text)
-    with pytest.raises(BadDataError):
-        translate_modelfile(str(tmp_path / "Modelfile"), [], pytest.fail)
 
 
 def test_create_says_how_to_restore_the_preset_that_it_replaces(exo, home, tmp_path):

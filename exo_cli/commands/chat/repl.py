@@ -16,7 +16,6 @@ from exo_cli.commands.chat.images import read_image
 from exo_cli.commands.chat.last_chat import format_recap, load_last_chat, save_last_chat
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
-    OLLAMA_PARAMETERS,
     PROMPT_TOO_LONG,
     is_image_name,
     read_attachments,
@@ -24,6 +23,7 @@ from exo_cli.commands.chat.request import (
 from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response
 from exo_cli.commands.chat.transcript import encode_transcript, load_transcript, save_transcript
 from exo_cli.config.chat_options import JSON_OBJECT_SCHEMA, SAMPLING_OPTIONS
+from exo_cli.config.modelfile import find_parameter, parse_sampling_parameter
 from exo_cli.engine.client import Client
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -336,25 +336,24 @@ def parse_path_argument(argument: str, hint: str) -> Path:
 
 
 def _set_parameter(repl: Repl, argument: str) -> str:
-    from pydantic import ValidationError
-
-    from exo_cli.engine.core.sampling import Sampling
-
-    name, value = _split_word(argument)
-    name, hint = OLLAMA_PARAMETERS.get(name, name.replace("-", "_")), "/set parameter temperature 0.2"
-    if name == "context":
+    (name, text), conversation = _split_word(argument), repl.conversation
+    key, hint = find_parameter(name), "/set parameter temperature 0.2"
+    if key == "context_tokens":
         raise UsageError("the context length is set when a model is placed", "exo place MODEL --context TOKENS")
-    if not value or name not in {*SAMPLING_OPTIONS, "stop"}:
+    if not text or key is None or key not in {*SAMPLING_OPTIONS, "stop"}:
         raise UsageError(f"expected a value for one of {', '.join(SAMPLING_OPTIONS)}, stop", hint)
     try:
-        if name == "stop":
-            repl.conversation.stop = [text for text in shlex.split(value) if text]
-        else:
-            repl.conversation.sampling[name] = getattr(Sampling.model_validate_strings({name: value}), name)
+        if key == "stop":
+            conversation.stop = [word for word in shlex.split(text) if word]
+            return f"stop set to {text}"
+        target, value = parse_sampling_parameter(key, text)
     except ValueError as error:
-        reason = error.errors()[0]["msg"] if isinstance(error, ValidationError) else str(error)
-        raise UsageError(f"{name}: {reason.lower()}", hint) from None
-    return f"{name} set to {value}"
+        raise UsageError(f"{key}: {str(error).lower()}", hint) from None
+    if value is None:
+        conversation.sampling.pop(target, None)
+        return f"{target} reset to its default"
+    conversation.sampling[target] = value
+    return f"{target} set to {text if target == key else value}"
 
 
 def _set_format(repl: Repl, argument: str) -> str:

@@ -11,12 +11,6 @@ from exo_cli.engine.system.files import quote_path
 MAX_PROMPT_BYTES = 4 << 20
 """About a million tokens, more than any model accepts. The node enforces the actual context length."""
 PROMPT_TOO_LONG = f"prompt exceeds the size limit ({format_bytes(MAX_PROMPT_BYTES)})"
-OLLAMA_PARAMETERS = {
-    "num_ctx": "context",
-    "num_predict": "max_tokens",
-    "repeat_penalty": "repetition_penalty",
-    "repeat_last_n": "repetition_context",
-}
 
 
 def read_attachments(host: Host, files: Sequence[str], option: str = "--file") -> list[str]:

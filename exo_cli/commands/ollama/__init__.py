@@ -21,7 +21,6 @@ from exo_cli.api import ConflictError, ExoError, Host, NotFoundError, UsageError
 from exo_cli.commands import ALIASES
 from exo_cli.commands.ollama.arguments import Arguments, split_arguments
 from exo_cli.commands.ollama.ps import list_instances
-from exo_cli.completion.command_table import TABLE
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.files import open_atomic
@@ -107,15 +106,34 @@ _SHOW_OPTIONS = {
     "--modelfile": ["--output=json"],
     "--verbose": [],
 }
+"""The options of `exo models show` that select the same part, for the formats of `--output`."""
 
 
 def _show(call: Call) -> None:
-    [model], own = call.arguments.positional, call.arguments.own
+    [model], own, options = call.arguments.positional, call.arguments.own, call.arguments.options
     if flag := next((flag for flag in own if flag not in _SHOW_OPTIONS), None):
         hint = f'ls "$(exo models path {quote(model)})"'
         raise UsageError(f"{flag}: a model's {flag.removeprefix('--')} is among its files", hint)
-    options = [option for flag in own for option in _SHOW_OPTIONS[flag]]
-    call.run("models", "show", *options, *call.arguments.options, "--", model)
+    parts = [flag for flag in own if flag != "--verbose" and call.arguments.is_on(flag)]
+    if len(parts) > 1:
+        raise UsageError(f"{parts[0]} cannot be used with {parts[1]}", f"exo show {quote(model)} --modelfile")
+    has_format = call.host.output or any(word.startswith(("-o", "--output", "--fields")) for word in options)
+    if parts and not has_format:
+        call.host.console.text(_format_part(call.host, model, parts[0]))
+    else:
+        selection = _SHOW_OPTIONS[parts[0]] if parts else []
+        call.run("models", "show", *selection, *options, "--", model)
+
+
+def _format_part(host: Host, model: str, flag: str) -> str:
+    """Format a part of a preset as `create` or `--system-file` reads it."""
+    from exo_cli.commands.models import find_model
+    from exo_cli.config.modelfile import format_modelfile, format_parameters
+
+    item = find_model(host, model)["item"]
+    if flag == "--system":
+        return f"{system}\n" if (system := item.get("system")) else ""
+    return format_modelfile(item) if flag == "--modelfile" else format_parameters(item)
 
 
 def _find_instances(host: Host, name: str) -> list[str]:
@@ -169,20 +187,18 @@ def _remove(call: Call, name: str) -> None:
 
 
 def _create(call: Call) -> None:
-    from exo_cli.commands.ollama.modelfile import translate_modelfile
+    from exo_cli.commands.models import load_modelfile
 
-    own, flags = call.arguments.own, TABLE["commands"]["models"]["commands"]["add"]["options"]
+    own, name = call.arguments.own, call.arguments.positional[0].removesuffix(":latest")
     file = own.get("--file") or own.get("-f") or "Modelfile"
-    options = translate_modelfile(file, flags, call.host.console.info)
     if bits := own.get("--quantize") or own.get("-q"):
-        source = next(option for option in options if option.startswith("--from=")).removeprefix("--from=")
-        name = quote(call.arguments.positional[0])
-        hint = f"exo models convert {quote(source)} --bits {8 if '8' in bits else 4} --to {name}"
+        source = load_modelfile(file, call.host.console.info).params["from"]
+        target = name.replace(":", "-")  # Only a preset can have a tag.
+        hint = f"exo models convert {quote(source)} --bits {8 if '8' in bits else 4} --to {quote(target)}"
         raise UsageError("a preset cannot quantize its model", hint)
-    [name] = call.arguments.positional
     previous = _find_preset(call.host, name)
     backup = previous and _save_preset_copy(call.host, previous)
-    call.run("models", "add", "--replace", *options, *call.arguments.options, "--", name)
+    call.run("models", "add", "--replace", f"--modelfile={file}", *call.arguments.options, "--", name)
     if backup:
         call.host.console.info(f"replaced the preset {name}")
         endpoint = f" --endpoint {quote(selected.address)}" if (selected := call.host.selected_endpoint) else ""
@@ -250,7 +266,7 @@ _ALIASES = {
     "create": Alias(
         _create,
         "NAME [-f MODELFILE]",
-        "Create or replace a preset from a Modelfile.",
+        "Create or replace a preset from a Modelfile. NAME may have a tag, as in mine:v2.",
         _ONE,
         dict.fromkeys(("--file", "-f", "--quantize", "-q"), True),
     ),

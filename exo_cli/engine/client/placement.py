@@ -67,6 +67,8 @@ def require_option_support(client: Client, params: Mapping[str, object]) -> None
         ):
             hint = "exo node restart"
             raise UsageError(f"{option.flag}: the running node is too old for this option", hint)
+    if (params.get("stop") or params.get("messages")) and get_node_protocol(client) < 6:
+        raise UsageError("the running node is too old for a preset with stop or messages", "exo node restart")
 
 
 def get_node_protocol(client: Client) -> int:

@@ -263,6 +263,7 @@ MAX_SCHEMA_CHARS = 1 << 16
 Bias = tuple[Annotated[int, Field(ge=0)], Annotated[float, Field(ge=-100, le=100)]]
 """A token ID and the bias added to its logit."""
 MAX_STOP_STRINGS, MAX_STOP_CHARS = 256, 1024
+StopString = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARS)]
 
 
 class PartialResponse(FrozenModel):
@@ -321,9 +322,7 @@ class ChatParams(ToolParams):
 
     messages: tuple[ChatMessage, ...] = Field(min_length=1)
     sampling: Sampling = Sampling()
-    stop: tuple[Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARS)], ...] = Field(
-        default=(), max_length=MAX_STOP_STRINGS
-    )
+    stop: tuple[StopString, ...] = Field(default=(), max_length=MAX_STOP_STRINGS)
     think: bool | None = None
     logit_bias: tuple[Bias, ...] = Field(default=(), max_length=1024)
     json_schema: str | None = Field(default=None, max_length=MAX_SCHEMA_CHARS)

@@ -85,6 +85,8 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     if name.startswith("/"):
         paths = [Path(path) for each in desired_instances(node.state) if (path := each.served_card.path)]
         return await trio.to_thread.run_sync(_normalize_path, name, paths)
+    if name.endswith(":latest") and (preset := await find_preset(node, name)):
+        return preset.name
     placed = {instance.served_card.model_id for instance in desired_instances(node.state)}
     if not name or name in placed or name in node.state.instances or resolve_short_name(name) != name:
         return name

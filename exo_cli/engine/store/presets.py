@@ -4,53 +4,77 @@ This module never inspects the model that a preset refers to.
 """
 
 import os
+import re
 import tempfile
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 from pydantic import Field, ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, UsageError, format_validation_error
 from exo_cli.engine.core.hints import quote
-from exo_cli.engine.core.ids import ModelName, validate_model_name
+from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import OptionsModel
 from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement_options import PresetOptions
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.tasks import Bias, ChatMessage, ChatParams
+from exo_cli.engine.core.tasks import MAX_STOP_STRINGS, Bias, ChatMessage, ChatParams, StopString
 from exo_cli.engine.system.paths import ensure_dir
 
 _MAX_FILE_BYTES = 1 << 20
 
 
+class PresetMessage(FrozenModel):
+    """A message with which every conversation starts, such as one half of a few-shot example."""
+
+    role: Literal["system", "user", "assistant"]
+    content: str
+
+
 class Preset(OptionsModel, FrozenModel, PresetOptions):
     """An alias for `model` (any name that `exo place` accepts) with a minimum context length.
 
-    `sampling`, `logit_bias` and `system` are defaults for requests that do not set them. The inherited
-    options apply when the preset is placed.
+    `sampling`, `logit_bias`, `stop` and `system` are defaults for requests that do not set them, and `messages` follow
+    the system prompt. The inherited options apply when the preset is placed.
     """
 
-    name: ModelName
+    name: str
     model: str = Field(min_length=1, max_length=4096)
     sampling: Sampling = Sampling()
     logit_bias: tuple[Bias, ...] | None = Field(default=None, max_length=1024)
     system: str | None = Field(default=None, max_length=100_000)
+    stop: tuple[StopString, ...] | None = Field(default=None, max_length=MAX_STOP_STRINGS)
+    messages: tuple[PresetMessage, ...] | None = None
 
     @property
     def served_model(self) -> str:
         """The name or path under which an instance of this preset serves requests."""
         return self.adapter or self.model
 
-    def apply_defaults(self, chat: ChatParams) -> ChatParams:
-        messages = chat.messages
-        if self.system and not chat.raw and not any(message.role in {"system", "developer"} for message in messages):
-            messages = (ChatMessage(role="system", content=self.system), *messages)
+    def apply_defaults(self, chat: ChatParams, choice_index: int = 0) -> ChatParams:
+        """Fill in what a request leaves unset. Choice k of a request gets `seed + k`, so that the choices differ."""
+        defaults = self.sampling
+        if defaults.seed is not None:
+            defaults = defaults.model_copy(update={"seed": (defaults.seed + choice_index) % 2**32})
         updates = {
-            "messages": messages,
-            "sampling": chat.sampling.with_defaults(self.sampling),
+            "messages": chat.messages if chat.raw else self._insert_messages(chat.messages),
+            "sampling": chat.sampling.with_defaults(defaults),
             "logit_bias": chat.logit_bias or self.logit_bias or (),
+            "stop": chat.stop or self.stop or (),
         }
         return chat.model_copy(update=updates)
+
+    def _insert_messages(self, messages: tuple[ChatMessage, ...]) -> tuple[ChatMessage, ...]:
+        """Insert the preset's messages after the request's system prompt, which replaces the preset's."""
+        own = [ChatMessage(role="system", content=self.system)] if self.system else []
+        own += [ChatMessage(role=message.role, content=message.content) for message in self.messages or ()]
+        is_system = [message.role in {"system", "developer"} for message in messages]
+        if any(is_system):
+            own = [message for message in own if message.role != "system"]
+        start = is_system.index(False) if False in is_system else len(messages)
+        return (*messages[:start], *own, *messages[start:])
 
 
 class PresetStore:
@@ -64,11 +88,12 @@ class PresetStore:
         return cls(models / ".presets")
 
     def get(self, name: str) -> Preset | None:
-        """Load a preset by name, or return None if it does not exist.
+        """Load a preset by name, or return None if it does not exist. The tag `latest` is the same as none.
 
         Raises:
             BadDataError: the preset file is corrupt.
         """
+        name = name.removesuffix(":latest")
         if validate_preset_name(name):
             return None
         file = self._preset_path(name)
@@ -90,19 +115,23 @@ class PresetStore:
         return presets
 
     def names(self) -> list[str]:
-        return sorted(file.stem for file in self._folder.glob("*.json") if not validate_preset_name(file.stem))
+        names = (file.stem.replace("--", ":") for file in self._folder.glob("*.json"))
+        return sorted(name for name in names if not validate_preset_name(name))
 
     def save(self, preset: Preset) -> None:
         """Write a preset, replacing any with the same name.
 
         Raises:
-            UsageError: the name is invalid.
+            UsageError: the name is invalid, or the preset is too large.
         """
         if error := validate_preset_name(preset.name):
             raise UsageError(error, "exo models add --help")
+        content = preset.model_dump_json(exclude_none=True, indent=1).encode()
+        if len(content) > _MAX_FILE_BYTES:
+            raise UsageError(f"the preset is larger than {format_bytes(_MAX_FILE_BYTES)}", "exo models add --help")
         fd, temporary = tempfile.mkstemp(prefix=".", dir=ensure_dir(self._folder))
-        with os.fdopen(fd, "w") as stream:
-            stream.write(preset.model_dump_json(exclude_none=True, indent=1))
+        with os.fdopen(fd, "wb") as stream:
+            stream.write(content)
         Path(temporary).replace(self._preset_path(preset.name))
 
     def remove(self, name: str) -> Path:
@@ -123,14 +152,17 @@ class PresetStore:
             stream.write(f"{placement_id}\n")
 
     def _placements_path(self, name: str) -> Path:
-        return self._folder / f"{name}.placements"
+        return self._preset_path(name).with_suffix(".placements")
 
     def _preset_path(self, name: str) -> Path:
-        return self._folder / f"{name}.json"
+        return self._folder / f"{name.replace(':', '--')}.json"  # exFAT and SMB do not allow a colon.
 
 
 def validate_preset_name(name: str) -> str | None:
-    """Return an error message if `name` is not a valid preset name, else None."""
+    """Return an error message unless `name` has the form `name[:tag]`."""
+    is_tagged = re.fullmatch(r"[^:/@]+:[^:/@]+", name)
+    if is_tagged and not any(map(validate_model_name, name.split(":"))):
+        return None
     if error := validate_model_name(name):
-        return error
+        return error.replace("name or org/name[@revision]", "name or name:tag")
     return f"invalid name {name!a}: must not contain / or @" if {"/", "@"} & set(name) else None

@@ -149,7 +149,7 @@ def test_ollama_format_and_penalties_are_forwarded(node, ollama_client):
     first, second = (request["params"] for request in fake.requests)
     assert first["sampling"].pop("repetition_context") > 1 << 20
     assert first["sampling"] == {"repetition_penalty": 1.1, "presence_penalty": 1}
-    assert second["sampling"] == {}
+    assert second["sampling"] == {"repetition_penalty": 1}, "0 disables a preset's or the model's penalty too"
     assert [json.loads(request["json_schema"]) for request in (first, second)] == [
         {"type": "object"},
         {"type": "integer"},

@@ -124,7 +124,8 @@ class GenerationHandlers:
             params = {**params, "model": model}
         preset = await find_preset(self._node, model)
         if preset and isinstance(request, ChatParams):
-            request = preset.apply_defaults(request)
+            choice_index = cast("rpc.ChatRequest", params).get("choice_index")
+            request = preset.apply_defaults(request, choice_index if isinstance(choice_index, int) else 0)
         check_generation(request)
         request = request.model_copy(update={"client_id": _derive_client_id(params, self._client_salt)})
         return await _Generation(self._node, self._router, request, params, preset, progress).run()

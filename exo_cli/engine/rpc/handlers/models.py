@@ -193,6 +193,8 @@ class LocalModelHandlers:
 
     async def _require_full_name(self, params: rpc.ModelParams) -> str:
         name = normalize_hub_name(params.get("model") or "")
+        if preset := await find_preset(self._node, name):
+            return preset.name
         if not name.startswith("/") and (full_name := await expand_alias(self._node, name)) != name:
             raise NotFoundError(
                 f"no model is named exactly {name!a}",

@@ -3,15 +3,16 @@
 A preset is local to the machine that created it. The cluster sees only the model it resolves to.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
 import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import ConflictError, UsageError, format_validation_error
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.errors import ConflictError, ExoError, UsageError, format_validation_error
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, PresetOptions, option_values
 from exo_cli.engine.core.protocol import rpc
@@ -21,6 +22,7 @@ from exo_cli.engine.rpc.catalog_names import resolve_catalog_name
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.adapters import require_adapter
 from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
+from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 from exo_cli.engine.store.presets import Preset, validate_preset_name
 
 if TYPE_CHECKING:
@@ -41,51 +43,83 @@ class PresetHandlers:
 
         `from` is a model, or a preset whose settings are inherited. `replace` allows overwriting an existing preset.
         """
-        name, source, store = params.get("name") or "", params.get("from") or "", self._node.store
-        if name_error := validate_preset_name(name):
-            raise UsageError(name_error, _HELP)
-        source = await resolve_model_source(self._node, source)
-        existing, parent = await find_preset(self._node, name), await find_preset(self._node, source)
-        if existing is None:
-            await trio.to_thread.run_sync(store.check_name_available, name)
-        elif not params.get("replace"):
-            raise ConflictError(
-                f"preset {name} already exists (for {existing.model})",
-                f"exo models add {quote(name)} --from {quote(params.get('from'))} --replace",
-            )
+        name, store = (params.get("name") or "").removesuffix(":latest"), self._node.store
+        await self._check_name(name, params)
         settings = _preset_settings(params)
-        if "adapter" not in settings and settings.get("draft") != "mtp":  # These need the MLX conversion.
-            source, _ = await resolve_catalog_name(self._node, source)
-        card = await store.resolve(source)
+        with _blame_field("from"):
+            source = await resolve_model_source(self._node, params.get("from") or "")
+            parent = await find_preset(self._node, source)
+            if "adapter" not in settings and settings.get("draft") != "mtp":  # These need the MLX conversion.
+                source, _ = await resolve_catalog_name(self._node, source)
+            card = await store.resolve(source)
         # Store the name the cluster uses, so that the preset means the same model on another machine.
         model = parent.model if parent else source if source == card.model_id else card.path or card.model_id
         try:
             requested = Preset.model_validate({"name": name, "model": model, **settings})
         except ValidationError as error:
-            raise UsageError(format_validation_error(error), _HELP) from None
-        preset = _merge_with_parent(requested, parent) if parent else requested
-        if (context := preset.context_tokens or 1) > card.context_length:
-            raise UsageError(f"--context: {model} supports at most {card.context_length} tokens, got {context}", _HELP)
-        if card.source != "gguf" and not card.lora:  # These get their layout at placement.
-            check_kv_quantization(card, preset, _HELP)
-        if preset.draft is not None and preset.draft not in DRAFT_KEYWORDS:
-            await store.resolve(preset.draft)  # Compatibility depends on the engine, so placement checks it.
-        if preset.adapter is not None:
-            adapter = require_adapter(await store.resolve(preset.adapter))
-            preset = preset.model_copy(update={"adapter": adapter.path or adapter.model_id})
+            field = error.errors()[0]["loc"][0]
+            raise UsageError(format_validation_error(error), _HELP, details={"field": field}) from None
+        preset = await self._check_options(_merge_with_parent(requested, parent) if parent else requested, card)
         await trio.to_thread.run_sync(store.presets.save, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}
 
+    async def _check_name(self, name: str, params: rpc.PresetParams) -> None:
+        if name_error := validate_preset_name(name):
+            raise UsageError(name_error, _HELP)
+        if existing := await find_preset(self._node, name):
+            if not params.get("replace"):
+                raise ConflictError(
+                    f"preset {name} already exists (for {existing.model})",
+                    f"exo models add {quote(name)} --from {quote(params.get('from'))} --replace",
+                )
+        elif ":" not in name:
+            await trio.to_thread.run_sync(self._node.store.check_name_available, name)
+        elif catalog_name := resolve_tagged_name(name):
+            hint = Hint.advice(f"choose another tag, such as {name}-custom")
+            raise UsageError(f"{name} is a name of the catalog's {catalog_name}", hint)
+
+    async def _check_options(self, preset: Preset, card: ModelCard) -> Preset:
+        """Check the placement options against the model, and return the preset with its adapter's full name."""
+        store = self._node.store
+        if (context := preset.context_tokens or 1) > card.context_length:
+            message = f"--context: {preset.model} supports at most {card.context_length} tokens, got {context}"
+            raise UsageError(message, _HELP, details={"field": "context_tokens"})
+        if card.source != "gguf" and not card.lora:  # These get their layout at placement.
+            with _blame_field("kv_bits"):
+                check_kv_quantization(card, preset, _HELP)
+        if preset.draft is not None and preset.draft not in DRAFT_KEYWORDS:
+            with _blame_field("draft"):
+                await store.resolve(preset.draft)  # Compatibility depends on the engine, so placement checks it.
+        if preset.adapter is None:
+            return preset
+        with _blame_field("adapter"):
+            adapter = require_adapter(await store.resolve(preset.adapter))
+        return preset.model_copy(update={"adapter": adapter.path or adapter.model_id})
+
+
+@contextmanager
+def _blame_field(field: str) -> Iterator[None]:
+    """Name the parameter that caused an error, so that a client can point to its line in a file."""
+    try:
+        yield
+    except ExoError as error:
+        error.details = {**error.details, "field": field}
+        raise
+
 
 def _preset_settings(params: Mapping[str, object]) -> JsonObject:
-    return {key: params[key] for key in _SETTINGS if params.get(key) is not None}
+    settings = {key: params[key] for key in _SETTINGS if params.get(key) is not None}
+    if isinstance(system := settings.get("system"), str):
+        settings["system"] = system.strip()  # As --system-file does, which can then read it back unchanged.
+    return settings
 
 
 def _merge_with_parent(preset: Preset, parent: Preset) -> Preset:
     """Fill a preset's unset fields from its parent."""
     settings = parent.model_dump(exclude_none=True) | preset.model_dump(exclude_none=True)
-    return Preset.model_validate(settings | {"sampling": preset.sampling.with_defaults(parent.sampling)})
+    sampling = parent.sampling.model_dump() | preset.sampling.model_dump(exclude_unset=True)
+    return Preset.model_validate(settings | {"sampling": sampling})
 
 
 async def preset_items(node: ModelHost, name: str | None) -> list[rpc.Model]:
@@ -124,6 +158,7 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
         "sampling": preset.sampling.model_dump(exclude_none=True) or None,
         "logit_bias": preset.logit_bias,
         "system": preset.system,
+        **cast("rpc.Empty", preset.model_dump(mode="json", include={"stop", "messages"}, exclude_none=True)),
     }
 
 

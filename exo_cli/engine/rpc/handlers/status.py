@@ -177,7 +177,10 @@ class StatusHandlers:
             if instance.instance_id in state.instances:
                 item.update(cast("rpc.Instance", describe_residency(state, instance)))
         if target:
-            response["matches"] = [each.instance_id for each in desired_instances(state) if serves_model(each, target)]
+            preset = next((preset for preset in presets if preset.name == target), None)
+            requirements = (preset.served_model, preset.context_tokens) if preset else (target, None)
+            matches = [each for each in desired_instances(state) if serves_model(each, *requirements)]
+            response["matches"] = [each.instance_id for each in matches]
         return response
 
     async def explain(self, params: rpc.WhyParams, _emit: object) -> rpc.ListResult[rpc.Reason]:

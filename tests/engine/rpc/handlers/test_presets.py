@@ -175,3 +175,20 @@ async def test_placement_plan_uses_preset_context_and_base_model(node):
 def test_instance_matches_its_model_path():
     instance = make_instance("i", card=make_card("mine", source="folder", path="/a/mine"))
     assert [serves_model(instance, name) for name in (None, "mine", "/a/mine", "/b/mine")] == [True, True, True, False]
+
+
+def test_preset_supplies_stop_seed_and_example_messages():
+    examples = [{"role": "user", "content": "question"}, {"role": "assistant", "content": "answer"}]
+    preset = Preset(name="a", model="b", system="own", stop=["."], messages=examples, sampling=Sampling(seed=7))
+    chat = preset.apply_defaults(make_chat("user"), choice_index=2)
+    assert [message.content for message in chat.messages] == ["own", "question", "answer", "user"]
+    assert (chat.stop, chat.sampling.seed) == ((".",), 9)
+    chat = preset.apply_defaults(make_chat("system", "user", seed=1).model_copy(update={"stop": ("!",)}))
+    assert [message.content for message in chat.messages] == ["system", "question", "answer", "user"]
+    assert (chat.stop, chat.sampling.seed) == (("!",), 1)
+    assert len(preset.apply_defaults(make_chat("user").model_copy(update={"raw": True})).messages) == 1
+
+
+async def test_any_spelling_of_a_tagged_preset_matches_the_instances_with_its_context(node):
+    await add_preset(node, **PRESET_PARAMS | {"name": "brief:v2"})
+    assert (await StatusHandlers(node).instances({"model": "Brief:V2"}, None))["matches"] == ["large"]

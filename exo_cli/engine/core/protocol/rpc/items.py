@@ -547,6 +547,8 @@ class Model(ModelCopy, BaseModelName, total=False):
     sampling: JsonObject | None
     logit_bias: Sequence[tuple[int, float]] | None
     system: str | None
+    stop: list[str]
+    messages: list[JsonObject]
     verified: list[str]
     damaged: list[str]
     unknown: list[str]

@@ -326,12 +326,17 @@ class NewModelParams(TypedDict, total=False):
 
 
 class PresetParams(items.BaseModelName, total=False):
-    """A preset of the model or preset `from`. The placement options of a preset are accepted too."""
+    """A preset of the model or preset `from`. The placement options of a preset are accepted too.
+
+    A null in `sampling` unsets an inherited value. An error that one parameter caused names it in `details.field`.
+    """
 
     name: str
     sampling: Any
     logit_bias: Any
     system: Any
+    stop: Any
+    messages: Any
     replace: bool
 
 
@@ -386,9 +391,13 @@ class RoutingParams(Timeouts, total=False):
 
 
 class ChatRequest(RoutingParams, total=False):
-    """The keys of `ChatParams`, which documents and validates them. `truncate` drops old turns that do not fit."""
+    """The keys of `ChatParams`, which documents and validates them. `truncate` drops old turns that do not fit.
+
+    `choice_index` numbers the choices of one HTTP request, and is added to a preset's seed.
+    """
 
     truncate: bool
+    choice_index: int | None
     messages: Any
     sampling: Any
     stop: Any

@@ -1,0 +1,308 @@
+"""Read and write Ollama's Modelfile, as the parameters of the `add_preset` RPC.
+
+The format has no escapes. Text that its quotes cannot hold is written as `json:"..."`, which only exo reads.
+"""
+
+import json
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import chdir, contextmanager
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+from exo_cli.config.chat_options import SAMPLING_OPTIONS, WHOLE_CONTEXT
+from exo_cli.engine.core.errors import BadDataError, ExoError
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS
+from exo_cli.engine.system.files import editor_command, quote_path
+
+_OLLAMA_NAMES = {
+    "context_tokens": "num_ctx",
+    "max_tokens": "num_predict",
+    "repetition_penalty": "repeat_penalty",
+    "repetition_context": "repeat_last_n",
+}
+_PARAMETERS = ("context_tokens", *SAMPLING_OPTIONS, "stop", "logit_bias", "kv_bits", "draft")
+_KEYS = {key: key for key in _PARAMETERS} | {name: key for key, name in _OLLAMA_NAMES.items()}
+_KEYS["context"] = "context_tokens"
+_REPEATABLE = ("stop", "logit_bias", "messages")
+_ROLES = ("system", "user", "assistant")
+_IGNORED_INSTRUCTIONS = ("TEMPLATE", "LICENSE", "REQUIRES", "RENDERER", "PARSER")
+_INSTRUCTIONS = ("FROM", "ADAPTER", "DRAFT", "SYSTEM", "PARAMETER", "MESSAGE", *_IGNORED_INSTRUCTIONS)
+
+_HEAD = re.compile(r"(?i:(PARAMETER|MESSAGE))[^\S\n]+(\S+)[^\S\n]*|(\S+)[^\S\n]*")
+_BLANKS_AND_COMMENTS = re.compile(r"(?:\s|#.*)*+")
+_TRIPLE_QUOTED = re.compile(r'"""((?s:.*?))"""[^\S\n]*+(?:#.*)?$', re.MULTILINE)
+# A forgotten closing quote must not swallow the instructions that follow it.
+_QUOTED = re.compile(rf'"((?:.|\n(?!(?:{"|".join(_INSTRUCTIONS)}) ))*?)"[^\S\n]*+$', re.MULTILINE)
+_REST_OF_LINE = re.compile(r".*")
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+_JSON_PREFIX = 'json:"'
+
+
+# Parameters
+
+
+def find_parameter(name: str) -> str | None:
+    """Return exo's key for a parameter under Ollama's name or its own, or None if a preset cannot hold it."""
+    return _KEYS.get(name.lower().replace("-", "_"))
+
+
+def parse_sampling_parameter(key: str, text: str) -> tuple[str, float | None]:
+    """Return the field of `Sampling` that a parameter sets, and its value. None unsets the field.
+
+    Ollama's special values are translated, some to another field. Raises ValueError.
+    """
+    from pydantic import ValidationError
+
+    from exo_cli.engine.core.sampling import Sampling
+
+    value = _parse_number(text)
+    match key, value:
+        case "max_tokens", 0 | -1 | -2:
+            return key, None
+        case "seed", int(seed):
+            return key, None if seed == -1 else seed % 2**32
+        case "top_k", -1:
+            return key, 0
+        case "top_p", 0:
+            return "temperature", 0.0
+        case "repetition_context", -1:
+            return key, WHOLE_CONTEXT
+        case "repetition_context" | "repetition_penalty", 0:
+            return "repetition_penalty", 1.0
+        case _:
+            pass
+    try:
+        return key, getattr(Sampling.model_validate({key: value}), key)
+    except ValidationError as error:
+        reason = error.errors()[0]["msg"].removeprefix("Input ").partition(",")[0]
+        raise ValueError(f"{reason}, got {text:.30}") from None
+
+
+def _parse_number(text: str) -> float:
+    if re.fullmatch(r"[+-]?[0-9]{1,100}", text):
+        return int(text)
+    if re.fullmatch(r"[+-]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?", text):
+        return float(text)
+    if re.fullmatch(r"[0-9]{1,3},[0-9]{1,2}", text):
+        raise ValueError(f"expected a decimal point, as in {text.replace(',', '.')}")
+    raise ValueError(f"expected a number, got {text!a:.30}")
+
+
+def _parse_option(key: str, text: str) -> object:
+    """Parse a parameter that is not one of `Sampling`. Raises ValueError."""
+    if key == "stop":
+        from exo_cli.engine.core.tasks import MAX_STOP_CHARS
+
+        if len(text) > MAX_STOP_CHARS:
+            raise ValueError(f"is longer than {MAX_STOP_CHARS} characters")
+        return text
+    if key == "logit_bias":
+        token, _, bias = text.partition("=")
+        if not (token.isdecimal() and bias and abs(_parse_number(bias)) <= 100):
+            raise ValueError(f"expected TOKEN=B with B from -100 to 100, got {text!a:.30}")
+        return _parse_number(token), _parse_number(bias)
+    if key == "context_tokens" and re.fullmatch(r"[0-9]{1,9}[kK]", text):
+        return 1024 * int(text[:-1])
+    number = _parse_number(text)
+    return None if key == "context_tokens" and number in {0, -1} else number
+
+
+# Reading
+
+
+@dataclass(slots=True)
+class Modelfile:
+    """The `add_preset` parameters that a file sets, and the line of each."""
+
+    file: str
+    params: dict[str, Any] = field(default_factory=dict[str, Any])
+    lines: dict[str, int] = field(default_factory=dict[str, int])
+
+    def set(self, key: str, value: object, line: int) -> None:
+        if key in _REPEATABLE:
+            self.params.setdefault(key, []).append(value)
+        elif key in SAMPLING_OPTIONS:
+            self.params.setdefault("sampling", {})[key] = value
+        else:
+            self.params[key] = value
+        self.lines[key] = line
+
+    def locate(self, line: int) -> str:
+        return f"{'<stdin>' if self.file == '-' else self.file}:{line}"
+
+    def build_error(self, line: int, problem: str) -> BadDataError:
+        hint = "exo create --help" if self.file == "-" else f"{editor_command()} +{line} {quote_path(self.file)}"
+        return BadDataError(f"{self.locate(line)}: {problem}", hint, details={"path": self.file, "line": line})
+
+    @contextmanager
+    def locate_errors(self, sent_params: JsonObject) -> Iterator[None]:
+        """Add the line to a node's error about a parameter, unless an option replaced the file's value."""
+        try:
+            yield
+        except ExoError as error:
+            key = str(error.details.get("field"))
+            if key not in self.lines or sent_params.get(key) != self.params[key]:
+                raise
+            problem = re.sub(rf"^(?:--[a-z-]+|{key}):", f"{_OLLAMA_NAMES.get(key, key)}:", error.message)
+            located = self.build_error(self.lines[key], problem)
+            error.message, error.details = located.message, error.details | located.details
+            error.hints = (*(hint for hint in error.hints if not hint.endswith("--help")), *located.hints)
+            raise
+
+
+def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize: Callable[[str], str]) -> Modelfile:
+    """Parse the text of `file`, and warn of each instruction that a preset cannot hold.
+
+    `normalize` converts a model's name or path. It runs in the file's directory, to which paths are relative.
+
+    Raises:
+        BadDataError: the text is not a valid Modelfile.
+    """
+    modelfile, implied = Modelfile(file), JsonObject()
+    for line, instruction, name, value in _scan_instructions(text, modelfile):
+        key = find_parameter(name) if instruction == "PARAMETER" else instruction.lower()
+        if key is None or instruction in _IGNORED_INSTRUCTIONS:
+            similar = get_close_matches(name.lower(), _KEYS, 1, 0.8)
+            reason = f"; did you mean {similar[0]}?" if similar else ", which exo does not use"
+            warn(f"warning: {modelfile.locate(line)}: ignoring {name or instruction:.40}{reason}")
+            continue
+        try:
+            if key == "system":
+                modelfile.set(key, value, line)
+            elif key == "message":
+                modelfile.set("messages", _parse_message(name, value), line)
+            elif not value:
+                raise ValueError("the value is missing")
+            elif key in {"from", "adapter", "draft"}:
+                is_keyword = key == "draft" and value in DRAFT_KEYWORDS
+                modelfile.set(key, value if is_keyword else _resolve_model(value, file, normalize), line)
+            elif key in SAMPLING_OPTIONS:
+                target, number = parse_sampling_parameter(key, value)
+                modelfile.set(target, number, line)
+                implied |= {target: number} if target != key else {}
+            else:
+                modelfile.set(key, _parse_option(key, value), line)
+        except ValueError as error:
+            raise modelfile.build_error(line, f"{name or instruction:.40}: {error}") from None
+    if "from" not in modelfile.params:
+        raise modelfile.build_error(1, "expected a FROM instruction, which names the model")
+    if implied:  # `repeat_last_n 0` disables the penalty, even one that a later line sets.
+        modelfile.params["sampling"] |= implied
+    return modelfile
+
+
+def _parse_message(role: str, content: str) -> JsonObject:
+    if role.lower() not in _ROLES:
+        raise ValueError("expected the role system, user or assistant")
+    return {"role": role.lower(), "content": content}
+
+
+def _resolve_model(name: str, file: str, normalize: Callable[[str], str]) -> str:
+    if "\0" in name:
+        raise ValueError("the name has a NUL character")
+    with chdir(os.path.abspath(Path(file).parent)):  # noqa: PTH100 - do not resolve symlinks
+        return normalize(name)
+
+
+def _scan_instructions(text: str, modelfile: Modelfile) -> Iterator[tuple[int, str, str, str]]:
+    """Yield the line, keyword, parameter name or role, and value of each instruction. Raises BadDataError."""
+    position, line = 0, 1
+    while head := _HEAD.match(text, start := _match_end(_BLANKS_AND_COMMENTS, text, position)):
+        line += text.count("\n", position, start)
+        instruction = (head[1] or head[3]).upper()
+        if instruction not in _INSTRUCTIONS:
+            raise modelfile.build_error(line, f"invalid instruction {head[0].strip()!a:.40}")
+        if instruction in {"PARAMETER", "MESSAGE"} and not head[2]:
+            raise modelfile.build_error(line, f"{instruction}: the value is missing")
+        if instruction == "PARAMETER" and not re.fullmatch(r"[\w-]+", head[2]):
+            raise modelfile.build_error(line, f"expected PARAMETER NAME VALUE, got {head[2]!a:.30}")
+        try:
+            value, position = _scan_value(text, head.end())
+        except ValueError as error:
+            raise modelfile.build_error(line, str(error)) from None
+        yield line, instruction, head[2] or "", value
+        line += text.count("\n", start, position)
+
+
+def _match_end(pattern: re.Pattern[str], text: str, position: int) -> int:
+    return match.end() if (match := pattern.match(text, position)) else position
+
+
+def _scan_value(text: str, start: int) -> tuple[str, int]:
+    """Return the value at `start` and its end. As in Ollama, a closing quote ends its line. Raises ValueError."""
+    end = _match_end(_REST_OF_LINE, text, start)
+    rest = text[start:end].rstrip()
+    if rest.startswith(_JSON_PREFIX):
+        try:
+            return json.loads(rest.removeprefix("json:")).encode().decode(), end
+        except ValueError:
+            raise ValueError("invalid JSON string") from None
+    if rest.startswith('"""'):
+        if not (match := _TRIPLE_QUOTED.match(text, start)):
+            raise ValueError('unterminated """')
+        return match[1], match.end()
+    if commented := re.fullmatch(r'"([^"]*)"\s+#.*', rest):
+        return commented[1], end
+    if not rest.startswith('"') or (rest.count('"') % 2 == 0 and not rest.endswith('"')):
+        return rest, end
+    if not (match := _QUOTED.match(text, start)):
+        raise ValueError('unterminated "')
+    return match[1], match.end()
+
+
+# Writing
+
+
+def format_modelfile(item: Mapping[str, Any]) -> str:
+    """Format an item of the model list as a Modelfile that `parse_modelfile` reads back to the same settings."""
+    lines = [f"FROM {_quote(item.get('from') or item['model'])}"]
+    if item.get("adapter"):
+        lines.append(f"ADAPTER {_quote(item['adapter'])}")
+    if item.get("system") is not None:
+        lines.append(f"SYSTEM {_quote(item['system'])}")
+    lines += [f"PARAMETER {name} {value}" for name, value in _list_parameters(item)]
+    lines += [f"MESSAGE {message['role']} {_quote(message['content'])}" for message in item.get("messages") or ()]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def format_parameters(item: Mapping[str, Any]) -> str:
+    """Format a preset's parameters in two columns, as a Modelfile names and quotes them."""
+    return "".join(f"{name:20}{value}\n" for name, value in _list_parameters(item))
+
+
+def _list_parameters(item: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    settings = {**item, **(item.get("sampling") or {})}
+    for key in _PARAMETERS:
+        if (value := settings.get(key)) is None:
+            continue
+        if key == "stop":
+            yield from ((key, _quote(text, prefers_bare=False)) for text in value)
+        elif key == "logit_bias":
+            yield from ((key, f"{token}={_format_number(bias)}") for token, bias in value)
+        elif key == "draft":
+            yield key, _quote(value)
+        else:
+            is_whole_context = (key, value) == ("repetition_context", WHOLE_CONTEXT)
+            yield _OLLAMA_NAMES.get(key, key), "-1" if is_whole_context else _format_number(value)
+
+
+def _format_number(value: float) -> str:
+    return repr(value).removesuffix(".0")
+
+
+def _quote(text: str, *, prefers_bare: bool = True) -> str:
+    """Return the plainest form of a value that reads back as `text`."""
+    if not _CONTROL_CHARACTER.search(text):
+        is_one_line = "\n" not in text
+        if is_one_line and prefers_bare and text and text == text.strip() and not text.startswith(('"', _JSON_PREFIX)):
+            return text
+        if is_one_line and '"' not in text:
+            return f'"{text}"'
+        if _scan_value(quoted := f'"""{text}"""', 0) == (text, len(quoted)):
+            return quoted
+    return f"json:{json.dumps(text)}"
