@@ -18,7 +18,7 @@ DEFAULT_LISTEN = "127.0.0.1:8000"
 def serve(
     ctx: typer.Context,
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Listen address; port 0 picks a free port.")
+        str, typer.Option(metavar="[HOST:]PORT", help="Listen address; port 0 picks a free port.")
     ] = DEFAULT_LISTEN,
     api_key_file: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Require an API key from FILE (one per line, mode 600).")
@@ -30,29 +30,39 @@ def serve(
         list[str] | None, typer.Option(metavar="NAME=MODEL", help="Define an alias for a placed model; repeatable.")
     ] = None,
     auto_place: Annotated[
-        bool, typer.Option("--auto-place", help="Let clients load, unload, pull and delete models.")
-    ] = False,
+        bool | None,
+        typer.Option(
+            "--auto-place/--no-auto-place",
+            help="Let clients load, unload, pull, create and delete models.",
+            show_default="only in a node's server",
+        ),
+    ] = None,
     endpoint: EndpointOption = None,
+    supervised: Annotated[bool, typer.Option("--supervised", hidden=True)] = False,
 ) -> None:
     """Serve the OpenAI, Anthropic and Ollama APIs over HTTP.
 
     Clients can use any placed model. With --auto-place, stored models are listed too and placed on first request, and
     Ollama clients can pull, stop and delete models. Listening on a non-loopback address requires API keys. Ctrl-C stops
     the server and ends running requests with an error.
+
+    To keep a server running in the background, use exo node start --serve.
     """
     host = Host.of(ctx)
     host.interrupt_message = "stopped"
-    require_server_packages("exo serve")
+    require_server_packages("--serve" if supervised else "exo serve")
     from exo_serve.auth import AccessPolicy, read_keys
     from exo_serve.context import ServerContext
-    from exo_serve.server import run_server
+    from exo_serve.server import run_server, run_supervised_server
 
     keys = read_keys(api_key_file) if api_key_file is not None else ()
     aliases = dict(_parse_alias(entry) for entry in alias or ())
-    context = ServerContext(
-        host.async_client(), AccessPolicy(keys, frozenset(allow_origin or ())), aliases, auto_place=auto_place
-    )
-    run_server(host, listen, context)
+    policy = AccessPolicy(keys, frozenset(allow_origin or ()))
+    context = ServerContext(host.async_client(), policy, aliases, supervised if auto_place is None else auto_place)
+    if supervised:
+        run_supervised_server(host, listen, context, api_key_file)
+    else:
+        run_server(host, listen, context)
 
 
 def require_server_packages(command: str) -> None:

@@ -1,13 +1,16 @@
 """Server lifecycle: listening, signal handling and graceful shutdown."""
 
 import errno
+import json
 import os
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from pathlib import Path
 
 import trio
 
-from exo_cli.api import ConflictError, ExoError, Host, UsageError, rpc
+from exo_cli.api import ConflictError, ExoError, Hint, Host, UsageError, quote, rpc
 from exo_serve.auth import is_loopback
 from exo_serve.context import ServerContext
 from exo_serve.routes import create_app
@@ -15,6 +18,8 @@ from exo_serve.worker import serve_app
 
 SHUTDOWN_GRACE_SECONDS = 2.0
 NODE_CHECK_TIMEOUT_SECONDS = 2.0
+_OnListening = Callable[[list[str], trio.Event], Awaitable[None]]
+"""Receives the server's URLs, and the event that stops it."""
 
 
 def run_server(host: Host, listen: str, context: ServerContext) -> None:
@@ -24,29 +29,54 @@ def run_server(host: Host, listen: str, context: ServerContext) -> None:
         UsageError: the address is invalid, or is not loopback and there are no API keys.
         ConflictError: the address cannot be bound.
     """
+    _run(host, listen, context, partial(_report_startup, host, context))
+
+
+def run_supervised_server(host: Host, listen: str, context: ServerContext, api_key_file: Path | None) -> None:
+    """Like `run_server`, for a node: print the address as JSON, and stop when the node's end of stdin closes."""
+    keys = {"api_key_file": str(api_key_file.absolute())} if api_key_file else {}
+
+    async def follow_node(urls: list[str], stopping: trio.Event) -> None:
+        host.console.data(json.dumps({"url": urls[0], **keys}))
+        await trio.to_thread.run_sync(os.read, 0, 1, abandon_on_cancel=True)
+        stopping.set()
+
+    try:
+        _run(host, listen, context, follow_node)
+    except ConflictError as error:
+        _, port = parse_listen_address(listen)
+        other = listen.removesuffix(str(port)) + str(port % 65535 + 1) if "in use" in error.message else "8000"
+        error.hints = (Hint(f"exo node start --serve {quote(other)}", "or free that address"),)
+        raise
+    except UsageError as error:
+        error.hints = (f"exo node start --serve {quote(listen)} --api-key-file FILE",)
+        raise
+
+
+def _run(host: Host, listen: str, context: ServerContext, on_listening: _OnListening) -> None:
     address, port = parse_listen_address(listen)
     if not context.access_policy.keys and not is_loopback(address):
         raise UsageError(
             f"listening on non-loopback address {listen} requires API keys", "exo serve --api-key-file FILE"
         )
-    trio.run(_main, host, address, port, context)
+    trio.run(_main, host, address, port, context, on_listening)
 
 
 def parse_listen_address(listen: str) -> tuple[str, int]:
-    """Split `HOST:PORT` into host and port. Raises UsageError."""
-    address, _, port = listen.rpartition(":")
+    """Split `[HOST:]PORT` into host and port. Raises UsageError."""
+    address, _, port = listen.rpartition(":") if ":" in listen else ("127.0.0.1", "", listen)
     if not address or not (port.isascii() and port.isdecimal()) or int(port) > 65535:
         raise UsageError(f"invalid --listen {listen!a}: expected HOST:PORT", "exo serve --listen 127.0.0.1:8000")
     return address.strip("[]"), int(port)
 
 
-async def _main(host: Host, address: str, port: int, context: ServerContext) -> None:
+async def _main(host: Host, address: str, port: int, context: ServerContext, on_listening: _OnListening) -> None:
     stopping = trio.Event()
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         listeners = await _listen(host, address, port)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_handle_signals, signals, host, stopping)
-            nursery.start_soon(_report_startup, host, context, listeners)
+            nursery.start_soon(on_listening, [_format_url(listener) for listener in listeners], stopping)
             await serve(context, listeners, stopping)
             nursery.cancel_scope.cancel()
 
@@ -84,10 +114,14 @@ async def _listen(host: Host, address: str, port: int) -> list[trio.SocketListen
         raise ConflictError(f"cannot listen on {address}:{port}: {reason}", "exo serve --listen 127.0.0.1:0") from None
 
 
-async def _report_startup(host: Host, context: ServerContext, listeners: list[trio.SocketListener]) -> None:
-    for listener in listeners:
-        address, port = listener.socket.getsockname()[:2]
-        host.console.info(f"serving http://{f'[{address}]' if ':' in address else address}:{port}/v1")
+def _format_url(listener: trio.SocketListener) -> str:
+    address, port = listener.socket.getsockname()[:2]
+    return f"http://{f'[{address}]' if ':' in address else address}:{port}"
+
+
+async def _report_startup(host: Host, context: ServerContext, urls: list[str], _stopping: trio.Event) -> None:
+    for url in urls:
+        host.console.info(f"serving {url}/v1")
     try:
         await context.node.call(rpc.instances(), deadline_seconds=NODE_CHECK_TIMEOUT_SECONDS)
     except ExoError as error:

@@ -75,6 +75,8 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     yield "master", f"{views.format_cell(item.get('master'))}, term {format_term(item['term'])}"
     if item.get("strict"):
         yield "strict", "requires a quorum of voters"
+    if (server := item.get("server")) and "url" in server:
+        yield "server", views.format_cell(server["url"]) + (", requires an API key" if "api_key_file" in server else "")
     yield "nodes", _format_state_counts(item.get("nodes"), item.get("node_states"))
     yield "instances", _format_state_counts(item.get("instances"), item.get("instance_states"))
     for instance in item.get("shortened_contexts") or ():

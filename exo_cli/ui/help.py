@@ -29,6 +29,7 @@ _SAMPLING = (
     "--frequency-penalty --logit-bias"
 )
 _NODE_GROUPS = {
+    "HTTP server options": "--serve --api-key-file",
     "Network options": "--listen --advertise --peer --beacon --interface --prefer-link --rdma",
     "Model options": "--engine --keep-alive --save-prefixes --cpu-dtype --share --trust-remote-code",
     "Hardware options": "--device --max-memory --threads --llama-server --trust-local-users --client",
@@ -83,7 +84,7 @@ _COMMON_GROUPS = {
 EXAMPLES = {
     "": {
         "Chat with a small model, without any setup": "exo chat -m smollm2",
-        "Keep a model loaded and serve it over HTTP": "exo node start --detach && exo place qwen3-4b && exo serve",
+        "Serve models over HTTP, in the background": "exo node start --detach --serve 8000",
     },
     "chat": {
         "Start an interactive session": "exo chat -m qwen3-4b",
@@ -131,6 +132,7 @@ EXAMPLES = {
     },
     "serve": {
         "Serve this machine, and place models on request": "exo serve --auto-place",
+        "Do that in the background, and restart it when it fails": "exo node start --detach --serve 8000",
         "Serve the local network": "exo serve --listen 0.0.0.0:8000 --api-key-file keys.txt",
     },
 }

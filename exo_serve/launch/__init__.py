@@ -26,7 +26,7 @@ from exo_serve import DEFAULT_LISTEN, require_server_packages
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, find_instances, get_kv_bits, no_model_error, prepare_instance
 from exo_serve.launch.script import format_script
-from exo_serve.launch.settings import Agent, Backend
+from exo_serve.launch.settings import LOOPBACK, Agent, Backend
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -55,7 +55,7 @@ def launch(
         ),
     ] = None,
     print_only: Annotated[
-        bool, typer.Option("--print", help="Print the settings for exo serve as a shell script, and start nothing.")
+        bool, typer.Option("--print", help="Print the settings for the node's server as a shell script; start nothing.")
     ] = False,
     api_key_file: Annotated[
         Path | None, typer.Option(metavar="FILE", help="With --print, use the first API key in FILE.")
@@ -126,17 +126,22 @@ def _mention_saved_prefixes(host: Host, client: Client) -> None:
 
 
 def _print_script(host: Host, request: ModelRequest, arguments: Sequence[str], api_key_file: Path | None) -> None:
-    """Print the settings for what `exo serve` would offer on its default address."""
-    item, info = None, rpc.ModelInfo()
+    """Print the settings for the local node's server, or else for `exo serve` on its default address."""
+    item, info, server = None, rpc.ModelInfo(), None
     try:
         with _connect(host, request.agent, request.model, start=False) as client:
             model, instances = find_instances(client, request.agent, request.model or None)
             request, item = replace(request, model=model), request.select_instance(instances)
             info = _fetch_model_info(client, model, item)
+            server = client.call(rpc.node())["item"].get("server") if host.endpoint.socket_path else None
     except UnavailableError:
         if not request.model:
             raise
-    commands = [["exo", "serve", *(("--api-key-file", str(api_key_file)) if api_key_file else ())]]
+    url, commands = f"http://{DEFAULT_LISTEN}", list[list[str]]()
+    if server is None:
+        commands.append(["exo", "serve", *(("--api-key-file", str(api_key_file)) if api_key_file else ())])
+    else:
+        url, api_key_file = _get_local_url(server), api_key_file or _get_key_file(host, server)
     if item is None:
         context_tokens = request.context_tokens or min(request.wanted_tokens, info.get("context_length", 1 << 30))
         replace(request, context_tokens=context_tokens).check_context()
@@ -144,16 +149,32 @@ def _print_script(host: Host, request: ModelRequest, arguments: Sequence[str], a
         commands.insert(0, ["exo", "place", request.model, "--context", str(context_tokens), *kv_option])
     else:
         context_tokens = item["context_tokens"]
-    backend = _describe_backend(host, request.model, context_tokens, info)
+    backend = replace(_describe_backend(host, request.model, context_tokens, info), url=url)
     if api_key_file is not None:
         require_server_packages("--api-key-file")
         from exo_serve.auth import read_keys
 
         backend = replace(backend, api_key=read_keys(api_key_file)[0])
     lines = format_script(request.agent, backend, arguments)
-    host.console.info(f"these settings need: {' && '.join(map(shlex.join, commands))}")
+    if commands:
+        host.console.info(f"these settings need: {' && '.join(map(shlex.join, commands))}")
     for line in lines:
         host.console.data(line)
+
+
+def _get_local_url(server: rpc.Server) -> str:
+    """Return the URL at which this machine reaches its node's server. Raises UnavailableError."""
+    if "url" not in server:
+        reason = f"is down: {server['error']}" if "error" in server else "is still starting"
+        raise UnavailableError(f"the node's HTTP server {reason}", *server.get("hints", ()), "exo status --wait 1m")
+    return server["url"].replace("//0.0.0.0:", f"//{LOOPBACK}:").replace("//[::]:", "//[::1]:")
+
+
+def _get_key_file(host: Host, server: rpc.Server) -> Path | None:
+    if "api_key_file" not in server:
+        return None
+    host.console.info(f"these settings contain the first API key in {server['api_key_file']}")
+    return Path(server["api_key_file"])
 
 
 def _connect(host: Host, agent: Agent, model: str, *, start: bool) -> Client:
@@ -180,7 +201,7 @@ def _describe_backend(host: Host, name: str, context_tokens: int, info: rpc.Mode
         images = "" if capabilities else " and cannot see images"
         host.console.info(f"warning: cannot read the chat template of {name}; assuming that it reasons{images}")
     return Backend(
-        f"http://{DEFAULT_LISTEN}",
+        "",
         name,
         context_tokens,
         has_vision="vision" in capabilities,

@@ -97,7 +97,7 @@ def test_serve_exits_11_when_port_is_in_use(exo):
 @pytest.mark.parametrize(
     ("args", "expected", "hint"),
     [
-        (["--listen", "8000"], "'8000': expected HOST:PORT", "exo serve --listen 127.0.0.1:8000"),
+        (["--listen", "localhost"], "'localhost': expected HOST:PORT", "exo serve --listen 127.0.0.1:8000"),
         (["--listen", "127.0.0.1:99999"], "expected HOST:PORT", "exo serve --listen 127.0.0.1:8000"),
         (
             ["--listen", "0.0.0.0:8000"],

@@ -19,7 +19,7 @@ from exo_cli.api import (
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_bytes
-from exo_cli.engine.system.node_options import CPU_DTYPES, NodeOptions, parse_device_option
+from exo_cli.engine.system.node_options import CPU_DTYPES, SERVE_OFF, NodeOptions, parse_device_option
 from exo_cli.engine.system.remembered_options import (
     ONE_OFF_OPTIONS,
     REMEMBERED_TYPES,
@@ -145,6 +145,16 @@ InterfaceOption = Annotated[
     list[str] | None,
     typer.Option(metavar="NAME|ADDRESS", help="Network interface for discovery; repeatable.", show_default="all"),
 ]
+ServeOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="[HOST:]PORT", show_default=SERVE_OFF,
+        help="Keep exo serve --auto-place running on this address (Ollama's port is 11434), or off.",
+    ),
+]  # fmt: skip
+ApiKeyFileOption = Annotated[
+    str | None, typer.Option(metavar="FILE", help="With --serve, require an API key from FILE (mode 600).")
+]
 
 
 def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
@@ -177,6 +187,8 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         devices=tuple(params.get("device") or ()),
         llama_server=_resolve_llama_server(params.get("llama_server")),
         threads=params.get("threads"),
+        serve=params.get("serve"),
+        api_key_file=_resolve_key_file(params.get("api_key_file")),
     )
     check_node_options(options)
     return options
@@ -195,6 +207,8 @@ def collect_typed_options(ctx: Any) -> JsonObject:
     }
     if "record" in typed:
         typed["record"] = str(Path(ctx.params["record"]).absolute())
+    if "api_key_file" in typed:
+        typed["api_key_file"] = _resolve_key_file(ctx.params["api_key_file"])
     if "llama_server" in typed:
         typed["llama_server"] = _resolve_llama_server(ctx.params["llama_server"]) or ""
     if _is_zero_size(ctx.params["max_memory"]) and typed.pop("max_memory", None):
@@ -231,6 +245,13 @@ def _resolve_llama_server(setting: str | None) -> str | None:
     from exo_cli.engine.system.llama_server import AUTO, WHEEL, locate_program
 
     return setting or None if setting in (None, "", AUTO, WHEEL) else str(locate_program(setting))
+
+
+def _resolve_key_file(file: str | None) -> str | None:
+    """Make the path absolute. An empty one, as from an unset variable, must not turn authentication off."""
+    if file == "":
+        raise UsageError("--api-key-file is empty", "exo node start --api-key-file FILE")
+    return file and str(Path(file).absolute())
 
 
 def parse_prefix_cache_size(text: str | None) -> int:
@@ -273,6 +294,7 @@ def check_node_options(options: NodeOptions) -> None:
     for interface in options.interfaces:
         _check_interface(interface, "--interface")
     _check_preferred_links(options)
+    _check_serve_address(options.serve)
     if options.name is not None and (error := _validate_name(options.name)):
         raise UsageError(f"--name {error}", "exo node start --name desk")
     if options.record is not None:
@@ -300,6 +322,15 @@ def check_devices(options: NodeOptions) -> None:
         from exo_cli.engine.system.device_inventory import discover_devices
 
         discover_devices(options)
+
+
+def _check_serve_address(address: str | None) -> None:
+    if address is None or address == SERVE_OFF:
+        return
+    match = re.fullmatch(r"(?:[\w.-]+:|\[[0-9a-fA-F:.]+\]:)?([0-9]{1,5})", address, re.ASCII)
+    if match is None or int(match[1]) > 65535:
+        message = f"--serve: expected PORT, HOST:PORT or {SERVE_OFF}, got {address!a:.60}"
+        raise UsageError(message, "exo node start --serve 8000")
 
 
 def _check_preferred_links(options: NodeOptions) -> None:

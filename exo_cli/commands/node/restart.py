@@ -13,6 +13,7 @@ from exo_cli.api import (
     UsageError,
 )
 from exo_cli.commands.node.options import collect_typed_options, parse_node_options, suggest_restart
+from exo_cli.commands.node.server import check_typed_server, report_server
 from exo_cli.commands.node.service import find_service
 from exo_cli.commands.node.start import start_detached
 from exo_cli.config.settings import get_settings
@@ -27,6 +28,7 @@ from exo_cli.engine.client.service import (
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.remembered_options import (
     ONE_OFF_OPTIONS,
     REMEMBERED_TYPES,
@@ -68,6 +70,7 @@ def restart(
         _check_is_own_node(host, query, typed, reset=reset)
     if is_local and (reset or without_one_offs(typed)):
         _check_no_service(host, typed, reset=reset)
+        _check_server(host, typed, reset=reset)
     client = connect_if_running() if is_local and query is None else host.connect()
     if client is None:
         _start_stopped(ctx, merge_options({} if reset else read_options(host.paths), typed))
@@ -95,6 +98,9 @@ def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
     from exo_cli.engine.system.build import running_package
 
     host.console.info(f"options: {sanitize(item.get('options') or 'none')}")
+    if "server" in item:
+        with host.connect() as client:
+            report_server(host, client)
     if is_local and item.get("build") != running_package().build:
         host.console.info("warning: the node runs another installation of exo than this command")
         host.console.hint(Hint("exo node stop && exo node start --detach", "to switch to this one"))
@@ -122,6 +128,13 @@ def _check_no_service(host: Host, typed: JsonObject, *, reset: bool) -> None:
         flags = [*(["--system"] if isinstance(service, LaunchDaemonService) else []), *(["--reset"] if reset else [])]
         hint = shlex.join(["exo", "node", "service", "install", *flags, *to_arguments(options)])
         raise ConflictError(f"the node's options are set by its service, in {service.file}", hint)
+
+
+def _check_server(host: Host, typed: JsonObject, *, reset: bool) -> None:
+    merged = merge_options({} if reset else read_options(host.paths), typed)
+    options = NodeOptions(serve=merged.get("serve"), api_key_file=merged.get("api_key_file"))
+    with suggest_restart(has_other_options=True):
+        check_typed_server(host, options, typed)
 
 
 def _start_stopped(ctx: typer.Context, options: JsonObject) -> None:

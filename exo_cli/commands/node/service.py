@@ -10,6 +10,7 @@ import typer
 
 from exo_cli.api import (
     ConflictError,
+    ExoError,
     Host,
     UsageError,
 )
@@ -20,6 +21,7 @@ from exo_cli.commands.node.options import (
     recall_options,
     with_node_options,
 )
+from exo_cli.commands.node.server import check_typed_server
 from exo_cli.engine.client.daemon import (
     check_no_node_running,
 )
@@ -32,6 +34,7 @@ from exo_cli.engine.client.service import (
     uninstall_service,
     withheld_variables,
 )
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.system.node_options import NodeOptions
 
 PrintOption = Annotated[bool, typer.Option("--print", help="Print the service file without installing it.")]
@@ -62,8 +65,8 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     On macOS, the default is a launchd agent, which needs a GUI login and Local Network access. With --system, the node
     needs neither, and still runs as you.
     """
-    host, reset = Host.of(ctx), ctx.params["reset"]
-    options = parse_node_options(ctx.params | recall_options(host, collect_typed_options(ctx), reset=reset))
+    host, typed, reset = Host.of(ctx), collect_typed_options(ctx), ctx.params["reset"]
+    options = parse_node_options(ctx.params | recall_options(host, typed, reset=reset))
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
     check_devices(options)
@@ -85,8 +88,15 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
         if (installed := find_installed_service(sys.platform, spec, os.environ)) is not None:
             raise ConflictError(f"a service is already defined in {installed.file}", "exo node service uninstall")
         check_no_node_running()  # a manually started node would hold the lock
+    try:
+        check_typed_server(host, options, typed)
+    except ExoError as error:
+        error.hints = tuple(hint.replace("exo node start", "exo node service install") for hint in error.hints)
+        raise
     is_new = install_service(service)
     host.console.info(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
+    if options.serves_http:
+        host.console.hint(Hint("exo status --wait 1m", "shows the address of the HTTP server"))
     for hint in service.hints:
         host.console.hint(hint)
     host.console.data(service.spec.name)

@@ -11,6 +11,7 @@ from exo_cli.api import (
 )
 from exo_cli.commands.node.options import (
     AdvertiseOption,
+    ApiKeyFileOption,
     BeaconOption,
     ChaosOption,
     ClientOption,
@@ -30,6 +31,7 @@ from exo_cli.commands.node.options import (
     RecordOption,
     ResetOption,
     SavePrefixesOption,
+    ServeOption,
     ShareOption,
     StrictOption,
     ThreadsOption,
@@ -42,12 +44,15 @@ from exo_cli.commands.node.options import (
     recall_options,
     suggest_restart,
 )
+from exo_cli.commands.node.server import check_typed_server, report_server
+from exo_cli.engine.client import Client
 from exo_cli.engine.client.daemon import (
     check_no_node_running,
     start_detached_node,
     stop_node,
     warn_if_logout_isolates,
 )
+from exo_cli.engine.client.endpoint import local_endpoint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.node_options import NodeOptions
@@ -95,6 +100,8 @@ def start(
     threads: ThreadsOption = None,
     check: Annotated[bool, typer.Option("--check", hidden=True)] = False,
     trust_local_users: TrustLocalUsersOption = False,
+    serve: ServeOption = None,
+    api_key_file: ApiKeyFileOption = None,
 ) -> None:
     """Start a node on this machine.
 
@@ -112,6 +119,8 @@ def start(
     with suggest_restart(has_other_options=bool(remembered)):
         options = parse_node_options(ctx.params | remembered)
         if detach:
+            check_no_node_running()
+            check_typed_server(host, options, typed)
             start_detached(host, options, [*(["--reset"] if reset else []), *to_arguments(typed)])
             return
         from exo_cli.engine.node.node import run_node
@@ -148,7 +157,6 @@ def _print_ready(host: Host, info: rpc.Node) -> None:
 
 def start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> None:
     """Start a node with `arguments`, to which it adds the same settings and remembered options as `options` has."""
-    check_no_node_running()
     check_devices(options)
     item = start_detached_node(host.paths.output(), *arguments)
     warn_if_logout_isolates(host.paths, host.console.info)
@@ -156,11 +164,16 @@ def start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> No
         host.console.info(f"warning: peer {address}: {reason} (will retry)")
     if item.get("chaos"):
         host.console.info(f"warning: --chaos {item['chaos']} is on: this node drops or delays messages")
-    if not host.allows_summary:
-        host.show_item(views.NODE, {"item": {key: item.get(key) for key in _STARTUP_FIELDS}})
-    else:
+    if host.allows_summary:
         _print_ready(host, item | {"log_dir": None})
+    fields: JsonObject = {key: item.get(key) for key in _STARTUP_FIELDS}
+    if "server" in item:
+        with Client(local_endpoint()) as client:
+            fields["server"] = report_server(host, client)
+    if host.allows_summary:
         host.console.data(f"{item['node_id']} {item['pid']}")
+    else:
+        host.show_item(views.NODE, {"item": fields})
 
 
 def stop(

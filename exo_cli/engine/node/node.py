@@ -9,6 +9,7 @@ from pathlib import Path
 
 import trio
 
+from exo_cli.engine.client.server_command import build_server_argv
 from exo_cli.engine.core.consensus.conditions import name_hosts
 from exo_cli.engine.core.consensus.effects import Now, Tick
 from exo_cli.engine.core.consensus.replica import Replica
@@ -60,6 +61,7 @@ from exo_cli.engine.node.event_loop import Diagnostics, EventLoop
 from exo_cli.engine.node.executor import ActionExecutor
 from exo_cli.engine.node.facts import FactsProbe, FactsReporter
 from exo_cli.engine.node.host_monitor import HostMonitor
+from exo_cli.engine.node.http_server import ServerSupervisor
 from exo_cli.engine.node.link_prober import LinkProber
 from exo_cli.engine.node.log_monitor import LogMonitor
 from exo_cli.engine.node.model_sharing import SharingStore
@@ -145,6 +147,7 @@ class Node:
             else ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
         )
         self.condition_board = ConditionBoard(self.node_id)
+        self._server = ServerSupervisor(build_server_argv(options, paths)) if options.serves_http else None
         self._stop = ShutdownTrigger()
         self._facts_probe = FactsProbe(self.name, options, paths, lambda: self.secret, self._stop.requested)
 
@@ -255,6 +258,8 @@ class Node:
         for task in (event_loop.run, event_loop.listen, self.discovery.run, *background_tasks):
             nursery.start_soon(task)
         await nursery.start(self.control.serve)
+        if self._server is not None:
+            nursery.start_soon(self._server.run)
         if self.options.solo:
             nursery.start_soon(self._stop.watch_clients, self.control)
         else:
@@ -324,6 +329,10 @@ class Node:
     def dropped(self) -> dict[str, int]:
         """Counts of dropped messages and rejected connections, by reason."""
         return {**self.event_loop.diagnostics.dropped, **self.transport.rejection_counts}
+
+    @property
+    def http_server(self) -> rpc.Server | None:
+        return self._server and self._server.item
 
     @property
     def routing_table(self) -> RoutingTable:

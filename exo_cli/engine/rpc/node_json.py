@@ -129,7 +129,7 @@ def local_node_item(node: RpcContext) -> rpc.Node:
     """Describe the local node in detail, for `exo node show`."""
     link = master_link_item(node)
     member_item = next((item for item in node_items(node) if item["node_id"] == node.node_id), None)
-    return {
+    item: rpc.Node = {
         **(member_item or _node_item(node.state, node.node_id, node.replica.facts, link["phase"])),
         "listen": None if node.options.solo else node.address,
         "endpoint": f"unix:{node.paths.control_socket}",
@@ -146,6 +146,7 @@ def local_node_item(node: RpcContext) -> rpc.Node:
         **link,
         **node.discovery.status_item(),
     }
+    return {**item, "server": node.http_server} if node.http_server else item
 
 
 _ACTIVE_DOWNLOAD_KINDS = {DownloadKind.PENDING, DownloadKind.ONGOING}
@@ -162,8 +163,9 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     impaired = {(condition.peer_id, condition.node_id) for condition in conditions if condition.kind in LINK_KINDS}
     problems = [*map(_condition_item, conditions), *_node_problems(node, link, nodes, impaired)]
     problems += _instance_problems(state, instances)
+    problems += _server_problems(node)
     heartbeats = node.replica.membership.peers
-    return {
+    item: rpc.Status = {
         "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
         "faults": problems,
         "broken_links": list(link_problem_items(state)),
@@ -186,6 +188,7 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
         "dropped": dict(node.dropped),
         **link,
     }
+    return {**item, "server": node.http_server} if node.http_server else item
 
 
 def _active_download_items(node: RpcContext) -> list[rpc.Download]:
@@ -238,6 +241,17 @@ def _node_problems(
         is_alive = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
         if member["state"] == "suspect" or (node.replica.is_master and not is_alive):
             yield _diagnosed_item("node_lost", member_id, member["name"], NODE_LOST.fill(host=member["name"]))
+
+
+def _server_problems(node: RpcContext) -> Iterator[rpc.Fault]:
+    if (server := node.http_server) is None or server["state"] == "running":
+        return
+    if "error" not in server:
+        yield {**_problem_item(node.node_id, "is starting its HTTP server"), "starting": True}
+        return
+    remedy = next(iter(server.get("hints", ())), "exo node logs")
+    diagnostic = Diagnostic(f"the HTTP server is down: {server['error']}", remedy)
+    yield {**_diagnosed_item("server_down", node.node_id, node.name, diagnostic), "fatal": server["state"] == "failed"}
 
 
 def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:

@@ -22,6 +22,7 @@ CPU_ONLY_ENV = "EXO_RUNNER_CPU_ONLY"
 """Set in the subprocesses of a node whose `--device` excludes the GPU that MLX would use."""
 TRUST_LOCAL_USERS_ENV = "EXO_RUNNER_TRUSTS_LOCAL_USERS"
 """Set in the runners of a node with `--trust-local-users`."""
+SERVE_OFF = "off"
 NO_GPU_NAMES = ("cpu", "none")
 EMULATE_GPU_ENV = "EXO_EMULATE_GPU"
 
@@ -83,6 +84,8 @@ class NodeOptions:
         llama_server: the `llama-server` program, `wheel` or `auto` (None: `EXO_LLAMA_SERVER`, else `auto`).
         threads: the CPU threads that busy runners share (None: one per physical performance core).
         trust_local_users: let llama.cpp's RPC ports be on the machine's loopback, if they cannot be hidden.
+        serve: the HTTP server's `[HOST:]PORT`, or `off`.
+        api_key_file: the absolute path of that server's API keys.
     """
 
     listen: str | None = None
@@ -111,6 +114,13 @@ class NodeOptions:
     client: bool = False
     threads: int | None = None
     trust_local_users: bool = False
+    serve: str | None = None
+    api_key_file: str | None = None
+
+    @property
+    def serves_http(self) -> bool:
+        """Whether the node runs a server. A node that lasts only as long as a chat does not."""
+        return self.serve not in (None, SERVE_OFF) and not self.solo
 
     @property
     def argv(self) -> list[str]:
@@ -122,6 +132,8 @@ class NodeOptions:
             "--name": self.name,
             "--engine": self.engine,
             "--llama-server": self.llama_server,
+            "--serve": self.serve,
+            "--api-key-file": self.api_key_file,
             "--record": self.record,
             "--chaos": self.chaos,
             "--save-prefixes": f"{self.prefix_cache_bytes}B" if self.prefix_cache_bytes else None,

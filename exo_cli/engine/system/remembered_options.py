@@ -15,7 +15,7 @@ from exo_cli.engine.system.paths import Paths, path_error
 
 REMEMBERED_TYPES: Mapping[str, type] = {
     **dict.fromkeys(("name", "listen", "advertise", "engine", "llama_server", "keep_alive"), str),
-    **dict.fromkeys(("max_memory", "save_prefixes", "cpu_dtype"), str),
+    **dict.fromkeys(("max_memory", "save_prefixes", "cpu_dtype", "serve", "api_key_file"), str),
     **dict.fromkeys(("client", "vote", "fsync", "share", "beacon", "rdma", "trust_remote_code"), bool),
     "trust_local_users": bool,
     **dict.fromkeys(("device", "interface", "prefer_link"), list),

@@ -83,6 +83,20 @@ class Device(TypedDict):
     shares_ram: bool
 
 
+class Server(TypedDict):
+    """The HTTP server of a node with `--serve`, which is `starting`, `running`, `restarting` or `failed`.
+
+    One that runs has a `url`, a `pid` and any `api_key_file`. One that is down has an `error` and `hints`.
+    """
+
+    state: str
+    url: NotRequired[str]
+    pid: NotRequired[int]
+    api_key_file: NotRequired[str]
+    error: NotRequired[str]
+    hints: NotRequired[list[str]]
+
+
 class Node(MasterLink, Discovery, Outcome, total=False):
     """A cluster node. Process, log and connection details are reported only for the connected node."""
 
@@ -118,6 +132,7 @@ class Node(MasterLink, Discovery, Outcome, total=False):
     read_only: str | None
     chaos: str | None
     connected: bool
+    server: Server
 
 
 class Link(TypedDict):
@@ -183,6 +198,7 @@ class Status(MasterLink):
     health: str
     faults: list[Fault]
     broken_links: NotRequired[list[BrokenLink]]
+    server: NotRequired[Server]
     cluster_id: str | None
     master: str | None
     term: int

@@ -1,0 +1,54 @@
+"""The `exo serve` command that a node with `--serve` runs, and a check that it would start.
+
+With `--supervised`, the server prints its `url` and any `api_key_file` as a line of JSON once it listens, and exits at
+the end of its input. An error is a line of JSON on stderr.
+"""
+
+import json
+import subprocess
+import sys
+from contextlib import suppress
+
+from exo_cli.engine.core.errors import ExoError, FailedError, error_class_for_exit_code
+from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.paths import Paths
+from exo_cli.engine.system.waits import waiting_for
+
+SERVER_START_TIMEOUT_SECONDS = 60.0
+
+
+def build_server_argv(options: NodeOptions, paths: Paths) -> list[str]:
+    """Return the server's command line. It takes its other options from the config files."""
+    argv = [sys.executable, "-P", "-m", "exo_cli", "--output=json", "serve", "--supervised"]
+    argv += [f"--listen={options.serve}", f"--endpoint=unix:{paths.control_socket}"]
+    return [*argv, f"--api-key-file={options.api_key_file}"] if options.api_key_file else argv
+
+
+def parse_server_error(exit_code: int, stderr: str) -> ExoError:
+    """Return the error with which the server exited."""
+    last_line = stderr.strip().rpartition("\n")[2]
+    with suppress(ValueError, KeyError, TypeError):
+        error = json.loads(last_line)["error"]
+        return error_class_for_exit_code(error["exit"])(error["message"], *error["hints"], code=error["code"])
+    if exit_code < 0:
+        return FailedError(f"it was killed by signal {-exit_code}")
+    return FailedError(f"it exited with code {exit_code}" + (f": {last_line}" if exit_code and last_line else ""))
+
+
+@waiting_for("the HTTP server to be checked")
+def check_server(options: NodeOptions, paths: Paths) -> None:
+    """Raise the error with which the server would exit, such as a missing package, key file or port."""
+    try:
+        result = subprocess.run(
+            build_server_argv(options, paths),
+            input="",
+            capture_output=True,
+            errors="replace",
+            timeout=SERVER_START_TIMEOUT_SECONDS,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        message = f"the HTTP server did not start within {SERVER_START_TIMEOUT_SECONDS:g} s"
+        raise FailedError(message, "exo doctor") from None
+    if result.returncode:
+        raise parse_server_error(result.returncode, result.stderr)

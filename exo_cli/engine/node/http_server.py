@@ -1,0 +1,99 @@
+"""Keep `exo serve` running for a node with `--serve`.
+
+A server that cannot start never stops the node, whose models may be part of a cluster. It is a fault in the node's
+status, and is retried. If the node is killed, the server exits because its stdin closes.
+"""
+
+import json
+import logging
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import trio
+
+from exo_cli.engine.client.server_command import parse_server_error
+from exo_cli.engine.core.errors import ExoError, FailedError
+from exo_cli.engine.runner.supervisor import LineBuffer, OverlongLineError
+
+if TYPE_CHECKING:
+    from exo_cli.engine.core.protocol import rpc
+
+MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 0.5, 30.0
+STOP_TIMEOUT_SECONDS = 3.0
+_MAX_LINE_BYTES = 1 << 16
+_LOG = logging.getLogger(__name__)
+
+
+class ServerSupervisor:
+    """Runs the server, and describes it in `item`."""
+
+    def __init__(self, argv: list[str]) -> None:
+        self._argv = argv
+        self.item: rpc.Server = {"state": "starting"}
+
+    async def run(self) -> None:
+        """Restart the server whenever it exits, with exponential backoff. Cancellation stops it."""
+        delay_seconds = MIN_RETRY_SECONDS
+        while True:
+            started_at = trio.current_time()
+            error = await self._run_once()
+            if error.message != self.item.get("error"):
+                _LOG.warning("the HTTP server is down: %s", error.message)
+            state = "restarting" if self.item["state"] == "running" else "failed"
+            hints = [hint.replace("exo node start", "exo node restart") for hint in error.hints]
+            self.item = {"state": state, "error": error.message, "hints": hints}
+            if trio.current_time() - started_at > MAX_RETRY_SECONDS:
+                delay_seconds = MIN_RETRY_SECONDS
+            await trio.sleep(delay_seconds)
+            delay_seconds = min(2 * delay_seconds, MAX_RETRY_SECONDS)
+
+    async def _run_once(self) -> ExoError:
+        """Run the server until it exits, and return the reason."""
+        pipe = subprocess.PIPE
+        try:
+            # Its own session keeps Ctrl-C from it, so that the node decides when it stops.
+            process = await trio.lowlevel.open_process(
+                self._argv, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+            )
+        except OSError as error:
+            return FailedError(f"cannot run {self._argv[0]}: {error.strerror}")
+        assert process.stdin and process.stdout and process.stderr, "all three are pipes"  # noqa: PT018
+        last_line = ""
+        async with process.stdin, process.stdout, process.stderr, trio.open_nursery() as nursery:
+            nursery.start_soon(self._read_address, process.stdout, process.pid)
+            try:
+                async for last_line in _read_lines(process.stderr):
+                    if not last_line.startswith('{"error"'):
+                        _LOG.info("%s", last_line)
+                await process.wait()
+            finally:
+                await _stop(process)
+        return parse_server_error(await process.wait(), last_line)
+
+    async def _read_address(self, stream: trio.abc.ReceiveStream, pid: int) -> None:
+        async for line in _read_lines(stream):
+            with suppress(ValueError, TypeError):
+                self.item = {**json.loads(line), "state": "running", "pid": pid}
+                _LOG.info("serving %s", self.item.get("url"))
+
+
+async def _read_lines(stream: trio.abc.ReceiveStream) -> AsyncIterator[str]:
+    buffer = LineBuffer(_MAX_LINE_BYTES)
+    async for chunk in stream:
+        try:
+            for line in buffer.feed(chunk):
+                yield line.decode(errors="replace")
+        except OverlongLineError:
+            buffer = LineBuffer(_MAX_LINE_BYTES)
+
+
+async def _stop(process: trio.Process) -> None:
+    """Wait until the process has exited, so that a restarted node finds the port free."""
+    with trio.CancelScope(shield=True):
+        process.terminate()
+        with trio.move_on_after(STOP_TIMEOUT_SECONDS):
+            await process.wait()
+        process.kill()
+        await process.wait()

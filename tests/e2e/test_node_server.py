@@ -1,0 +1,101 @@
+"""`exo node start --serve`: the HTTP server that a node remembers and supervises."""
+
+import json
+import socket
+import urllib.error
+import urllib.request
+
+import psutil
+import pytest
+
+from tests.e2e.cluster import is_alive, wait_until
+
+
+def wait_for_server(home, previous_pid=None):
+    def find_server():
+        server = (home.show() or {}).get("server", {})
+        return server if server.get("pid") not in (None, previous_pid) else None
+
+    return wait_until(find_server, "the HTTP server")
+
+
+def get_tags(url, key=None):
+    """Return the status and body of Ollama's model list."""
+    request = urllib.request.Request(f"{url}/api/tags", headers={"x-api-key": key} if key else {})
+    try:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as reply:
+            return reply.status, json.load(reply)
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, None
+
+
+@pytest.mark.long
+def test_server_outlives_a_taken_port_and_a_kill_but_not_its_node(new_home, script):
+    home = new_home()
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        home.start("--serve", port, engine=script("echo"))
+        [fault] = wait_until(
+            lambda: [each for each in home.call("status")["item"]["faults"] if each["fatal"]], "the fault"
+        )
+    assert "in use" in fault["what"]
+    assert fault["remedy"] == f"exo node restart --serve {port + 1}"
+
+    with home.fast_forward():
+        first = wait_for_server(home)
+    assert first["url"] == f"http://127.0.0.1:{port}"
+    psutil.Process(first["pid"]).kill()
+    with home.fast_forward():
+        second = wait_for_server(home, first["pid"])
+    assert get_tags(second["url"])[0] == 200
+    assert second["url"] in home.exo("status", "--check").ok().out
+
+    server = psutil.Process(second["pid"])
+    home.kill()
+    wait_until(lambda: not is_alive(server), "the server to exit with its node")
+
+
+@pytest.mark.accept
+def test_server_is_remembered_with_its_keys_until_it_is_turned_off(new_home, script, tmp_path):
+    home, keys = new_home(), tmp_path / "keys"
+    keys.write_text("secret\n")
+    keys.chmod(0o600)
+    home.start("--serve", 0, "--api-key-file", keys, engine=script("echo"))
+    url = wait_for_server(home)["url"]
+    assert (get_tags(url)[0], get_tags(url, "secret")[0]) == (401, 200)
+    script_text = home.exo("launch", "claude", "-m", "coder", "--print").ok().out
+    assert f"ANTHROPIC_BASE_URL={url}\n" in script_text
+    assert "ANTHROPIC_AUTH_TOKEN=secret\n" in script_text
+
+    assert f"serving {url}" in home.exo("node", "restart", "--serve", url.rpartition(":")[2]).ok().err
+    home.stop()
+    home.node = home.spawn("node", "start")
+    assert wait_for_server(home)["url"] == url
+    assert get_tags(url)[0] == 401
+
+    keys.unlink()
+    assert "cannot read API key file" in home.exo("node", "restart").ok().err
+    assert "url" not in home.show()["server"], "without its keys, the server must not run at all"
+    home.exo("node", "restart", "--serve", "off").ok()
+    assert "server" not in home.show()
+    home.exo("status", "--wait", 60).ok()
+
+
+@pytest.mark.accept
+def test_server_that_cannot_start_is_refused_and_changes_nothing(new_home, script, tmp_path):
+    home, start = new_home(), ("node", "start", "--detach", "--serve")
+    (tmp_path / "hypercorn.py").write_text("raise ModuleNotFoundError(name='hypercorn')")
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        home.exo(*start, port).failed(11, "in use", f"--serve {port + 1}")
+        home.exo(*start, "0.0.0.0:0").failed(2, "requires API keys", "--serve 0.0.0.0:0 --api-key-file FILE")
+        home.exo(*start, 0, "--api-key-file", "").failed(2, "--api-key-file is empty")
+        home.exo(*start, "yes").failed(2, "expected PORT, HOST:PORT or off")
+        home.exo(*start, 0, PYTHONPATH=str(tmp_path)).failed(1, "--serve requires hypercorn", "[serve]")
+        assert home.show() is None
+        assert not (home.paths.data / "options.json").exists()
+
+        before = home.start(engine=script("echo"))
+        home.exo("node", "restart", "--serve", port).failed(11, f"exo node restart --serve {port + 1}")
+    assert home.show()["options"] == before["options"]
