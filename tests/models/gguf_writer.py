@@ -1,4 +1,4 @@
-"""Conversion of SmolLM checkpoints to F16 GGUF files, the input of llama-quantize, and of BERT checkpoints."""
+"""Conversion of SmolLM and Granite MoE checkpoints to F16 GGUF, the input of llama-quantize, and of BERT ones."""
 
 import json
 import re
@@ -8,6 +8,8 @@ import mlx.core as mx
 import numpy as np
 
 from tests.support.gguf_files import create_gguf, write_gguf
+
+_PRE_TOKENIZERS = {"llama": "smollm", "smollm3": "smaug-bpe", "granitemoe": "refact"}
 
 
 def write_f16_gguf(checkpoint, target):
@@ -36,6 +38,13 @@ def _add_hyperparameters(writer, config):
     writer.add_layer_norm_rms_eps(config["rms_norm_eps"])
     writer.add_vocab_size(config["vocab_size"])
     writer.add_file_type(gguf.LlamaFileType.MOSTLY_F16)
+    if config["model_type"] == "granitemoe":
+        writer.add_expert_count(config["num_local_experts"])
+        writer.add_expert_used_count(config["num_experts_per_tok"])
+        writer.add_attention_scale(config["attention_multiplier"])
+        writer.add_embedding_scale(config["embedding_multiplier"])
+        writer.add_residual_scale(config["residual_multiplier"])
+        writer.add_logit_scale(config["logits_scaling"])
 
 
 def _add_tokenizer(writer, config, tokenizer):
@@ -43,7 +52,7 @@ def _add_tokenizer(writer, config, tokenizer):
     tokens = sorted(vocab, key=vocab.get)
     special = {token["content"] for token in tokenizer["added_tokens"]}
     writer.add_tokenizer_model("gpt2")
-    writer.add_tokenizer_pre("smaug-bpe" if config["model_type"] == "smollm3" else "smollm")
+    writer.add_tokenizer_pre(_PRE_TOKENIZERS[config["model_type"]])
     writer.add_token_list(tokens)
     writer.add_token_types([gguf.TokenType.CONTROL if t in special else gguf.TokenType.NORMAL for t in tokens])
     writer.add_token_merges([m if isinstance(m, str) else " ".join(m) for m in tokenizer["model"]["merges"]])
@@ -58,7 +67,11 @@ def _add_tensors(writer, config, weights):
     rope_heads = {"q_proj": config["num_attention_heads"], "k_proj": config["num_key_value_heads"]}
     for name in sorted(weights):
         tensor = weights.pop(name)
-        tensor = np.array(tensor.astype(mx.float32 if tensor.ndim == 1 else mx.float16))
+        tensor = np.array(tensor.astype(mx.float32 if tensor.ndim == 1 or ".router." in name else mx.float16))
+        if name.endswith(".input_linear.weight"):  # Granite fuses the experts' gate and up projections.
+            for part, half in zip(("gate", "up"), np.split(tensor, 2, axis=1), strict=True):
+                writer.add_tensor(f"blk.{name.split('.')[2]}.ffn_{part}_exps.weight", np.ascontiguousarray(half))
+            continue
         if n_heads := rope_heads.get(name.split(".")[-2]):
             # GGUF interleaves the two RoPE halves of each head.
             tensor = tensor.reshape(n_heads, 2, -1, *tensor.shape[1:]).swapaxes(1, 2).reshape(tensor.shape)

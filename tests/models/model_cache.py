@@ -17,6 +17,7 @@ REPOS = {
     "360m": "HuggingFaceTB/SmolLM2-360M-Instruct",
     "1.7b": "HuggingFaceTB/SmolLM2-1.7B-Instruct",
     "3b": "HuggingFaceTB/SmolLM3-3B",
+    "granite-moe": "ibm-granite/granite-3.1-1b-a400m-instruct",
 }
 
 
