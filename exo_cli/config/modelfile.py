@@ -167,28 +167,17 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
     for line, instruction, name, value in _scan_instructions(text, modelfile):
         key = find_parameter(name) if instruction == "PARAMETER" else instruction.lower()
         if key is None or instruction in _IGNORED_INSTRUCTIONS:
-            similar = get_close_matches(name.lower(), _KEYS, 1, 0.8)
-            reason = f"; did you mean {similar[0]}?" if similar else ", which exo does not use"
-            warn(f"warning: {modelfile.locate(line)}: ignoring {name or instruction:.40}{reason}")
+            warn(f"warning: {modelfile.locate(line)}: {_describe_ignored(name or instruction)}")
             continue
         try:
-            if key == "system":
-                modelfile.set(key, value, line)
-            elif key == "message":
-                modelfile.set("messages", _parse_message(name, value), line)
-            elif not value:
-                raise ValueError("the value is missing")
-            elif key in {"from", "adapter", "draft"}:
-                is_keyword = key == "draft" and value in DRAFT_KEYWORDS
-                modelfile.set(key, value if is_keyword else _resolve_model(value, file, normalize), line)
-            elif key in SAMPLING_OPTIONS:
-                target, number = parse_sampling_parameter(key, value)
-                modelfile.set(target, number, line)
-                implied |= {target: number} if target != key else {}
-            else:
-                modelfile.set(key, _parse_option(key, value), line)
+            target, setting = _parse_value(key, name, value)
+            if target in {"from", "adapter", "draft"} and not (target == "draft" and value in DRAFT_KEYWORDS):
+                setting = _resolve_model(value, file, normalize)
         except ValueError as error:
             raise modelfile.build_error(line, f"{name or instruction:.40}: {error}") from None
+        modelfile.set(target, setting, line)
+        if key in SAMPLING_OPTIONS and target != key:
+            implied[target] = setting
     if "from" not in modelfile.params:
         raise modelfile.build_error(1, "expected a FROM instruction, which names the model")
     if implied:  # `repeat_last_n 0` disables the penalty, even one that a later line sets.
@@ -196,10 +185,22 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
     return modelfile
 
 
-def _parse_message(role: str, content: str) -> JsonObject:
-    if role.lower() not in _ROLES:
-        raise ValueError("expected the role system, user or assistant")
-    return {"role": role.lower(), "content": content}
+def _describe_ignored(name: str) -> str:
+    similar = get_close_matches(name.lower(), _KEYS, 1, 0.8)
+    return f"ignoring {name:.40}" + (f"; did you mean {similar[0]}?" if similar else ", which exo does not use")
+
+
+def _parse_value(key: str, name: str, text: str) -> tuple[str, object]:
+    """Return the key that an instruction sets, and its value. `name` is a message's role. Raises ValueError."""
+    if key == "message":
+        if name.lower() not in _ROLES:
+            raise ValueError("expected the role system, user or assistant")
+        return "messages", {"role": name.lower(), "content": text}
+    if not text and key != "system":
+        raise ValueError("the value is missing")
+    if key in {"system", "from", "adapter", "draft"}:
+        return key, text
+    return parse_sampling_parameter(key, text) if key in SAMPLING_OPTIONS else (key, _parse_option(key, text))
 
 
 def _resolve_model(name: str, file: str, normalize: Callable[[str], str]) -> str:

@@ -38,7 +38,7 @@ _NODE_GROUPS = {
 OPTION_GROUPS = {
     "chat": {
         "Model options": "--model --place --start --keep-alive --timeout",
-        "Input options": "--file --image --system --system-file --stdin --continue --history",
+        "Input options": "--file --image --system --system-file --stdin --interactive --continue --history",
         "Response options": "--max-tokens --stop --format --json-schema --tools --top-logprobs --raw --stats",
         "Reasoning options": "--think --reasoning-effort --hide-thinking",
         "Sampling options": f"{_SAMPLING} --seed",
@@ -88,6 +88,7 @@ EXAMPLES = {
     },
     "chat": {
         "Start an interactive session": "exo chat -m qwen3-4b",
+        "Follow up on the last answer": 'exo chat -c "Make it shorter"',
         "Ask about piped text": 'git diff | exo chat "Write a commit message"',
         "Get JSON that matches a schema": 'exo chat --json-schema city.json "Describe Paris"',
     },

@@ -99,7 +99,7 @@ def open_editor(
 
         def read_entry(prompt: str) -> str:
             try:
-                return session.prompt(prompt)
+                return session.prompt(prompt, handle_sigint=False)  # In raw mode, Ctrl-C arrives as a key.
             finally:
                 output.enable_bracketed_paste()
                 output.flush()

@@ -5,14 +5,16 @@ The response streams to stdout; everything else goes to stderr. If no node is ru
 """
 
 import os
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Annotated
 
 import typer
 
 from exo_cli.api import AnswerFormat, EndpointOption, Host, chat_options, normalize_model_name, parse_keep_alive
 from exo_cli.commands.chat.images import find_image_paths, read_image
-from exo_cli.commands.chat.last_chat import load_last_chat, save_last_chat
+from exo_cli.commands.chat.last_chat import resume_last_chat, save_last_chat
 from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
@@ -55,8 +57,9 @@ ImageFile = Annotated[
 ]
 Continue = Annotated[
     bool,
-    typer.Option("--continue", "-c", help="Continue the last interactive conversation, by default with its model."),
+    typer.Option("--continue", "-c", help="Continue the last chat at a terminal, with its model and settings."),
 ]
+Interactive = Annotated[bool, typer.Option("--interactive", "-i", help="Stay in a session after answering the prompt.")]
 KeepAlive = Annotated[
     str | None,
     typer.Option(
@@ -83,7 +86,12 @@ Timeout = Annotated[
 ]
 Stdin = Annotated[bool, typer.Option("--stdin/--no-stdin", help="Append piped stdin to the prompt.")]
 History = Annotated[
-    bool, typer.Option("--history/--no-history", help="Save interactive input and the conversation for later sessions.")
+    bool,
+    typer.Option(
+        "--history/--no-history",
+        help="Save the conversation for --continue, and a session's input.",
+        show_default="at a terminal",
+    ),
 ]
 Start = Annotated[bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")]
 Place = Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")]
@@ -137,12 +145,15 @@ def chat(
     response_format: chat_options.ResponseFormat = None,
     reasoning_effort: chat_options.ReasoningEffort = None,
     hide_thinking: HideThinking = False,
+    interactive: Interactive = False,
 ) -> None:
     """Chat with a model.
 
-    Given a PROMPT, --file or text on stdin, print one response and exit. Otherwise, on a terminal, start an interactive
+    Given a PROMPT, --file or text on stdin, print one response and exit. Otherwise, or with --interactive, start a
     session: Ctrl-C cancels a response, Ctrl-D exits, and /help lists commands. An image file that PROMPT or
     a typed message names is attached, if the model accepts images.
+
+    The last conversation is saved for --continue. A response that goes to a pipe or file is saved only with --history.
 
     The model is placed first if needed, provided it fits. If no node is running on this machine, a temporary one is
     started for the duration of the chat.
@@ -153,9 +164,7 @@ def chat(
     host = Host.of(ctx)
     text = " ".join(prompt) if prompt else None
     is_stdin_free = _is_stdin_unclaimed([text, tools, json_schema, system_file, *(file or []), *(image or [])])
-    last_model, messages = load_last_chat(host) if resume else (None, [])
-    if last_model and "model" in implicit_options(ctx):
-        model = last_model
+    typed_options = ctx.params.keys() - implicit_options(ctx).keys()
     requested_model = model and normalize_model_name(model)
     conversation = Conversation(
         model=requested_model,
@@ -167,7 +176,6 @@ def chat(
         format=host.resolve_format(output, is_given=is_option_set(ctx, "output")),
         stats=stats,
         raw=raw,
-        messages=messages,
         shows_reasoning=not hide_thinking,
         keep_alive_seconds=parse_keep_alive(keep_alive),
         request_options=chat_options.build_request_options(ctx, host.console.info),
@@ -175,17 +183,30 @@ def chat(
     _request_logprobs(conversation, top_logprobs)
     if system_prompt := chat_options.read_system_prompt(ctx):
         conversation.set_system_prompt(system_prompt)
-    if prompt and model is None and is_model_name(name := prompt[0], load_last_model(host)):
+    if prompt and model is None and not resume and is_model_name(name := prompt[0], load_last_model(host)):
         host.console.info(f"warning: sending {name!a} as the prompt; to chat with that model: exo chat -m {name}")
     full_prompt = _build_prompt(host, text, file or [], read_stdin and is_stdin_free)
     conversation.pending_images = [read_image(name, "--image") for name in image or ()]
-    if full_prompt is None:
-        _run_interactive(host, conversation, start, history)
+    if resume:
+        resume_last_chat(host, conversation, typed_options)
+    if full_prompt is None or interactive:
+        from exo_cli.commands.chat.repl import Repl, run_session
+
+        with _connect_session(host, conversation, start) as client:
+            run_session(Repl(host, client, conversation, history, typed_options), full_prompt, text or "")
         return
     conversation.add_prompt(full_prompt)
     _run_single_prompt(host, conversation, start, text or "")
-    if resume and history:
+    if history:
+        _save_exchange(host, conversation, typed_options)
+
+
+def _save_exchange(host: Host, conversation: Conversation, typed_options: set[str]) -> None:
+    """Save a one-shot exchange that the user has seen. A script's is saved only on request."""
+    if host.console.on_terminal or "history" in typed_options:
         save_last_chat(host, conversation)
+    elif "resume" in typed_options:
+        host.console.info("this exchange was not saved: output to a pipe or file needs --history")
 
 
 def _request_logprobs(conversation: Conversation, count: int | None) -> None:
@@ -251,12 +272,17 @@ def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation
         host.console.info(f"to keep a node running between chats: exo node start --detach && exo place {model}")
 
 
-def _run_interactive(host: Host, conversation: Conversation, start: bool, save_history: bool) -> None:
-    from exo_cli.commands.chat.repl import run_session
-
+@contextmanager
+def _connect_session(host: Host, conversation: Conversation, start: bool) -> Iterator[Client]:
+    """Prepare the terminal, the node and the model of an interactive session."""
+    if not host.console.stdin_is_tty:  # It held the first prompt.
+        if not host.console.err.isatty():
+            raise UsageError("--interactive requires a terminal", "exo chat --help")
+        os.dup2(host.console.err.fileno(), 0)  # macOS cannot poll /dev/tty.
+        sys.stdin = open(0, encoding="utf-8", errors="surrogateescape", closefd=False)  # noqa: SIM115
     if "tools" in conversation.request_options:
         raise UsageError(
-            "--tools requires a prompt: interactive sessions cannot return tool results", "exo chat --help"
+            "--tools requires a prompt and no session, which cannot return tool results", "exo chat --help"
         )
     with host.connect_or_start("chat", start=start) as client:
         preload_model(host, client, conversation)
@@ -264,5 +290,5 @@ def _run_interactive(host: Host, conversation: Conversation, start: bool, save_h
             instances = require_model(host, client, conversation)
             if (seconds := conversation.keep_alive_seconds) is not None and instances:
                 set_keep_alive(host, client, instances[0]["instance_id"], seconds)
-        run_session(host, client, conversation, save_history=save_history)
+        yield client
         _print_solo_node_hint(host, client, conversation)

@@ -1,47 +1,132 @@
-"""Keep the last interactive conversation in the state directory, for `--continue` and /resume."""
+"""Keep the last conversation at a terminal in the state directory, for `--continue` and /resume.
+
+It is private data, so there is only one file: owner-only, bounded in size, and replaced by the next conversation.
+"""
 
 import json
-from contextlib import suppress
+import time
+from collections.abc import Collection
 from pathlib import Path
+from typing import Any
 
 from exo_cli.api import ExoError, Host, NotFoundError
 from exo_cli.commands.chat.session import Conversation
 from exo_cli.commands.chat.transcript import load_saved_chat
+from exo_cli.config.chat_options import SAMPLING_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.lib.units import format_bytes, format_count
+from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 from exo_cli.engine.system.files import open_atomic
 from exo_cli.engine.system.paths import ensure_dir
+from exo_cli.ui.console import sanitize, wrap_prose
+from exo_cli.ui.table import truncate
 
-_RECAP_CHARACTERS = 70
+_SETTING_TYPES: dict[str, type | tuple[type, ...]] = {
+    **dict.fromkeys(SAMPLING_OPTIONS, (int, float)),
+    "stop": list,
+    "logit_bias": list,
+    "think": bool,
+    "reasoning_effort": str,
+    "json_schema": str,
+}
+"""The settings that are saved. Tools are not, because a later turn cannot return their results."""
+_CONFLICTING_OPTIONS = {"think": "reasoning_effort", "reasoning_effort": "think", "json_schema": "response_format"}
+_RECAP_COLUMNS = 79
 
 
 def _last_chat_path(host: Host) -> Path:
     return host.paths.state / "last-chat.json"
 
 
-def save_last_chat(host: Host, conversation: Conversation) -> None:
-    """Save the messages and the model in an owner-only file. A failure is only a warning."""
+def collect_settings(conversation: Conversation) -> JsonObject:
+    """Return the settings that a continued conversation keeps."""
+    settings = {**conversation.sampling, "stop": conversation.stop or None, **conversation.request_options}
+    return {key: settings[key] for key in _SETTING_TYPES if settings.get(key) is not None}
+
+
+def build_snapshot(conversation: Conversation) -> JsonObject:
+    """Return the document that `save_last_chat` writes."""
     model = conversation.requested_model
     if model is None or model.startswith("i-"):  # An instance ID would not outlive its instance.
         model = conversation.served_model
+    snapshot: JsonObject = {"model": model, "messages": list(conversation.messages)}
+    if settings := collect_settings(conversation):
+        snapshot["settings"] = settings
+    return snapshot
+
+
+def save_last_chat(host: Host, conversation: Conversation) -> None:
+    """Save the messages, model and settings. A failure is only a warning."""
+    content = json.dumps(build_snapshot(conversation), ensure_ascii=False).encode(errors="backslashreplace")
+    if len(content) > MAX_REQUEST_BYTES:
+        host.console.info(f"warning: not saved for --continue: larger than {format_bytes(MAX_REQUEST_BYTES)}")
+        return
     try:
         ensure_dir(host.paths.state)
         with open_atomic(_last_chat_path(host), replace=True) as file:
-            file.write(json.dumps({"model": model, "messages": conversation.messages}).encode())
+            file.write(content)
     except (OSError, ExoError) as error:
-        host.console.info(f"warning: --continue will not find this conversation: {error}")
+        host.console.info(f"warning: not saved for --continue: {error}")
 
 
-def load_last_chat(host: Host) -> tuple[str | None, list[JsonObject]]:
-    """Return the saved model and messages. Raises NotFoundError or BadDataError."""
-    with suppress(NotFoundError):
-        return load_saved_chat(_last_chat_path(host), host.console.info, "--continue")
-    raise NotFoundError("--continue: no saved conversation; only interactive sessions are saved", "exo chat")
+def resume_last_chat(host: Host, conversation: Conversation, typed_options: Collection[str]) -> None:
+    """Load the last conversation into `conversation`, and say which it is.
+
+    Its model, system prompt and settings override those from the config, but not `typed_options`.
+
+    Raises:
+        NotFoundError: no conversation is saved.
+        BadDataError: the file is damaged.
+    """
+    path = _last_chat_path(host)
+    try:
+        age_seconds = time.time() - path.stat().st_mtime  # noqa: TID251 - the CLI is the shell
+    except OSError:
+        raise NotFoundError("--continue: no conversation is saved; only those at a terminal are", "exo chat") from None
+    fields, messages = load_saved_chat(path, host.console.info, "--continue", ("model", "settings"))
+    system_prompt = conversation.system_prompt
+    conversation.messages, conversation.unanswered_prompt = messages, None
+    is_system_typed = "system" in typed_options or "system_file" in typed_options
+    if system_prompt and (is_system_typed or not conversation.system_prompt):
+        conversation.set_system_prompt(system_prompt)
+    if isinstance(model := fields.get("model"), str) and "model" not in typed_options:
+        conversation.model = conversation.requested_model = model
+    settings = fields.get("settings")
+    for key, value in settings.items() if isinstance(settings, dict) else ():
+        if not isinstance(value, _SETTING_TYPES.get(key, ())):
+            host.console.info(f"warning: {path}: ignoring the setting {key!a:.40}")
+        elif key not in typed_options and _CONFLICTING_OPTIONS.get(key) not in typed_options:
+            _restore_setting(conversation, key, value)
+    for line in _format_recap(conversation, age_seconds):
+        host.console.info(line)
 
 
-def format_recap(messages: list[JsonObject]) -> list[str]:
-    """Summarize a resumed conversation by the start of its last two messages."""
-    lines = [f"resumed a conversation of {len(messages)} messages"]
-    for message in messages[-2:]:
-        line = " ".join(f"{message['role']}: {message['content']}".split())
-        lines.append(f"  {line[:_RECAP_CHARACTERS]}{'...' if len(line) > _RECAP_CHARACTERS else ''}")
+def _restore_setting(conversation: Conversation, key: str, value: Any) -> None:
+    if key in SAMPLING_OPTIONS:
+        conversation.sampling[key] = value
+    elif key == "stop":
+        conversation.stop = value
+    else:
+        conversation.request_options[key] = value
+
+
+def _format_recap(conversation: Conversation, age_seconds: float) -> list[str]:
+    """Identify a conversation by its age, model, settings and the start of its last two messages."""
+    count = format_count(len(conversation.messages), "message")
+    lines = [f"resumed a conversation of {count} from {_format_age(age_seconds)}"]
+    if conversation.model:
+        lines.append(f"  model: {conversation.model}")
+    if settings := collect_settings(conversation):
+        words = [f"{key}={truncate(json.dumps(value, separators=(',', ':')), 30)}" for key, value in settings.items()]
+        lines += wrap_prose(f"  settings: {' '.join(words)}", _RECAP_COLUMNS)
+    for message in conversation.messages[-2:]:
+        text = " ".join(f"{message['role']}: {message['content']}"[:1000].split())
+        lines.append(truncate(f"  {sanitize(text)}", _RECAP_COLUMNS))
     return lines
+
+
+def _format_age(seconds: float) -> str:
+    for unit, length in (("day", 86400), ("hour", 3600), ("minute", 60)):
+        if seconds >= length:
+            return f"{format_count(int(seconds // length), unit)} ago"
+    return "just now"

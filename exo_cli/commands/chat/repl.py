@@ -3,9 +3,8 @@
 import os
 import re
 import shlex
-import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -13,7 +12,8 @@ from typing import NamedTuple
 
 from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError, normalize_model_name
 from exo_cli.commands.chat.images import read_image
-from exo_cli.commands.chat.last_chat import format_recap, load_last_chat, save_last_chat
+from exo_cli.commands.chat.interrupts import InterruptGate
+from exo_cli.commands.chat.last_chat import build_snapshot, collect_settings, resume_last_chat, save_last_chat
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
     PROMPT_TOO_LONG,
@@ -33,57 +33,81 @@ from exo_cli.ui.console import sanitize, should_use_color
 
 _MULTILINE_DELIMITER = '"""'
 _PROMPT = "> "
-_DOUBLE_INTERRUPT_SECONDS = 1.0
 
 
 @dataclass(slots=True)
 class Repl:
-    """An interactive session. `own_files` hold this conversation, so /save replaces them without asking."""
+    """An interactive session. `own_files` hold this conversation, so /save replaces them without asking.
+
+    `typed_options` are the names of the options on the command line, which /resume does not override.
+    """
 
     host: Host
     client: Client
     conversation: Conversation
     save_history: bool
+    typed_options: Collection[str] = ()
     read_entry: Callable[[str], str] = input
     own_files: set[Path] = field(default_factory=set[Path])
+    gate: InterruptGate = field(default_factory=InterruptGate)
 
 
-def run_session(host: Host, client: Client, conversation: Conversation, *, save_history: bool) -> None:
-    """Handle prompts and slash commands until /exit, Ctrl-D or a double Ctrl-C. An error ends only the current turn."""
-    repl, last_interrupt = Repl(host, client, conversation, save_history), 0.0
-    if any(message["role"] != "system" for message in conversation.messages):
-        for line in format_recap(conversation.messages):
-            host.console.info(line)
-    host.console.info("Ctrl-C cancels a response, Ctrl-D exits, /help lists commands")
-    with _open_input(repl) as repl.read_entry, suppress(EOFError):
+def run_session(repl: Repl, first_prompt: str | None = None, typed_text: str = "") -> None:
+    """Handle prompts and slash commands until /exit or Ctrl-D. An error or Ctrl-C ends only the current turn.
+
+    `typed_text` is the part of `first_prompt` that may name images.
+    """
+    repl.host.console.info("Ctrl-C cancels a response, Ctrl-D exits, /help lists commands")
+    with repl.gate.install(), _open_input(repl) as repl.read_entry, suppress(EOFError):
+        if first_prompt is not None:
+            repl.conversation.add_prompt(first_prompt)
+            _run_step(repl, partial(_run_turn, repl, typed_text))
         while True:
-            try:
-                _handle_entry(repl, replace_invalid_utf8(repl.read_entry(_PROMPT)))
-            except ExoError as error:
-                host.console.error(error, as_json=host.json_output)
-            except KeyboardInterrupt:
-                if time.monotonic() - last_interrupt < _DOUBLE_INTERRUPT_SECONDS:
-                    raise
-                last_interrupt = time.monotonic()
+            _run_step(repl, partial(_handle_entry, repl))
 
 
-def _open_input(repl: Repl) -> AbstractContextManager[Callable[[str], str]]:
+def _run_step(repl: Repl, step: Callable[[], object]) -> None:
+    """Run a step that Ctrl-C can cancel, and report its error."""
+    try:
+        try:
+            repl.gate.is_open = True
+            step()
+        finally:
+            repl.gate.is_open = False
+    except ExoError as error:
+        repl.host.console.error(error, as_json=repl.host.json_output)
+    except KeyboardInterrupt:
+        pass
+
+
+@contextmanager
+def _open_input(repl: Repl) -> Iterator[Callable[[str], str]]:
     """Open the line editor, or fall back to plain lines if there is no terminal to draw it on."""
     console = repl.host.console
     terminal = console.out if console.on_terminal else console.err
     if not terminal.isatty() or os.environ.get("TERM") == "dumb":
-        return nullcontext(partial(_read_plain_line, repl.host))
+        yield partial(_read_plain_line, repl.host)
+        return
     from exo_cli.ui.line_editor import CommandCompleter, InputHistory, open_editor
 
     commands = {name: command.description for name, command in SLASH_COMMANDS.items()}
     commands |= {alias: commands[name] for alias, name in _ALIASES.items()}
     commands |= {f"/set parameter {name}": "" for name in (*SAMPLING_OPTIONS, "stop")}
-    return open_editor(
+    with open_editor(
         terminal,
         InputHistory(repl.host.paths.state / "chat-history.json", lambda: repl.save_history),
         CommandCompleter(commands, [name for name, command in SLASH_COMMANDS.items() if "FILE" in command.argument]),
         color=should_use_color(terminal, console.color, os.environ),
-    )
+    ) as edit:
+        yield partial(_read_edited_line, repl.gate, edit)
+
+
+def _read_edited_line(gate: InterruptGate, edit: Callable[[str], str], prompt: str) -> str:
+    gate.is_open = False  # A signal while the editor starts or stops would leave it unusable.
+    try:
+        return edit(prompt)
+    finally:
+        gate.is_open = True
 
 
 def _read_plain_line(host: Host, prompt: str) -> str:
@@ -96,7 +120,8 @@ def _read_plain_line(host: Host, prompt: str) -> str:
         raise
 
 
-def _handle_entry(repl: Repl, entry: str) -> None:
+def _handle_entry(repl: Repl) -> None:
+    entry = replace_invalid_utf8(repl.read_entry(_PROMPT))
     name, argument = _split_word(entry)
     # A path or pasted code can start with a slash too.
     if _ALIASES.get(name, name) in SLASH_COMMANDS or (re.fullmatch(r"/\w*", name) and "\n" not in entry.strip()):
@@ -138,6 +163,7 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
     try:
         attach_named_images(host, client, conversation, typed_text)
         text = _stream_with_reconnect(host, client, conversation)
+        repl.gate.is_open = False  # The response is complete, so it is kept.
     except KeyboardInterrupt:
         conversation.unanswered_prompt = conversation.messages.pop()
         if host.interrupt_message != interrupted:  # report work that continues in the background
@@ -149,7 +175,7 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
     except ExoError as error:
         conversation.unanswered_prompt = conversation.messages.pop()
         is_full = error.code == "context_overflow" or error.details.get("limit") == "context"
-        if is_full and any(message["role"] != "system" for message in conversation.messages):
+        if is_full and _list_exchanges(conversation):
             error.hints = (Hint("/clear", "start a new conversation"), *error.hints)
         host.console.error(error, as_json=host.json_output)
     else:
@@ -178,9 +204,18 @@ def _run_slash_command(repl: Repl, name: str, argument: str) -> None:
         name, argument = subcommand, rest
     if (command := SLASH_COMMANDS.get(_ALIASES.get(name, name))) is None:
         raise UsageError(f"unknown command {name}", "/help")
-    with suppress(KeyboardInterrupt):
-        for line in (command.handler(repl, argument) or "").splitlines():
-            repl.host.console.info(line)
+    before, exchanges = build_snapshot(repl.conversation), _list_exchanges(repl.conversation)
+    output = command.handler(repl, argument)
+    # A setting that follows the last response belongs to that conversation too.
+    is_same_conversation = exchanges and exchanges == _list_exchanges(repl.conversation)
+    if repl.save_history and is_same_conversation and build_snapshot(repl.conversation) != before:
+        save_last_chat(repl.host, repl.conversation)
+    for line in (output or "").splitlines():
+        repl.host.console.info(line)
+
+
+def _list_exchanges(conversation: Conversation) -> list[JsonObject]:
+    return [message for message in conversation.messages if message["role"] != "system"]
 
 
 def _format_help(_repl: Repl, argument: str) -> str:
@@ -268,19 +303,13 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
     return f"now chatting with {argument}"
 
 
-def _resume_conversation(repl: Repl, _argument: str) -> str:
-    model, messages = load_last_chat(repl.host)
-    repl.conversation.messages, repl.conversation.unanswered_prompt = messages, None
+def _resume_conversation(repl: Repl, _argument: str) -> None:
+    resume_last_chat(repl.host, repl.conversation, repl.typed_options)
     repl.own_files.clear()
-    if repl.conversation.model is None:
-        repl.conversation.model = repl.conversation.requested_model = model
-    return "\n".join(format_recap(messages))
 
 
 def _show_system_prompt(repl: Repl, _argument: str) -> str:
-    return (
-        "\n".join(str(message["content"]) for message in _system_messages(repl.conversation)) or "no system prompt set"
-    )
+    return repl.conversation.system_prompt or "no system prompt set"
 
 
 def _show_or_set_system_prompt(repl: Repl, argument: str) -> str:
@@ -298,7 +327,8 @@ def _save_conversation(repl: Repl, argument: str) -> str:
         return "not saved"
     save_transcript(path, repl.conversation.messages)
     repl.own_files.add(path.resolve())
-    return f"saved {format_count(len(repl.conversation.messages), 'message')} to {path}"
+    count = format_count(len(repl.conversation.messages), "message")
+    return f"saved {count} to {path}\nto return to them in any session: /load {shlex.quote(str(path))}"
 
 
 def _confirm(repl: Repl, question: str) -> bool:
@@ -387,7 +417,7 @@ def _set_history(repl: Repl, _argument: str, *, enabled: bool) -> str:
 
 def _show_parameters(repl: Repl, _argument: str) -> str:
     conversation = repl.conversation
-    values = conversation.sampling | ({"stop": shlex.join(conversation.stop)} if conversation.stop else {})
+    values = collect_settings(conversation) | ({"stop": shlex.join(conversation.stop)} if conversation.stop else {})
     return "\n".join(f"{name:20}{value}" for name, value in values.items())
 
 
@@ -427,7 +457,7 @@ SLASH_COMMANDS = {
     "/set nohistory": SlashCommand("", "stop saving them", partial(_set_history, enabled=False)),
     "/show": SlashCommand("...", "show the model and settings", partial(_list_subcommands, "/show")),
     "/show info": SlashCommand("", "show the model and a summary of the session", _show_info),
-    "/show parameters": SlashCommand("", "show the sampling parameters that are set", _show_parameters),
+    "/show parameters": SlashCommand("", "show the settings of this session", _show_parameters),
     "/show system": SlashCommand("", "show the system prompt", _show_system_prompt),
     "/help": SlashCommand("", "list commands", _format_help),
     "/exit": SlashCommand("", "exit the session", _exit),

@@ -21,9 +21,10 @@ from exo_cli.api import (
     WaitTimeoutError,
 )
 from exo_cli.commands.chat.images import find_image_paths, read_image
+from exo_cli.commands.chat.transcript import is_transcript
 from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.client.placement import call_place
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.paths import ensure_dir
@@ -62,6 +63,10 @@ class Conversation:
     @property
     def has_images(self) -> bool:
         return bool(self.pending_images) or any(message.get("images") for message in self.messages)
+
+    @property
+    def system_prompt(self) -> str:
+        return "\n".join(str(message["content"]) for message in self.messages if message["role"] == "system")
 
     def add_prompt(self, text: str) -> None:
         images, self.pending_images = self.pending_images, []
@@ -227,6 +232,10 @@ def _suggest_other_command(error: ExoError, model: str | None) -> ExoError:
     """If the model is misspelled, point to a chat with the right one. If it cannot chat, point to its command."""
     if suggestions := cast("list[str]", error.details.get("suggestions")):
         error.hints = tuple(f"exo chat -m {quote(name)}" for name in suggestions)
+    if model and is_transcript(model):  # Ollama's /save makes a model.
+        error.message = f"{model} is a saved conversation, not a model"
+        error.details["suggestions"] = []
+        error.hints = (Hint("exo chat", f"then type: /load {quote(model)}"),)
     served = cast("list[str]", error.details.get("capabilities") or [])
     for capability, command in (("embedding", "embed"), ("image", "image")):
         if model and capability in served and "completion" not in served:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.api import BadDataError
@@ -27,24 +28,22 @@ def save_transcript(path: Path, messages: Sequence[JsonObject]) -> None:
 
 def load_transcript(path: Path, warn: Callable[[str], None]) -> list[JsonObject]:
     """Load a list of messages, or a request body that has one. Raises NotFoundError or BadDataError."""
-    return load_saved_chat(path, warn, "/load", reads_model=False)[1]
+    return load_saved_chat(path, warn, "/load")[1]
 
 
 def load_saved_chat(
-    path: Path, warn: Callable[[str], None], option: str, *, reads_model: bool = True
-) -> tuple[str | None, list[JsonObject]]:
-    """Like `load_transcript`, but also return the model of a request body. `option` names the caller in errors."""
-    file, hint, model = str(path.absolute()), f"head -c 500 {quote_path(path)}", None
+    path: Path, warn: Callable[[str], None], option: str, known_fields: Sequence[str] = ()
+) -> tuple[JsonObject, list[JsonObject]]:
+    """Like `load_transcript`, but also return the fields beside the messages. `option` names the caller in errors."""
+    file, hint = str(path.absolute()), f"head -c 500 {quote_path(path)}"
     match parse_json(read_text(file, option, MAX_REQUEST_BYTES), file, hint, option=option):
         case list(entries):
-            keys = list[object]()
-        case {"messages": list(entries), "model": name, **other_fields} if reads_model:
-            keys, model = list(other_fields), name if isinstance(name, str) else None
+            fields = JsonObject()
         case {"messages": list(entries), **other_fields}:
-            keys = list(other_fields)
+            fields = {str(key): value for key, value in other_fields.items()}
         case _:
             raise BadDataError(f"{path} is not a saved conversation: expected a list of messages", hint)
-    messages = []
+    messages, keys = [], [key for key in fields if key not in known_fields]
     for number, entry in enumerate(entries, 1):
         try:
             messages.append(_parse_message(entry))
@@ -53,7 +52,16 @@ def load_saved_chat(
         keys += [key for key, value in entry.items() if value]
     for warning in format_unknown_keys(str(path), list(map(str, keys)), _MESSAGE_KEYS):
         warn(warning)
-    return model, messages
+    return fields, messages
+
+
+def is_transcript(file: str) -> bool:
+    """Return whether a file starts like one that `save_transcript` wrote."""
+    with suppress(OSError, ValueError):
+        if Path(file).is_file():
+            with Path(file).open("rb") as stream:
+                return b"".join(stream.read(32).split()).startswith((b'[{"role"', b"[]"))
+    return False
 
 
 def _parse_message(entry: object) -> JsonObject:

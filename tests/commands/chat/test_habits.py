@@ -88,7 +88,7 @@ def test_session_switches_models_attaches_files_and_is_continued(exo, start_sess
         chat.type(f"{line}\n")
         chat.expect(expected)
     assert (find_paths().state / "last-chat.json").stat().st_mode & 0o077 == 0
-    assert exo("chat", "--continue", "more").code == 0
+    assert exo("chat", "--continue", "--history", "more").code == 0
     request = get_last_request(cluster)
     assert (request["model"], len(request["messages"])) == ("eyes", 5)
     assert request["messages"][0]["content"] == "read\n\nFile notes.txt:\nmilk"
