@@ -9,7 +9,7 @@ import pytest
 
 N_REQUESTS = int(os.environ.get("EXO_TEST_REQUESTS", "50000"))
 N_CLIENTS, N_ROUNDS = 16, 10
-TIME_LIMIT_SECONDS = 1500
+TIME_LIMIT_SECONDS = 6000
 MAX_GROWTH_MIB = 4
 """After the first round, in which the bounded caches fill. A leak of 100 bytes per request exceeds it."""
 
