@@ -16,6 +16,7 @@ class FailureCause(StrEnum):
         FILE_UNREADABLE: A file of the model exists, but its permissions or its disk keep it from being read.
         DISK_FULL: A write found no space.
         RESOURCE_LIMIT: It ran out of file descriptors, processes or threads.
+        INSTALLATION: A program or library that it needs is missing, or does not load.
         SIGNAL: Another process killed it, and the kernel counted no kill for memory.
         STALL: It stopped making progress, and its node killed it.
         HEALTH_CHECK: A request failed, and so did the runner's own minimal request.
@@ -29,6 +30,7 @@ class FailureCause(StrEnum):
     FILE_UNREADABLE = "file_unreadable"
     DISK_FULL = "disk_full"
     RESOURCE_LIMIT = "resource_limit"
+    INSTALLATION = "installation"
     SIGNAL = "signal"
     STALL = "stall"
     HEALTH_CHECK = "health_check"
@@ -37,8 +39,9 @@ class FailureCause(StrEnum):
 
 MEMORY_CAUSES = frozenset({FailureCause.HOST_MEMORY, FailureCause.DEVICE_MEMORY})
 FILE_CAUSES = frozenset({FailureCause.FILE_MISSING, FailureCause.FILE_CHANGED, FailureCause.FILE_UNREADABLE})
-PASSING_CAUSES = FILE_CAUSES | {FailureCause.DISK_FULL, FailureCause.RESOURCE_LIMIT}
+PASSING_CAUSES = FILE_CAUSES | {FailureCause.DISK_FULL, FailureCause.RESOURCE_LIMIT, FailureCause.INSTALLATION}
 """The causes that can end without a change in the cluster's state, so that only another try can tell."""
+NON_FINITE_LOGITS = "the model produced NaN or infinite logits"
 _SHORTAGES = {
     FailureCause.DEVICE_MEMORY: re.compile(
         r"OutOfDeviceMemory|(?:cuda|hip)Malloc|(?:CUDA|ROCm|HIP) error: out of memory|\[metal::malloc\]"

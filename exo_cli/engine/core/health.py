@@ -32,6 +32,7 @@ class ConditionKind(StrEnum):
     # The host
     MEMORY_PRESSURE = "memory_pressure"
     CPU_THROTTLED = "cpu_throttled"
+    DISK_SLOW = "disk_slow"
     PACKAGE_CHANGED = "package_changed"
     VERSION_MISMATCH = "version_mismatch"
     # A link from `peer_id` to `node_id`
@@ -122,7 +123,18 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
     ),
     ConditionKind.CPU_THROTTLED: ConditionType(
         Impact.AVOID,
-        Diagnostic("{host} has a throttled CPU", Hint(_CONFIRM, "raise the CPU quota of {host}")),
+        Diagnostic(
+            "{host} has a throttled CPU",
+            Hint(_CONFIRM, "raise the CPU quota of {host}, or close the programs that take its CPU"),
+        ),
+    ),
+    ConditionKind.DISK_SLOW: ConditionType(
+        Impact.AVOID,
+        Diagnostic(
+            "{host} is waiting for a slow disk",
+            Hint(_CONFIRM, "check that disk of {host}, its connection and what else is using it"),
+        ),
+        needs_action=False,
     ),
     ConditionKind.PACKAGE_CHANGED: ConditionType(
         Impact.AVOID,

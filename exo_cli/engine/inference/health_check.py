@@ -7,7 +7,6 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, EmbeddingParams
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult
 
-NON_FINITE_LOGITS = "the model produced NaN or infinite logits"
 INVALID_OUTPUT = "invalid_output"
 """The code of an error that also spoils the text which the client has already received."""
 MINIMAL_CHAT = ChatParams(

@@ -1,7 +1,7 @@
-"""Reports memory pressure and CPU throttling of this node and its runners as conditions.
+"""Reports memory pressure, CPU throttling and slow disks of this node and its runners as conditions.
 
-Full memory and busy CPUs are what a model is for. The evidence is memory that is evicted and needed again, and a
-quota that leaves a fraction of what the node needs.
+Full memory and busy CPUs are what a model is for. The evidence is memory that is evicted and needed again, a quota or
+other programs that leave a fraction of what the node needs, and a load that waits for a trickle of bytes.
 """
 
 import os
@@ -15,11 +15,13 @@ import trio
 
 from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.contracts import RunnerHandle
 from exo_cli.engine.system import macos_memory
 from exo_cli.engine.system.pressure import MACHINE, CpuQuota, PagingCounters, read_cpu_quotas, read_paging
+from exo_cli.engine.system.process_activity import ThreadUsage, read_thread_usage, sum_usage_since
 from exo_cli.engine.system.resources import ROOT, usable_cpu_count
 
 SAMPLE_SECONDS = 4.0
@@ -33,6 +35,9 @@ MIN_STALL_SHARE, SEVERE_STALL_SHARE = 0.1, 0.5
 MIN_CPUS = 0.5
 MIN_CPU_SHARE = 0.25
 """Runners size their thread pools when they start, and spin in them. A quota cut below this share starves them."""
+STARVED_CPUS, MIN_QUEUED_SHARE = 0.01, 0.5
+MIN_DISK_BYTES_PER_SECOND = 1 << 20
+_KINDS = (ConditionKind.MEMORY_PRESSURE, ConditionKind.CPU_THROTTLED, ConditionKind.DISK_SLOW)
 _LOADING_STATUSES = frozenset({"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp"})
 
 
@@ -60,7 +65,8 @@ class HostMonitor:
     ) -> None:
         self._board, self._list_runners, self._root = board, list_runners, root
         self._initial_cpus = usable_cpu_count(root)
-        self._alarms = {ConditionKind.MEMORY_PRESSURE: _Alarm(), ConditionKind.CPU_THROTTLED: _Alarm()}
+        self._alarms = {kind: _Alarm() for kind in _KINDS}
+        self._threads: dict[int, dict[str, ThreadUsage]] = {}
         self._paging: dict[str, PagingCounters] = {}
         self._quotas: dict[str, CpuQuota] = {}
         self._paged_in_bytes: int | None = None
@@ -79,9 +85,22 @@ class HostMonitor:
         shortage = self._find_thrashing(pids, seconds, reads_weights=reads_weights)
         shortage = shortage or self._find_macos_pressure(seconds, reads_weights=reads_weights)
         self._alarms[ConditionKind.MEMORY_PRESSURE].update(shortage)
-        self._alarms[ConditionKind.CPU_THROTTLED].update(self._find_throttling(pids, has_runners=bool(runners)))
+        busy_pids = [handle.pid for runner, handle in runners if runner.status_name != "RunnerReady"]
+        loading = [runner for runner, _ in runners if runner.status_name not in SERVING]
+        usage = self._sample_threads([*busy_pids, os.getpid()] if loading else busy_pids)
+        throttling = self._find_throttling(pids, has_runners=bool(runners))
+        starvation = _find_starvation([usage[pid] for pid in busy_pids if pid in usage], seconds)
+        self._alarms[ConditionKind.CPU_THROTTLED].update(throttling or starvation)
+        # The node reads and hashes a model's files before its runner does.
+        slow_load = _find_slow_load(loading, usage.get(os.getpid(), ThreadUsage()), seconds)
+        self._alarms[ConditionKind.DISK_SLOW].update("" if shortage else slow_load)
         raised = (self._board.build(kind, alarm.detail) for kind, alarm in self._alarms.items() if alarm.detail)
         self._board.report("host", *raised)
+
+    def _sample_threads(self, pids: Iterable[int]) -> dict[int, ThreadUsage]:
+        """Return what each process tree has used since the previous sample, if that included it."""
+        previous, self._threads = self._threads, {pid: read_thread_usage(pid, self._root) for pid in pids}
+        return {pid: sum_usage_since(previous[pid], now) for pid, now in self._threads.items() if pid in previous}
 
     def _find_thrashing(self, pids: Iterable[int], seconds: float, *, reads_weights: bool) -> str:
         previous, self._paging = self._paging, read_paging(pids, self._root)
@@ -126,6 +145,20 @@ class HostMonitor:
             if now.cpus < MIN_CPU_SHARE * self._initial_cpus and is_starving:
                 return f"a cgroup quota allows {now.cpus:g} of the {self._initial_cpus} CPUs that the node started with"
         return ""
+
+
+def _find_starvation(runners: Iterable[ThreadUsage], seconds: float) -> str:
+    for usage in runners:
+        if usage.cpu_seconds < STARVED_CPUS * seconds and usage.queued_seconds >= MIN_QUEUED_SHARE * seconds:
+            return f"a runner is starved by other programs, and gets {usage.cpu_seconds / seconds:.1%} of one CPU"
+    return ""
+
+
+def _find_slow_load(loading: Iterable[LocalRunner], usage: ThreadUsage, seconds: float) -> str:
+    cards = [runner.instance.model_card for runner in loading] if usage.is_blocked else []
+    if not cards or (rate := round(usage.io_bytes / seconds)) >= MIN_DISK_BYTES_PER_SECOND:
+        return ""
+    return f"it reads {format_bytes(rate)}/s while loading {cards[0].path or cards[0].model_id}"
 
 
 def _reads_weights(runner: LocalRunner) -> bool:

@@ -19,7 +19,7 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     is_stuck = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
     remedies_by_priority = (
         *(_suggest_placement(outage, fold) for outage in outages),
-        *(_suggest_cure(outage, fold, is_retried=True) for outage in outages),
+        *(_suggest_cure(outage, fold, is_retried=True) for outage in _list_curable(incident, outages, fold)),
         _suggest_prevention(incident, fold, names) if is_recurring and not is_stuck else None,
         *(fault.remedy for fault in incident.faults if fault.cleared is None),
         *(_suggest_cure(outage, fold, is_retried=not has_given_up(outage, fold)) for outage in outages),
@@ -28,6 +28,13 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     step = "first free disk space" if incident.root_cause == "disk" else "run this"
     download = Hint(f"exo models pull {quote(incident.model_id)}", f"{step} on {incident.node_id}")
     return next(filter(None, remedies_by_priority), download if incident.model_id else "exo status")
+
+
+def _list_curable(incident: Incident, outages: list[Outage], fold: LogFold) -> list[Outage]:
+    """Return the outages that the cure for their last failure would end. A condition holds up one that is retried."""
+    if incident.condition is None or incident.cleared is not None:
+        return outages
+    return [outage for outage in outages if has_given_up(outage, fold)]
 
 
 def has_given_up(outage: Outage, fold: LogFold) -> bool:

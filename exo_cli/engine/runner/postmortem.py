@@ -26,7 +26,20 @@ _DISK_SECONDS = 3.0
 _NETWORK_ERROR = re.compile(
     r"rank \d+ (lost its connection|cannot join the ring|timed out after)|\[ring\]|while connecting to its group"
 )
+_BROKEN_INSTALLATION = re.compile(
+    r"^(ImportError|ModuleNotFoundError): |No module named |is not installed|llama\.cpp is missing|^--llama-server: "
+    r"|error while loading shared|cannot open shared object|Library not loaded|undefined symbol"
+    r"|^cannot (start|run) .*No such file",
+    re.MULTILINE,
+)
 _KILL_SIGNAL = re.compile(r"killed by signal (\d+)")
+
+
+def find_stated_cause(message: str) -> FailureCause | None:
+    """Return the cause that an error states itself: a shortage, or a missing program or library."""
+    if shortage := find_shortage(message):
+        return shortage.cause
+    return FailureCause.INSTALLATION if _BROKEN_INSTALLATION.search(message) else None
 
 
 def _add_exit_status(status: RunnerFailed, exit_code: int | None) -> RunnerFailed:
@@ -64,8 +77,7 @@ class Postmortem:
             return status.model_copy(update={"is_network_error": True, "cause": None})
         if status.cause is None and (killed := self._explain_kill(status)):
             return killed
-        shortage = find_shortage(message)
-        cause = shortage and shortage.cause
+        cause = find_stated_cause(message)
         if cause is None and (fault := await self._find_file_fault()):
             fields = {"cause": fault.cause, "path": str(fault.path), "error_message": f"{fault}: {message}"}
             return status.model_copy(update=fields)

@@ -26,10 +26,10 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
-from exo_cli.engine.core.failure_causes import FailureCause, find_shortage
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerStatus
-from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem
+from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem, find_stated_cause
 from exo_cli.engine.runner.protocol import (
     MAX_REPORT_BYTES,
     REPORT_ADAPTER,
@@ -211,7 +211,7 @@ class ProcessHost:
             process = await self._spawn(assign)
         except OSError as error:
             reason = f"cannot start {self._command[0]}: {error.strerror or error}"
-            cause = shortage.cause if (shortage := find_shortage(reason)) else FailureCause.ENGINE_ERROR
+            cause = find_stated_cause(reason) or FailureCause.ENGINE_ERROR
             await on_report(StatusReport(status=RunnerFailed(error_message=reason, cause=cause)))
             return
         log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)

@@ -1,11 +1,14 @@
-"""What a process and its descendants do, seen from outside: CPU time, disk I/O, and whether one is suspended."""
+"""What a process and its descendants do, seen from outside: CPU time, disk I/O, suspension, and what they wait for."""
 
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
-from exo_cli.engine.system.resources import is_frozen
+from exo_cli.engine.system.resources import ROOT, is_frozen
 
 _STOPPED_STATUSES = frozenset({psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP})
 
@@ -70,3 +73,40 @@ def _count_disk_io(process: psutil.Process) -> int:
             counters = io_counters()
             return int(counters.read_bytes + counters.write_bytes)
     return int(getattr(process.memory_info(), "pageins", 0))
+
+
+class ThreadUsage(NamedTuple):
+    """What threads have got and waited for. One that `is_blocked` is in an uninterruptible wait, as for a disk."""
+
+    cpu_seconds: float = 0.0
+    queued_seconds: float = 0.0
+    io_bytes: int = 0
+    is_blocked: bool = False
+
+
+def read_thread_usage(pid: int, root: Path = ROOT) -> dict[str, ThreadUsage]:
+    """Return the totals of each thread of a process and its descendants, by thread ID. Only Linux has them."""
+    pids, usage = [pid], dict[str, ThreadUsage]()
+    with suppress(psutil.Error, OSError):
+        pids += [child.pid for child in psutil.Process(pid).children(recursive=True)]
+    for each in pids:
+        with suppress(OSError, ValueError, KeyError):  # A thread may end meanwhile.
+            for task in (root / "proc" / str(each) / "task").iterdir():
+                cpu_ns, queued_ns, _ = map(int, (task / "schedstat").read_text().split())
+                io = dict(line.split(": ") for line in (task / "io").read_text().splitlines())
+                # A network file system may count only characters, and a mapped file only bytes.
+                io_bytes = max(int(io["rchar"]), int(io["read_bytes"])) + int(io["wchar"])
+                state = (task / "stat").read_bytes().rpartition(b")")[2].split()[:1]
+                usage[task.name] = ThreadUsage(cpu_ns / 1e9, queued_ns / 1e9, io_bytes, state == [b"D"])
+    return usage
+
+
+def sum_usage_since(before: Mapping[str, ThreadUsage], now: Mapping[str, ThreadUsage]) -> ThreadUsage:
+    """Return what all threads have used between two readings."""
+    pairs = [(before.get(thread_id, ThreadUsage()), usage) for thread_id, usage in now.items()]
+    return ThreadUsage(
+        cpu_seconds=sum(new.cpu_seconds - old.cpu_seconds for old, new in pairs),
+        queued_seconds=sum(new.queued_seconds - old.queued_seconds for old, new in pairs),
+        io_bytes=sum(new.io_bytes - old.io_bytes for old, new in pairs),
+        is_blocked=any(usage.is_blocked for usage in now.values()),
+    )

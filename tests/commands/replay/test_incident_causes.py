@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from exo_cli.engine.core import events
+from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
 from exo_cli.engine.core.health import Condition, ConditionKind, diagnose_condition
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import MAX_INCIDENTS, IncidentTracker
@@ -289,6 +290,7 @@ def test_every_condition_is_an_incident_with_its_remedy(kind):
         ("file_unreadable", "file_unreadable", "files", "permissions"),
         ("disk_full", "crash_loop", "disk", "free disk space on laptop.local"),
         ("resource_limit", "crash_loop", "runner", "ulimit"),
+        ("installation", "crash_loop", "runner", "reinstall what is missing on laptop.local"),
         ("signal", "crash_loop", "runner", "kills runners on laptop.local"),
         ("engine_error", "crash_loop", "runner", "what the runner did"),
     ],
@@ -301,6 +303,13 @@ def test_failure_has_the_remedy_of_its_cause(cause, kind, root_cause, advice):
     assert incident["remedy"] == (
         "exo runners logs i-old-1" if cause == "engine_error" else "exo runners restart i-old"
     )
+
+
+def test_model_that_computes_nan_is_to_be_verified():
+    failure = report("i-old-1", "Failed", error_message=NON_FINITE_LOGITS, cause="engine_error")
+    [incident] = replay(*SERVING, *[failure, RESET, *STOP] * 4, failure)
+    assert incident["remedy"].startswith("exo models verify ")
+    assert incident["advice"].startswith("run this on laptop.local")
 
 
 def heal_from(cause):

@@ -19,12 +19,13 @@ class Host:
     """Counters that grow by a given rate in each sample."""
 
     def __init__(self, root, status=None):
-        self._root, self._totals, self._board = root, {}, ConditionBoard("a")
+        self._root, self._totals, self.board = root, {}, ConditionBoard("a")
         for process in ("self", os.getpid()):
             self.write(f"proc/{process}/cgroup", "4:memory:/app\n0::/app\n")
         runner = SimpleNamespace(status_name=status, shard=SimpleNamespace(offload=None))
+        runner.instance = SimpleNamespace(model_card=SimpleNamespace(path="/nas/m.gguf"))
         runners = [(runner, SimpleNamespace(pid=os.getpid()))] if status else []
-        self._monitor = HostMonitor(self._board, lambda: runners, root)
+        self._monitor = HostMonitor(self.board, lambda: runners, root)
 
     def write(self, name, text):
         (self._root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -38,7 +39,7 @@ class Host:
                 lines = (f"{key}{'' if key.endswith('=') else ' '}{value}\n" for key, value in totals.items())
                 self.write(name, "".join(lines))
             self._monitor.check(SAMPLE_SECONDS)
-        return [condition.kind for condition in self._board.conditions]
+        return [condition.kind for condition in self.board.conditions]
 
 
 def stalled(share):
@@ -91,3 +92,26 @@ def test_cpu_throttling_lasts_as_long_as_the_quota(
     assert host.run({}, CLEAR_SAMPLES) == expected
     host.write("sys/fs/cgroup/app/cpu.max", "max 1000")
     assert not host.run({}, CLEAR_SAMPLES)
+
+
+@pytest.mark.parametrize(
+    ("status", "state", "cpus", "queued_share", "read_rate", "expected"),
+    [
+        ("RunnerRunning", "R", 0.002, 0.99, 0, "a runner is starved by other programs, and gets 0.2% of one CPU"),
+        ("RunnerRunning", "R", 0.2, 0.8, 0, ""),
+        ("RunnerRunning", "S", 0.002, 0.01, 0, ""),  # It waits for a GPU.
+        ("RunnerLoading", "D", 0.002, 0, 65_536, "it reads 64 KiB/s while loading /nas/m.gguf"),
+        ("RunnerLoading", "D", 0.002, 0, 20 << 20, ""),
+        ("RunnerLoading", "S", 0.002, 0, 0, ""),
+        ("RunnerRunning", "D", 0.002, 0, 65_536, ""),
+    ],
+)
+def test_runner_that_waits_for_a_cpu_or_a_disk(tmp_path, status, state, cpus, queued_share, read_rate, expected):
+    host, task = Host(tmp_path, status), f"proc/{os.getpid()}/task/7"
+    host.write(f"{task}/stat", f"7 (a) b) {state} 1")
+    for number in range(RAISE_SAMPLES + 1):
+        seconds = number * SAMPLE_SECONDS
+        host.write(f"{task}/schedstat", f"{cpus * seconds * 1e9:.0f} {queued_share * seconds * 1e9:.0f} 1")
+        host.write(f"{task}/io", f"rchar: 0\nwchar: 0\nread_bytes: {read_rate * seconds:.0f}\n")
+        host.run({}, 1)
+    assert "".join(condition.detail for condition in host.board.conditions) == expected

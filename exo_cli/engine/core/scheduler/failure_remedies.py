@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS, FailureCause
 from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
@@ -20,6 +20,9 @@ _REPLACE = Hint(
     "exo delete {instance} && exo place {source}",
     "this loads {path} as it is now: run it where the model was placed, with the same options",
 )
+_SUSPECT_HARDWARE = "if it is intact, the memory or the GPU of {host} may be faulty"
+_RESTORE = Hint(_RESTART, f"first restore {{source}} on {{host}} from a good copy; {_SUSPECT_HARDWARE}")
+_VERIFY = Hint("exo models verify {model}", f"run this on {{host}} to check the model; {_SUSPECT_HARDWARE}")
 # Only the runner's own log can explain the other causes.
 _BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
     FailureCause.HOST_MEMORY: Hint(_RESTART, f"first free memory on {{host}} or raise its limit; {_SHORTEN}"),
@@ -31,6 +34,7 @@ _BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
     FailureCause.RESOURCE_LIMIT: Hint(
         _RESTART, "first raise the limits on open files and processes on {host} (ulimit -n, -u) and restart its node"
     ),
+    FailureCause.INSTALLATION: Hint(_RESTART, "first reinstall what is missing on {host}; exo doctor there says how"),
     FailureCause.SIGNAL: Hint(_RESTART, "first stop the program that kills runners on {host}, such as earlyoom"),
 }
 # For the errors that a retry would repeat.
@@ -71,7 +75,8 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
     templates = _list_cures(state, instance, failure)
     if not templates and not is_retried:
         templates = (_LOGS, _RETRY) if failure.runner_id else (_RETRY,)
-    values = {**failure._asdict(), "instance": instance.instance_id, "source": instance.model_card.path}
+    card = instance.model_card
+    values = {**failure._asdict(), "instance": instance.instance_id, "source": card.path, "model": card.model_id}
     return [fill_hint(template, **values) for template in templates]
 
 
@@ -80,6 +85,8 @@ def _list_cures(state: State, instance: Instance, failure: Failure) -> tuple[str
         return (_REPLACE,)
     if failure.cause in _BY_CAUSE:
         return (_BY_CAUSE[failure.cause],)
+    if failure.runner_id and NON_FINITE_LOGITS in (state.failures[instance.instance_id].last_error or ""):
+        return (_RESTORE,) if instance.model_card.path else (_VERIFY, _RETRY)
     runner = state.runners.get(failure.runner_id)
     if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.is_permanent:
         return _BY_EXIT_CODE.get(runner.status.exit_code, ())

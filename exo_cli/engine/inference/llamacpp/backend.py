@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError
-from exo_cli.engine.inference.health_check import NON_FINITE_LOGITS
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.guidance import Vocabulary
 from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, defuse_text, format_marker

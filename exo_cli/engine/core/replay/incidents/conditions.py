@@ -20,6 +20,7 @@ from exo_cli.engine.core.replay.signals import Signal
 _ROOT_CAUSES: Final[Mapping[ConditionKind, RootCause]] = {
     ConditionKind.LOG_UNWRITABLE: "disk",
     ConditionKind.MEMORY_PRESSURE: "memory",
+    ConditionKind.DISK_SLOW: "disk",
     ConditionKind.PACKAGE_CHANGED: "version",
     ConditionKind.VERSION_MISMATCH: "version",
     ConditionKind.LINK_REFUSED: "firewall",

@@ -8,8 +8,8 @@ from typing import Any, cast
 import mlx.core as mx
 
 from exo_cli.engine.core.chunks import FinishReason
+from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
 from exo_cli.engine.inference import EngineError, EngineOutput
-from exo_cli.engine.inference.health_check import NON_FINITE_LOGITS
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache_manager import KVCacheManager
 from exo_cli.engine.inference.mlx.generation.request import Request

@@ -10,8 +10,8 @@ from functools import lru_cache
 import mlx.core as mx
 
 from exo_cli.engine.core.chunks import SampledTokenLogprob, TokenLogprob
+from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
 from exo_cli.engine.inference import EngineError, TextDelta
-from exo_cli.engine.inference.health_check import NON_FINITE_LOGITS
 from exo_cli.engine.inference.mlx.generation.sampling_ops import localize, logsumexp, namespace
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB
