@@ -90,8 +90,9 @@ def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home, record_metr
         placed = home.exo("place", model, seconds=LOAD_SECONDS).ok()
         first = get_instance(home)
         limit_file = next(file for name in LIMIT_FILES if (file := cgroup / name).exists())
-        limit_file.write_text(str(first["shards"][0]["memory_bytes"] * 85 // 100))
+        limit_file.write_text(str(first["shards"][0]["memory_bytes"] * 80 // 100))
         home.exo("chat", "--max-tokens", 1, stdin="one two three " * 2650, seconds=LOAD_SECONDS)
+        assert home.events("RecoveryDecided"), "the limit must be too low for a full context"
         home.exo("wait", placed.out.strip(), seconds=LOAD_SECONDS).ok()
         second = get_instance(home)
         record_metric("cgroup: context", f"{first['context_tokens']} -> {second['context_tokens']}")
