@@ -78,7 +78,7 @@ from exo_cli.engine.core.state import (
     State,
     is_serving,
 )
-from exo_cli.engine.core.tasks import GENERATION_TYPES, TaskStatus
+from exo_cli.engine.core.tasks import GENERATION_TYPES, Migration, TaskStatus
 from exo_cli.engine.core.topology import edge_key
 
 STABLE_SECONDS = 60.0
@@ -387,13 +387,18 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
     if event.timing is not None and event.timing.speed is not None and at is not None:
         state.speeds = add_sample(state.speeds, event.timing.speed, at)
     if event.task_status is TaskStatus.COMPLETE and (instance := state.instances.get(task.instance_id)) is not None:
-        _clear_failures_after_request(state, instance)
+        _clear_failures_after_request(state, instance, getattr(task, "migration", None))
 
 
-def _clear_failures_after_request(state: State, instance: Instance) -> None:
-    """Reset the failure count, unless the report arrived after a newer failure or the log has format 1."""
-    _forget_failed_plans(state, instance)
+def _clear_failures_after_request(state: State, instance: Instance, migration: Migration | None) -> None:
+    """Reset the failure count, unless the report arrived after a newer failure or the log has format 1.
+
+    A request that had to be resumed proves nothing: a runner that crashes in every answer would still finish them all.
+    """
     failures = state.failures.get(instance.instance_id)
+    if migration is not None and migration.cause == "runner_failed" and (failures is None or failures.cause):
+        return
+    _forget_failed_plans(state, instance)
     if failures is None or failures.terminal or instance.placement is None:
         return
     if is_serving(state, instance):

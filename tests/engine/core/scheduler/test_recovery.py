@@ -13,7 +13,7 @@ from exo_cli.engine.core.reducer import FAILURES_MAX, apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.instances import select_context
 from exo_cli.engine.core.scheduler.recovery import MAX_FAILED_PLANS
-from exo_cli.engine.core.tasks import TaskStatus
+from exo_cli.engine.core.tasks import Migration, TaskStatus
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.engine.core.scheduler.test_rescheduler import Master
 from tests.support.builders import make_card, make_place_command, make_record, make_task
@@ -267,3 +267,17 @@ def test_only_a_cause_that_may_pass_is_retried_and_ever_more_slowly(cause, n_res
             restarted_at.append(now)
             assert home.fail(cause, now=now) == "stop"
     assert restarted_at == [15, 45][:n_restarts]
+
+
+def test_runner_that_crashes_in_every_answer_moves_although_each_is_resumed():
+    home, actions = Household(make_pc("desk", 64), make_pc("lap", 32)), []
+    instance_id = home.place().instance_id
+    resumed = Migration(
+        task_id="t", instance_id=instance_id, cause="runner_failed", tokens=8, pause_seconds=1, attempt=1
+    )
+    for number in range(3):
+        home.report("Ready", [0])
+        task = make_task(f"t-{number}", instance_id, TaskStatus.COMPLETE).model_copy(update={"migration": resumed})
+        home.submit(commands.ReportTask(task=task))
+        actions.append(home.fail("engine_error", phase="RunnerRunning"))
+    assert actions == ["restart", "restart", "replace"]
