@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import PERMANENT, ExoError, NotFoundError, UsageError
+from exo_cli.engine.core.errors import PERMANENT, BadDataError, ExoError, NotFoundError, UsageError
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.ids import validate_model_name
@@ -20,7 +20,7 @@ from exo_cli.engine.store import integrity, inventory
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from exo_cli.engine.store.checksums import ChecksumCache
 from exo_cli.engine.store.diagnosis import MODEL_NAME_HINT, diagnose_folder
-from exo_cli.engine.store.file_faults import check_readable
+from exo_cli.engine.store.file_faults import FileFault, check_readable
 from exo_cli.engine.store.files import missing_files
 from exo_cli.engine.store.locations import (
     choose_download_folder,
@@ -88,8 +88,17 @@ class ModelLookup:
         if name in self.pinned.list_replicas(name):
             return self.pinned.replica_card(name)
         if file := find_gguf_file(self.locations, name):
-            return inventory.card_from_gguf_file(file, name)
+            return self._read_gguf_card(file, name)
         return self._local_card(self.expand_name(name))
+
+    def _read_gguf_card(self, file: Path, name: str) -> ModelCard:
+        try:
+            return inventory.card_from_gguf_file(file, name)
+        except BadDataError as error:
+            if file.parent not in self.own_folders(name):
+                raise
+            hint = Hint(f"exo models rm {quote(name)}", "then import it again, or place it if another node has a copy")
+            raise BadDataError(error.message, hint, details=error.details) from None
 
     def _local_card(self, name: str) -> ModelCard | None:
         """Build a card from a complete local copy, else from a partial one whose layers can be placed offline."""
@@ -103,6 +112,14 @@ class ModelLookup:
         flat = [location for location in self.locations if location.layout == "flat"]
         copies = (folder for folder in find_model_folders(flat, name) if not read_manifest(folder))
         return next((diagnose_folder(folder) for folder in copies if any(folder.glob("[!.]*"))), None)
+
+    def find_pruned_file(self, card: ModelCard, layers: range | None) -> FileFault | None:
+        """Return a file of a hub model whose link has lost its target, as when the Hugging Face cache is pruned."""
+        for folder in self.find_folders(card.model_id, card.commit):
+            for name in missing_files(folder, file_selection(card, layers)):
+                if (folder / name).is_symlink() and (fault := check_readable(folder / name)):
+                    return fault
+        return None
 
     # Cards
 

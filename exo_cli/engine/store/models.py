@@ -128,6 +128,8 @@ class ModelStore(ModelLibrary):
         if card.digest:
             return await self._fetch_pinned(card, on_progress, layers)
         if is_hub_model(card):
+            if self.is_offline and (fault := await trio.to_thread.run_sync(self.find_pruned_file, card, layers)):
+                raise UnavailableError(f"{fault}, and this node is offline", details=PERMANENT | fault.details)
             await self._hub.download(card, on_progress, layers)
         elif fault := await self._find_fault(card):
             raise NotFoundError(str(fault), details=PERMANENT | fault.details)

@@ -129,6 +129,23 @@ def test_upstream_exo_default_directories_are_searched(home, monkeypatch):
     assert [model.location.kind for model in make_store(home).models()] == ["exo"]
 
 
+async def test_offline_node_names_the_file_whose_blob_was_pruned(home):
+    weights, store = write_hub_snapshot(home) / WEIGHTS_FILE, make_store(home)
+    card = await store.resolve("org/tiny")
+    weights.resolve().unlink()
+    with pytest.raises(errors.UnavailableError, match="was not found, and this node is offline") as raised:
+        await store.fetch(card, lambda _done, _total: None)
+    assert raised.value.details == {"permanent": True, "cause": "file_missing", "path": str(weights)}
+
+
+async def test_truncated_import_is_to_be_removed(home):
+    (home / "models" / "org--cut").mkdir(parents=True)
+    (home / "models" / "org--cut" / "cut.gguf").write_bytes(b"GGUF\3\0\0\0\1")
+    with pytest.raises(errors.BadDataError, match=r"cut\.gguf") as raised:
+        await make_store(home).resolve("org/cut")
+    assert raised.value.hints[0].startswith("exo models rm org/cut ")
+
+
 def test_hub_cache_revisions_resolve_to_snapshots(home):
     write_hub_snapshot(home)
     write_hub_snapshot(home, OTHER_COMMIT, "v2")
