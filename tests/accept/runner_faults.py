@@ -270,6 +270,8 @@ def get_desk(tmp_path_factory):
             desk = Desk(tmp_path_factory.mktemp("n"), engine)  # A short name, so that the sockets fit in the home.
             stack.enter_context(disk_faults.mount_small_disk(desk.disk, 400 << 20))
             stack.enter_context(closing(desk)).serve()
+        else:
+            assert "Paris" in desk.ask()  # An answer that is not resumed resets the count of failures.
         desk.is_sound, desk.n_earlier_causes = False, 0
         desk.n_earlier_causes = len(desk.list_causes())
         return desk
@@ -403,6 +405,9 @@ class Setup:
 class Household:
     """`desk` suffers the faults. `lap` is the master, and its user chats."""
 
+    is_damaged = False
+    """Whether the model has to be installed and placed again."""
+
     def __init__(self, stack: ExitStack, root: Path, engine: str) -> None:
         self.desk, self.lap = IsolatedDesk(root, engine), Lap(root / "lap", root / "lap-scratch")
         self.reader = Home(self.lap.path, root / "lap-reader", forks=True)
@@ -420,8 +425,10 @@ class Household:
     def prepare(self, setup: Setup) -> None:
         """Place the model, unless it is already placed in this way."""
         self.question, self.max_tokens, self.on_text = QUESTION, 7, lambda _n_texts: None
-        if setup != self.setup:
+        if setup != self.setup or self.is_damaged:
+            self.is_damaged = False
             self.lap.clear()
+            self.lap.call("uncordon", node_id=HOST, reset_limits=True)
             self.setup, self.name = setup, self._install_model(setup)
             is_avoided = not (setup.is_pinned or self._is_split)
             if is_avoided:
@@ -755,7 +762,11 @@ def copy_over_weights(home: Household) -> Iterator[None]:
 def place_truncated_copy(home: Household) -> Iterator[None]:
     home.lap.clear()
     os.truncate(home.desk.weights, home.desk.weights.stat().st_size * 6 // 10)
-    print(home.place())
+    home.is_damaged, result = True, home.place()
+    if result.code:  # A refusal counts if it names the file, and its hint leads to the intact copy.
+        result.failed(12, f"{home.desk.weights}: the GGUF file is truncated")
+        paste(home.desk, re.search("hint: (exo .*)", result.err)[1], "bash")
+        home.place().ok()
     yield
 
 
@@ -792,7 +803,7 @@ def fail_reads(home: Household) -> Iterator[None]:
 @contextmanager
 def rot_weights(home: Household) -> Iterator[None]:
     file, before = home.desk.weights, home.desk.weights.stat()
-    data = file.read_bytes()
+    home.is_damaged, data = True, file.read_bytes()
     with file.open("r+b") as stream:
         stream.seek(max(data.find(needle) for needle in read_final_norm()))
         stream.write(b"\xff" * 64)
@@ -810,7 +821,7 @@ def crash_under_load(home: Household) -> Iterator[None]:
             with suppress(psutil.NoSuchProcess, IndexError):
                 crashed.setdefault(server := home.desk.server, server).send_signal(signal.SIGSEGV)
 
-    home.question, home.max_tokens, home.on_text = f"{QUESTION} Then describe it at length.", 64, crash
+    home.question, home.max_tokens, home.on_text = STORY, 64, crash
     yield
     home.question, home.max_tokens, home.on_text = QUESTION, 7, lambda _n_texts: None
 
@@ -862,9 +873,9 @@ HOME_FAULTS = {
     "sleep": HomeFault(sleep_mid_answer, None, Setup("shared", splits_mlx=True), incident=f"^$|^(?!.*stall).*{HOST}"),
     "processor-taken": HomeFault(take_processor, "starved|overloaded|waits for a CPU", UNPINNED, heals_unaided=True),
     "allocations-fail": HomeFault(refuse_allocations, "(?i)alloc|MemoryError", UNPINNED),
-    "earlyoom": HomeFault(terminate_when_ready, "SIGTERM.*in a row|in a row.*SIGTERM", UNPINNED),
+    "earlyoom": HomeFault(terminate_when_ready, "in a row.*signal 15", UNPINNED),
     "crashes-under-load": HomeFault(
-        crash_under_load, "SIGSEGV.*in a row|in a row.*SIGSEGV", Setup("shared", is_pinned=False, splits_mlx=True)
+        crash_under_load, "in a row.*signal 11", Setup("shared", is_pinned=False, splits_mlx=True)
     ),
 }
 
@@ -896,7 +907,8 @@ def observe_household(home: Household, fault: HomeFault) -> tuple[str, float]:
         asked_at, answer = time.monotonic(), home.ask()
         print(f"{time.monotonic() - started_at:.0f} s: {answer[:300]!r}")
         is_quick = time.monotonic() - asked_at < fault.max_slowdown * home.usual_seconds
-        if "Paris" in answer and is_quick and (home.setup.is_pinned or home.has_moved()):
+        is_right = "Paris" in answer if home.question == QUESTION else not answer.startswith("error: ")
+        if is_right and is_quick and (home.setup.is_pinned or home.has_moved()):
             right_at.append(time.monotonic() - started_at)
         else:
             right_at.clear()
@@ -951,7 +963,7 @@ def test_home_fault(get_household, engine, name, record_metric):
         wait_for_recovery()
         incidents = list_incidents_since(home, start)
     home.is_sound = True
-    home.setup = home.setup if home.is_serving_on_desk() else None
+    home.is_damaged |= not home.is_serving_on_desk()
     assert len(incidents) <= 1
     assert re.search(fault.incident, "".join(incident["cause"] for incident in incidents))
 
