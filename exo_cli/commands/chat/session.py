@@ -234,8 +234,7 @@ def _suggest_other_command(error: ExoError, model: str | None) -> ExoError:
         error.hints = tuple(f"exo chat -m {quote(name)}" for name in suggestions)
     if model and is_transcript(model):  # Ollama's /save makes a model.
         error.message = f"{model} is a saved conversation, not a model"
-        error.details["suggestions"] = []
-        error.hints = (Hint("exo chat", f"then type: /load {quote(model)}"),)
+        error.hints = (Hint.advice(f"start a session with exo chat, and type /load {quote(model)}"),)
     served = cast("list[str]", error.details.get("capabilities") or [])
     for capability, command in (("embedding", "embed"), ("image", "image")):
         if model and capability in served and "completion" not in served:
