@@ -93,6 +93,12 @@ def test_show_prints_what_create_and_system_file_read(exo, create):
     assert exo("ls", "-o", "name").out.split() == ["model/third", "model/org/tiny"]
 
 
+@pytest.mark.long
+def test_a_redirected_modelfile_is_utf8_in_any_locale(create, program):
+    create("cafe", "FROM org/tiny\nSYSTEM café")
+    assert program("show", "cafe", "--modelfile", PYTHONIOENCODING="ascii").out == "FROM org/tiny\nSYSTEM café\n"
+
+
 def test_no_limit_replaces_an_inherited_one(exo, create):
     create("short", "FROM org/tiny\nPARAMETER num_predict 3\nPARAMETER top_k 2")
     create("long", "FROM short:latest\nPARAMETER num_predict -1")

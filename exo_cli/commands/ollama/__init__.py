@@ -4,6 +4,7 @@ An alias also accepts the options of the command that it stands for.
 """
 
 import hashlib
+import io
 import json
 import os
 import stat
@@ -119,7 +120,10 @@ def _show(call: Call) -> None:
         raise UsageError(f"{parts[0]} cannot be used with {parts[1]}", f"exo show {quote(model)} --modelfile")
     has_format = call.host.output or any(word.startswith(("-o", "--output", "--fields")) for word in options)
     if parts and not has_format:
-        call.host.console.text(_format_part(call.host, model, parts[0]))
+        console = call.host.console
+        if isinstance(console.out, io.TextIOWrapper) and not console.on_terminal:
+            console.out.reconfigure(encoding="utf-8")  # Input files are read as UTF-8 in any locale.
+        console.text(_format_part(call.host, model, parts[0]))
     else:
         selection = _SHOW_OPTIONS[parts[0]] if parts else []
         call.run("models", "show", *selection, *options, "--", model)
