@@ -42,7 +42,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
 from exo_cli.engine.system.files import lock_target, open_atomic, write_error
 from exo_cli.engine.system.installation import install_command
-from exo_cli.engine.system.paths import Paths, find_paths
+from exo_cli.engine.system.paths import Paths, ensure_dir, find_paths
 from exo_cli.ui import views
 from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
 from exo_cli.ui.console import Console, Format
@@ -177,6 +177,19 @@ class Host(OutputPrinter):
         from exo_cli.engine.net.addresses import port_holder
 
         return port_holder(port)
+
+    def back_up_preset(self, preset: rpc.Model) -> Path:
+        """Save a preset as `exo models add -f` reads it, in a new file in the state directory."""
+        import hashlib
+        import json
+        from urllib.parse import quote as quote_url
+
+        document = json.dumps({"item": preset}, indent=1).encode()
+        name = f"{quote_url(preset['model'], safe='')}-{hashlib.sha256(document).hexdigest()[:8]}.json"
+        path = ensure_dir(self.paths.state / "replaced-presets") / name
+        with open_atomic(path, replace=True) as file:
+            file.write(document)
+        return path
 
     def command_metadata(self) -> rpc.CommandMetadata:
         """Build the metadata for a cluster command: a new idempotency key, the client version and the user."""
@@ -469,6 +482,21 @@ def decode_text_file(content: bytes, path: Path) -> str:
     from exo_cli.config.input_files import decode_input
 
     return decode_input(content, str(path))
+
+
+def convert_ollama_parameters(parameters: JsonObject) -> tuple[JsonObject, list[str]]:
+    """Return the preset settings for a Modelfile's parameters, and the names of ignored ones. Raises ValueError."""
+    from exo_cli.config.modelfile import convert_parameters
+
+    return convert_parameters(parameters)
+
+
+def describe_ollama_model(item: rpc.Model) -> JsonObject:
+    """Return the `modelfile`, `parameters` and `system` of a model or preset, as Ollama's `/api/show` has them."""
+    from exo_cli.config.modelfile import format_modelfile, format_parameters
+
+    parts = {"modelfile": format_modelfile(item), "parameters": format_parameters(item), "system": item.get("system")}
+    return {name: text for name, text in parts.items() if text}
 
 
 def read_lines(file: str) -> Iterator[tuple[int, str]]:

@@ -43,8 +43,8 @@ def serve(
     """Serve the OpenAI, Anthropic and Ollama APIs over HTTP.
 
     Clients can use any placed model. With --auto-place, stored models are listed too and placed on first request, and
-    Ollama clients can pull, stop and delete models. Listening on a non-loopback address requires API keys. Ctrl-C stops
-    the server and ends running requests with an error.
+    Ollama clients can pull, create, copy, stop and delete models. Listening on a non-loopback address requires API
+    keys. Ctrl-C stops the server and ends running requests with an error.
 
     To keep a server running in the background, use exo node start --serve.
     """
@@ -58,7 +58,8 @@ def serve(
     keys = read_keys(api_key_file) if api_key_file is not None else ()
     aliases = dict(_parse_alias(entry) for entry in alias or ())
     policy = AccessPolicy(keys, frozenset(allow_origin or ()))
-    context = ServerContext(host.async_client(), policy, aliases, supervised if auto_place is None else auto_place)
+    auto_place = supervised if auto_place is None else auto_place
+    context = ServerContext(host.async_client(), policy, aliases, auto_place, back_up_preset=host.back_up_preset)
     if supervised:
         run_supervised_server(host, listen, context, api_key_file)
     else:

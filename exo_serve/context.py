@@ -13,6 +13,9 @@ from exo_serve.metrics import Metrics
 from exo_serve.response_store import ResponseStore
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
     from exo_cli.api import AsyncClient
 
 
@@ -41,10 +44,16 @@ class ServerContext:
     warnings: list[str] = field(default_factory=list[str])
     """The warnings that responses have had, each with its model and only once."""
     is_stopping: bool = False
+    back_up_preset: "Callable[[rpc.Model], Path] | None" = None
 
     def may_place(self, model: str) -> bool:
         """Whether clients may load, unload and download a model. Paths would let them probe the local file system."""
         return self.auto_place and not model.startswith(("/", "."))
+
+    @property
+    def refusal_reason(self) -> str:
+        """Why a client may not change some model."""
+        return "paths and aliases are managed locally" if self.auto_place else "the server runs without --auto-place"
 
     def build_node_request(self, body: "GenerationBody") -> NodeRequest:
         """Translate an HTTP body into an RPC request, applying aliases and auto-placement."""

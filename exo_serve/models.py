@@ -6,12 +6,23 @@ Clients see placed models, and with `--auto-place` also the models that the node
 import shlex
 from contextlib import suppress
 
-from exo_cli.api import ExoError, JsonObject, NotFoundError, UnavailableError, UsageError, catalog_name, quote, rpc
+from exo_cli.api import (
+    ExoError,
+    JsonObject,
+    NotFoundError,
+    UnavailableError,
+    UsageError,
+    catalog_name,
+    describe_ollama_model,
+    quote,
+    rpc,
+)
 from exo_serve.apis import ollama, ollama_models, openai
 from exo_serve.context import ServerContext
 from exo_serve.generation import NodeRequest
 from exo_serve.http import Exchange
 from exo_serve.placement import apply_placement_options, find_instances, unload_model
+from exo_serve.presets import find_preset, remove_preset
 from exo_serve.streaming import collect_deltas, stream_generation
 from exo_serve.validation import chat_params, parse_body
 
@@ -63,7 +74,8 @@ async def show_tag(context: ServerContext, exchange: Exchange) -> None:
     name = parse_body(await exchange.read_body(), ollama_models.ShowRequest).requested_model
     instance = await find_model(context, name)
     info = await _fetch_model_info(context, name, instance)
-    await exchange.reply(200, ollama_models.format_model_details(instance, info))
+    definition = describe_ollama_model(await find_preset(context, name) or {"model": name})
+    await exchange.reply(200, ollama_models.format_model_details(instance, info) | definition)
 
 
 async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
@@ -83,17 +95,24 @@ async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
 
 
 async def delete_tag(context: ServerContext, exchange: Exchange) -> None:
-    """Delete a model that can be downloaded again. Anything else may be the only copy."""
+    """Delete a preset, or a model that can be downloaded again. Anything else may be the only copy."""
     name = parse_body(await exchange.read_body(), ollama_models.ShowRequest).requested_model
     if not context.may_place(name) or name in context.aliases:
         raise _read_only_error(context, "delete", name, "exo models rm")
+    if preset := await find_preset(context, name):
+        await remove_preset(context, preset)
+    else:
+        await _remove_download(context, name)
+    await exchange.reply(200, {})
+
+
+async def _remove_download(context: ServerContext, name: str) -> None:
     try:
         await context.node.call(rpc.remove_download(model=name))
     except NotFoundError as error:
         if error.details.get("full_name") != name.replace(":", "-"):  # Accept Ollama's spelling, but no abbreviation.
             raise
         await context.node.call(rpc.remove_download(model=name.replace(":", "-")))
-    await exchange.reply(200, {})
 
 
 async def load_or_unload(
@@ -119,8 +138,8 @@ async def load_or_unload(
 
 
 def _read_only_error(context: ServerContext, action: str, name: str, command: str) -> UsageError:
-    reason = "paths and aliases are managed locally" if context.auto_place else "the server runs without --auto-place"
-    return UsageError(f"cannot {action} {name}: {reason}", f"{command} {quote(context.aliases.get(name, name))}")
+    hint = f"{command} {quote(context.aliases.get(name, name))}"
+    return UsageError(f"cannot {action} {name}: {context.refusal_reason}", hint)
 
 
 async def find_model(context: ServerContext, name: str) -> rpc.Instance | None:

@@ -18,7 +18,7 @@ from starlette.convertors import PathConvertor, register_url_convertor
 
 from exo_cli import __version__
 from exo_cli.api import BadStateError, ExoError, JsonObject, NotFoundError, UsageError
-from exo_serve import handlers, models
+from exo_serve import handlers, models, presets
 from exo_serve.apis import anthropic, embeddings, ollama, ollama_models, openai, tokenize
 from exo_serve.apis.openai_responses import ResponseRequest, ResponsesApiSerializer
 from exo_serve.client_identity import identify_client
@@ -225,6 +225,9 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/api/ps", "List ready instances (Ollama)", models.list_running),
     Route("POST", "/api/show", "Show a model (Ollama)", models.show_tag, ollama_models.ShowRequest),
     Route("POST", "/api/pull", "Download a model (Ollama)", models.pull_tag, ollama_models.ShowRequest),
+    Route("POST", "/api/create", "Create a preset (Ollama)", presets.create_preset, presets.CreateRequest),
+    Route("POST", "/api/copy", "Copy a model as a preset (Ollama)", presets.copy_model, presets.CopyRequest),
+    Route("POST", "/api/blobs/{id}", "Refuse an upload of model files (Ollama)", presets.refuse_upload),
     Route("DELETE", "/api/delete", "Delete a stored model (Ollama)", models.delete_tag, ollama_models.ShowRequest),
     _tokenizer_route("/tokenize", "Convert text or messages to tokens", tokenize.TokenizeRequest),
     _tokenizer_route("/detokenize", "Convert tokens to text", tokenize.DetokenizeRequest),

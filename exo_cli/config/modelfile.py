@@ -11,7 +11,7 @@ from contextlib import chdir, contextmanager
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from exo_cli.config.chat_options import SAMPLING_OPTIONS, WHOLE_CONTEXT
 from exo_cli.engine.core.errors import BadDataError, ExoError
@@ -110,6 +110,29 @@ def _parse_option(key: str, text: str) -> object:
         return 1024 * int(text[:-1])
     number = _parse_number(text)
     return None if key == "context_tokens" and number in {0, -1} else number
+
+
+def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[str]]:
+    """Convert the parameters in a request to Ollama's `/api/create`. Also return the names of those that are ignored.
+
+    `draft` is among those, since it may be a path. Raises ValueError.
+    """
+    modelfile, implied, ignored = Modelfile(""), JsonObject(), list[str]()
+    for name, values in parameters.items():
+        if (key := find_parameter(name)) is None or key == "draft":
+            ignored.append(name)
+            continue
+        for value in cast("list[object]", values) if isinstance(values, list) else [values]:
+            try:
+                target, setting = _parse_value(key, name, str(value))
+            except ValueError as error:
+                raise ValueError(f"{name}: {error}") from None
+            modelfile.set(target, setting, line=0)
+            if target != key:
+                implied[target] = setting
+    if implied:
+        modelfile.params["sampling"] |= implied
+    return modelfile.params, ignored
 
 
 # Reading

@@ -1,54 +1,85 @@
-"""The real `ollama` program, if it is on PATH, against `exo serve` with a tiny model from a mock Hub."""
+"""The real `ollama` program, if it is on PATH, against a node's server with a tiny model from a mock Hub."""
 
 import shutil
 import subprocess
 
+import psutil
 import pytest
 
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import is_alive
+from tests.e2e.test_node_server import wait_for_server
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
+from tests.support.ports import free_port
 from tests.support.tiny_architectures import write_tiny_model
 
 OLLAMA = shutil.which("ollama")
+MODELFILE = '''FROM org/tiny
+SYSTEM """Be brief.
+Very."""
+PARAMETER num_ctx 128
+PARAMETER temperature 0.7
+PARAMETER num_predict 8
+PARAMETER stop "User:"
+'''
 
 
-@pytest.mark.skipif(OLLAMA is None, reason="needs the ollama program")
-def test_ollama_manages_a_model(new_home, tmp_path):
+@pytest.fixture
+def home(new_home, tmp_path):
     files = {path.name: path.read_bytes() for path in write_tiny_model(tmp_path / "m", "llama", narrow=True).iterdir()}
     with serve_hub(FakeHub(files=files)) as hub:
         home = new_home()
         home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
-        home.start()
-        server = home.spawn("serve", "--listen", "127.0.0.1:0", "--auto-place")
-        url = wait_until(lambda: server.err.partition("serving ")[2].partition("/v1\n")[0], "the server address", 60)
+        yield home
+        home.exo("node", "stop")
 
-        def ollama(*arguments):
-            environment = {"HOME": str(tmp_path), "OLLAMA_HOST": url}
-            result = subprocess.run(
-                [OLLAMA, *arguments],
-                env=environment,
-                input="",
-                capture_output=True,
-                text=True,
-                timeout=180,
-                check=False,
-            )
-            assert result.returncode == 0, result.stderr
-            return result.stdout
 
-        def list_names():
-            return {line.split()[0] for line in ollama("list").splitlines()[1:]}
+@pytest.mark.skipif(OLLAMA is None, reason="needs the ollama program")
+def test_ollama_manages_models_on_a_server_that_survives_faults(home, tmp_path):
+    url = f"http://127.0.0.1:{(port := free_port())}"
+    assert f"serving {url}" in home.exo("node", "start", "--detach", "--listen", home.address, "--serve", port).ok().err
+    first = psutil.Process(wait_for_server(home)["pid"])
+    home.exo("node", "stop").ok()
+    assert not is_alive(first)
+    assert f"serving {url}" in home.exo("node", "start", "--detach").ok().err
+    assert f"serving {url}" in home.exo("node", "restart").ok().err
+    psutil.Process(killed := wait_for_server(home)["pid"]).kill()
+    assert wait_for_server(home, killed)["url"] == url
 
-        others = list_names()
-        ollama("pull", "org/tiny")
-        assert "context length" in ollama("show", "org/tiny")
-        home.exo("models", "add", "brief", "--from", "org/tiny", "--context", 64).ok()
-        assert list_names() - others == {"brief", "org/tiny"}
-        assert ollama("run", "brief", "hello", "--keepalive", "30m").strip()
-        [running] = ollama("ps").splitlines()[1:]
-        assert "minutes from now" in running
-        ollama("stop", "org/tiny")
-        assert ollama("ps").splitlines()[1:] == []
-        home.exo("models", "rm", "brief").ok()
-        ollama("rm", "org/tiny")
-        assert list_names() == others
+    def ollama(*arguments, code=0):
+        result = subprocess.run(
+            [OLLAMA, *arguments],
+            env={"HOME": str(tmp_path), "OLLAMA_HOST": url},
+            cwd=tmp_path,
+            input="",
+            capture_output=True,
+            text=True,
+            timeout=180,
+            check=False,
+        )
+        assert result.returncode == code, result.stderr
+        return result.stderr if code else result.stdout
+
+    def list_names():
+        return {line.split()[0] for line in ollama("list").splitlines()[1:]}
+
+    others = list_names()
+    ollama("pull", "org/tiny")
+    assert "context length" in ollama("show", "org/tiny")
+    (tmp_path / "Modelfile").write_text(MODELFILE)
+    ollama("create", "brief")
+    ollama("cp", "brief", "brief:v2")
+    (tmp_path / "Copy").write_text(shown := ollama("show", "brief:v2", "--modelfile"))
+    assert set(shown.splitlines()) - {""} == set(MODELFILE.splitlines())
+    ollama("create", "again", "-f", "Copy")
+    assert ollama("show", "again", "--modelfile") == shown
+    assert list_names() - others == {"again", "brief", "brief:v2", "org/tiny"}
+    (tmp_path / "Upload").write_text("FROM ./m\n")
+    assert "exo models import" in ollama("create", "upload", "-f", "Upload", code=1)
+
+    assert ollama("run", "brief:v2", "hello", "--keepalive", "30m").strip()
+    [running] = ollama("ps").splitlines()[1:]
+    assert "minutes from now" in running
+    ollama("stop", "org/tiny")
+    assert ollama("ps").splitlines()[1:] == []
+    ollama("rm", "again", "brief", "brief:v2", "org/tiny")
+    assert list_names() == others

@@ -35,7 +35,7 @@ def fake(node, context):
         tasks=reply_with({"items": []}),
         chat=reply_with_chat("x"),
         pull_model=reply_with_events(DOWNLOAD, outcome={"item": {}}),
-        **dict.fromkeys(("keep", "delete", "remove_download"), reply_with({"item": {}})),
+        **dict.fromkeys(("keep", "delete", "remove_download", "add_preset", "remove_model"), reply_with({"item": {}})),
     )
 
 
@@ -62,6 +62,8 @@ async def test_clients_change_nothing_without_auto_place_or_by_path(fake, contex
         await api.request("POST", "/api/chat", options | {"keep_alive": keep_alive, "messages": MESSAGES})
     await api.request("POST", "/api/pull", {"model": model})
     assert (await api.request("DELETE", "/api/delete", {"model": model})).status == 400
+    assert (await api.request("POST", "/api/create", {"model": "new", "from": model})).status == 400
+    assert (await api.request("POST", "/api/copy", {"source": model, "destination": "new"})).status == 400
     changes = [(method, params.keys() & {"place", "placement"}) for method, params in list_changes(fake)]
     assert changes == [("chat", set())] * 2
 
@@ -134,6 +136,35 @@ async def test_delete_accepts_an_ollama_tag_but_no_abbreviation(fake, api, name,
     fake.methods["remove_download"] = fail_with(NotFoundError("inexact", details={"full_name": "qwen3-0.6b"}))
     await api.request("DELETE", "/api/delete", {"model": name})
     assert [params["model"] for _, params in list_changes(fake)] == [name, "qwen3-0.6b"][:attempts]
+
+
+async def test_create_converts_parameters_and_names_what_it_ignores(fake, api):
+    parameters = {"num_ctx": 4096, "repeat_last_n": 0, "repeat_penalty": 1.2, "stop": ["a", "b"], "draft": "/etc"}
+    body = {"model": "mine:latest", "from": "smollm2", "system": "Hi.", "template": "x", "parameters": parameters}
+    lines = (await api.request("POST", "/api/create", body)).data.splitlines()
+    assert [json.loads(line)["status"].partition(",")[0] for line in lines] == [
+        "warning: ignoring draft", "warning: ignoring TEMPLATE", "success",
+    ]  # fmt: skip
+    expected = {"name": "mine", "from": "smollm2", "replace": True, "system": "Hi.", "context_tokens": 4096}
+    assert list_changes(fake) == [
+        ("add_preset", expected | {"sampling": {"repetition_penalty": 1}, "stop": ["a", "b"]})
+    ]
+
+
+@pytest.mark.parametrize("fields", [{"parameters": {"top_p": 7}}, {"files": {"a": "b"}}, {"quantize": "q4_0"}])
+async def test_invalid_create_changes_nothing(fake, api, fields):
+    assert (await api.request("POST", "/api/create", {"model": "mine", "from": "smollm2", **fields})).status == 400
+    assert list_changes(fake) == []
+
+
+async def test_preset_is_backed_up_before_it_is_replaced_or_deleted(fake, context, api):
+    preset, backups = {"model": "mine", "source": "preset", "from": SMOLLM2, "system": "Hi."}, []
+    fake.methods["models"], context.back_up_preset = reply_with({"items": [preset]}), backups.append
+    assert (await api.request("POST", "/api/show", {"model": "mine"})).body["modelfile"].endswith("SYSTEM Hi.\n")
+    await api.request("POST", "/api/copy", {"source": "smollm2", "destination": "mine"})
+    await api.request("DELETE", "/api/delete", {"model": "mine:latest"})
+    assert [method for method, _ in list_changes(fake)] == ["add_preset", "remove_model"]
+    assert [backup["system"] for backup in backups] == ["Hi.", "Hi."]
 
 
 def test_keep_alive_takes_seconds_and_go_durations():

@@ -3,18 +3,14 @@
 An alias also accepts the options of the command that it stands for.
 """
 
-import hashlib
 import io
-import json
 import os
 import stat
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import NamedTuple, Protocol
-from urllib.parse import quote as quote_url
 
 import typer
 
@@ -24,8 +20,6 @@ from exo_cli.commands.ollama.arguments import Arguments, split_arguments
 from exo_cli.commands.ollama.ps import list_instances
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.files import open_atomic
-from exo_cli.engine.system.paths import ensure_dir
 
 
 class CommandRunner(Protocol):
@@ -201,7 +195,7 @@ def _create(call: Call) -> None:
         hint = f"exo models convert {quote(source)} --bits {8 if '8' in bits else 4} --to {quote(target)}"
         raise UsageError("a preset cannot quantize its model", hint)
     previous = _find_preset(call.host, name)
-    backup = previous and _save_preset_copy(call.host, previous)
+    backup = previous and call.host.back_up_preset(previous)
     call.run("models", "add", "--replace", f"--modelfile={file}", *call.arguments.options, "--", name)
     if backup:
         call.host.console.info(f"replaced the preset {name}")
@@ -214,16 +208,6 @@ def _find_preset(host: Host, name: str) -> rpc.Model | None:
         item = _find_stored(host, name)
         return item if item and item.get("source") == "preset" and item["model"] == name else None
     return None
-
-
-def _save_preset_copy(host: Host, preset: rpc.Model) -> Path:
-    """Save a preset as `exo models add -f` reads it, in a new file in the state directory."""
-    document = json.dumps({"item": preset}, indent=1).encode()
-    name = f"{quote_url(preset['model'], safe='')}-{hashlib.sha256(document).hexdigest()[:8]}.json"
-    path = ensure_dir(host.paths.state / "replaced-presets") / name
-    with open_atomic(path, replace=True) as file:
-        file.write(document)
-    return path
 
 
 def _copy(call: Call) -> None:

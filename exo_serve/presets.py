@@ -1,0 +1,121 @@
+"""Ollama's `create` and `cp`, which make presets. A preset that a client replaces or deletes is backed up first."""
+
+import json
+import logging
+from contextlib import suppress
+from typing import Any
+
+from pydantic import Field
+
+from exo_cli.api import Hint, JsonObject, NotFoundError, UsageError, convert_ollama_parameters, quote, rpc
+from exo_serve.context import ServerContext
+from exo_serve.http import Exchange
+from exo_serve.validation import RequestModel, drop_none, field_error, parse_body
+
+_LOG = logging.getLogger(__name__)
+_IGNORED_FIELDS = ("template", "license", "renderer", "parser", "requires")
+_IMPORT_HINT = Hint("exo models import FILE NAME", "on the server's machine, and then use FROM NAME")
+
+
+class ExampleMessage(RequestModel):
+    """A Modelfile's `MESSAGE`."""
+
+    role: str
+    content: str = ""
+
+
+class CreateRequest(RequestModel):
+    """Request body of `POST /api/create`: a Modelfile that the client has parsed."""
+
+    model: str = ""
+    name: str = ""
+    source: str = Field(default="", alias="from")
+    system: str | None = None
+    parameters: dict[str, Any] | None = None
+    messages: list[ExampleMessage] | None = None
+    stream: bool = True
+    # Refused.
+    files: dict[str, Any] | None = None
+    adapters: dict[str, Any] | None = None
+    quantize: str | None = None
+    # Ignored, with a warning.
+    template: Any = None
+    license: Any = None
+    renderer: Any = None
+    parser: Any = None
+    requires: Any = None
+
+
+class CopyRequest(RequestModel):
+    """Request body of `POST /api/copy`."""
+
+    source: str
+    destination: str
+
+
+async def create_preset(context: ServerContext, exchange: Exchange) -> None:
+    """Create or replace a preset. What it cannot hold is reported in the status lines."""
+    body = parse_body(await exchange.read_body(), CreateRequest)
+    if body.files or body.adapters:
+        await refuse_upload(context, exchange)
+    if body.quantize:
+        raise UsageError("a preset cannot quantize its model", f"exo models convert {quote(body.source or 'MODEL')}")
+    if not body.source:
+        raise field_error("from", "the base model is required")
+    try:
+        settings, ignored = convert_ollama_parameters(body.parameters or {})
+    except ValueError as error:
+        raise field_error("parameters", str(error)) from None
+    messages = [{"role": message.role, "content": message.content} for message in body.messages or ()]
+    settings |= drop_none(system=body.system or None, messages=messages or None)
+    await _add_preset(context, body.model or body.name, body.source, settings)
+    ignored += [name.upper() for name in _IGNORED_FIELDS if getattr(body, name)]
+    warnings = [f"warning: ignoring {name:.40}, which exo does not use" for name in ignored]
+    if not body.stream:
+        await exchange.reply(200, {"status": "success"} | drop_none(exo_warning="; ".join(warnings) or None))
+        return
+    exchange.start_response(200, {"content-type": "application/x-ndjson"})
+    await exchange.end("".join(json.dumps({"status": line}) + "\n" for line in (*warnings, "success")).encode())
+
+
+async def copy_model(context: ServerContext, exchange: Exchange) -> None:
+    """Give a model or preset a second name."""
+    body = parse_body(await exchange.read_body(), CopyRequest)
+    await _add_preset(context, body.destination, body.source, {})
+    await exchange.reply(200, {})
+
+
+async def refuse_upload(_context: ServerContext, _exchange: Exchange) -> None:
+    """Refuse the files that `ollama create` sends for a `FROM` or `ADAPTER` path."""
+    raise UsageError("model files cannot be uploaded", _IMPORT_HINT)
+
+
+async def _add_preset(context: ServerContext, name: str, source: str, settings: JsonObject) -> None:
+    name, source = name.removesuffix(":latest"), source.removesuffix(":latest")
+    if not (context.may_place(name) and context.may_place(source)) or name in context.aliases:
+        raise UsageError(f"cannot create {name}: {context.refusal_reason}", "exo create --help")
+    params: JsonObject = {**settings, "name": name, "from": context.aliases.get(source, source), "replace": True}
+    if previous := await find_preset(context, name):
+        _back_up(context, previous)
+    await context.node.call(rpc.add_preset(**params), deadline_seconds=120)
+
+
+async def remove_preset(context: ServerContext, preset: rpc.Model) -> None:
+    """Back up and delete a preset. Its model's files stay."""
+    _back_up(context, preset)
+    await context.node.call(rpc.remove_model(model=preset["model"]))
+
+
+async def find_preset(context: ServerContext, name: str) -> rpc.Model | None:
+    """Return the preset that is called exactly `name`, if clients may manage it."""
+    if name and context.may_place(name):
+        with suppress(NotFoundError, UsageError):
+            items = (await context.node.call(rpc.models(model=name)))["items"]
+            return next((item for item in items if item.get("source") == "preset" and item["model"] == name), None)
+    return None
+
+
+def _back_up(context: ServerContext, preset: rpc.Model) -> None:
+    if context.back_up_preset is not None:
+        file = context.back_up_preset(preset)
+        _LOG.warning("to restore the previous %s: exo models add --replace -f %s", preset["model"], quote(file))
