@@ -8,6 +8,7 @@ error exported here, exo reports it like any built-in command's.
 import os
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol, cast
 
@@ -324,6 +325,29 @@ class Host(OutputPrinter):
         raise typer.Exit(next((code for code in PRECEDENCE if code in codes), 1))
 
 
+def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
+    """Call a model RPC on the node. If no node is running and no endpoint was selected, run the handler in process."""
+    try:
+        client = host.connect()
+    except UnavailableError as error:
+        if host.selected_endpoint is not None or error.details.get("reason") != "absent":
+            raise
+        # Lazy: this import takes a second and is unnecessary when a node is running.
+        from exo_cli.engine.rpc.handlers import models as handlers_models
+
+        try:
+            return handlers_models.call_without_node(request, host.show_progress)
+        finally:
+            host.console.end_progress()
+    from exo_cli.engine.client.placement import require_option_support
+
+    with client:
+        require_option_support(client, request.params)
+        if request.method.is_streaming:
+            return host.follow(client.stream(request))
+        return client.call(request, deadline_seconds=60)
+
+
 def _shorten_model(item: rpc.ProgressItem) -> rpc.ProgressItem:
     model = item.get("instance_id") and item.get("model")
     return {**item, "model": shorten_model_name(model)} if model else item
@@ -354,6 +378,20 @@ def catalog_name(model: str) -> str:
     from exo_cli.engine.store import catalogue
 
     return catalogue.shorten_model_name(model)
+
+
+def find_context_length(host: Host, model: str) -> int | None:
+    """Return the longest context of a model that is stored or in the catalog, with or without a node."""
+    from exo_cli.engine.store.catalogue import load_catalog
+    from exo_cli.engine.store.name_suggestions import resolve_tagged_name
+
+    with suppress(ExoError):
+        for item in call_model_rpc(host, rpc.models(model=model, details=True))["items"]:
+            if "context_length" in item:
+                return item["context_length"]
+            model = item.get("from") or model
+    entry = load_catalog().get(resolve_tagged_name(model) or catalog_name(model))
+    return entry.card.context_length if entry else None
 
 
 def parse_keep_alive(given: str | None) -> int | None:

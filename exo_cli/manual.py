@@ -120,6 +120,15 @@ _NARROWER_KINDS = {
     **{f"models {name}": {"model": "stored"} for name in ("show", "path", "verify", "rm")},
     "node uncordon": {"node": "cordoned"},
 }
+_ALIAS_ARGUMENTS = {
+    "run": [("completion-model", False)],
+    "pull": [("catalog", True)],
+    "stop": [("instance", True)],
+    "rm": [("stored", True)],
+    "cp": [("model", False)],
+    "create": [],
+    **{name: [("stored", False)] for name in ("ls", "list", "show")},
+}
 
 
 def build_root_command() -> tuple[Any, Any]:
@@ -184,9 +193,26 @@ TABLE: "dict[str, Any]" = {_format_literal(table, "")}
 PLUGINS = {tuple(load_bundled_plugins())}
 # Ollama's commands, with the path of the command that each one stands for.
 ALIASES = {ALIASES}
+# Their own help, options and arguments.
+ALIAS_TABLE: "dict[str, Any]" = {_format_literal(_build_alias_table(), "")}
 # Keys accepted by exo config.
 SETTINGS = {tuple(key for key, _ in config_options(table))}
 '''
+
+
+def _build_alias_table() -> dict[str, object]:
+    from exo_cli.commands.ollama import ALIAS_SPECS
+
+    table = dict[str, object]()
+    for name, alias in ALIAS_SPECS.items():
+        options = {
+            flag: ("As in Ollama", ("file" if flag in {"--file", "-f"} else "") if takes_value else None)
+            for flag, takes_value in alias.options.items()
+        }
+        table[name] = {"help": alias.summary.partition(".")[0], "options": options, "arguments": _ALIAS_ARGUMENTS[name]}
+    ps = load_builtin_command("ps", "exo_cli.commands.ollama.ps:app")
+    context = typer.Context(ps, info_name="ps", parent=build_root_command()[1])
+    return table | {"ps": _build_completion_node(ps, context) | {"help": "List the placed models"}}
 
 
 def _format_literal(value: object, indent: str) -> str:

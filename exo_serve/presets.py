@@ -14,7 +14,6 @@ from exo_serve.validation import RequestModel, drop_none, field_error, parse_bod
 
 _LOG = logging.getLogger(__name__)
 _IGNORED_FIELDS = ("template", "license", "renderer", "parser", "requires")
-_IMPORT_HINT = Hint("exo models import FILE NAME", "on the server's machine, and then use FROM NAME")
 
 
 class ExampleMessage(RequestModel):
@@ -56,8 +55,20 @@ class CopyRequest(RequestModel):
 async def create_preset(context: ServerContext, exchange: Exchange) -> None:
     """Create or replace a preset. What it cannot hold is reported in the status lines."""
     body = parse_body(await exchange.read_body(), CreateRequest)
+    settings, ignored = _convert_request(body)
+    await _add_preset(context, body.model or body.name, body.source, settings)
+    warnings = [f"warning: ignoring {name:.40}, which exo does not use" for name in ignored]
+    if not body.stream:
+        await exchange.reply(200, {"status": "success"} | drop_none(exo_warning="; ".join(warnings) or None))
+        return
+    exchange.start_response(200, {"content-type": "application/x-ndjson"})
+    await exchange.end("".join(json.dumps({"status": line}) + "\n" for line in (*warnings, "success")).encode())
+
+
+def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
+    """Return the preset's settings, and the names of what it cannot hold. Raises UsageError."""
     if body.files or body.adapters:
-        await refuse_upload(context, exchange)
+        raise _upload_error()
     if body.quantize:
         raise UsageError("a preset cannot quantize its model", f"exo models convert {quote(body.source or 'MODEL')}")
     if not body.source:
@@ -68,14 +79,7 @@ async def create_preset(context: ServerContext, exchange: Exchange) -> None:
         raise field_error("parameters", str(error)) from None
     messages = [{"role": message.role, "content": message.content} for message in body.messages or ()]
     settings |= drop_none(system=body.system or None, messages=messages or None)
-    await _add_preset(context, body.model or body.name, body.source, settings)
-    ignored += [name.upper() for name in _IGNORED_FIELDS if getattr(body, name)]
-    warnings = [f"warning: ignoring {name:.40}, which exo does not use" for name in ignored]
-    if not body.stream:
-        await exchange.reply(200, {"status": "success"} | drop_none(exo_warning="; ".join(warnings) or None))
-        return
-    exchange.start_response(200, {"content-type": "application/x-ndjson"})
-    await exchange.end("".join(json.dumps({"status": line}) + "\n" for line in (*warnings, "success")).encode())
+    return settings, ignored + [name.upper() for name in _IGNORED_FIELDS if getattr(body, name)]
 
 
 async def copy_model(context: ServerContext, exchange: Exchange) -> None:
@@ -87,7 +91,12 @@ async def copy_model(context: ServerContext, exchange: Exchange) -> None:
 
 async def refuse_upload(_context: ServerContext, _exchange: Exchange) -> None:
     """Refuse the files that `ollama create` sends for a `FROM` or `ADAPTER` path."""
-    raise UsageError("model files cannot be uploaded", _IMPORT_HINT)
+    raise _upload_error()
+
+
+def _upload_error() -> UsageError:
+    hint = Hint("exo models import FILE NAME", "on the server's machine, and then use FROM NAME")
+    return UsageError("model files cannot be uploaded", hint)
 
 
 async def _add_preset(context: ServerContext, name: str, source: str, settings: JsonObject) -> None:

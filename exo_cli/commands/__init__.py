@@ -54,4 +54,4 @@ ALIASES = {
     "create": "models add",
     "cp": "models add",
 }
-"""Ollama's commands, with the command that each one stands for. They are not in the help, and plugins shadow them."""
+"""Ollama's commands, with the command that each one stands for. Plugins shadow them."""

@@ -16,47 +16,23 @@ from exo_cli.api import (
     Host,
     NotFoundError,
     OutputOption,
-    UnavailableError,
     UsageError,
+    call_model_rpc,
     normalize_model_name,
 )
 from exo_cli.cmdutil.option_flags import parse_option_flags, with_option_flags
 from exo_cli.config.chat_options import Seed, Stop, build_sampling_params, read_system_prompt
 from exo_cli.config.input_files import load_json, read_text
 from exo_cli.config.modelfile import Modelfile, parse_modelfile
-from exo_cli.engine.client.placement import require_option_support
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.lib.units import format_count, parse_logit_bias
+from exo_cli.engine.core.lib.units import format_bytes, format_count, parse_logit_bias
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.placement_options import PresetOptions, options_of
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.ui import confirm, recommendations, views
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.display_names import shorten_model_name
-
-
-def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
-    """Call a model RPC on the node. If no node is running and no endpoint was selected, run the handler in process."""
-    try:
-        client = host.connect()
-    except UnavailableError as error:
-        if host.selected_endpoint is not None or error.details.get("reason") != "absent":
-            raise
-        # Lazy: this import takes a second and is unnecessary when a node is running.
-        from exo_cli.engine.rpc.handlers import models as handlers_models
-
-        try:
-            return handlers_models.call_without_node(request, host.show_progress)
-        finally:
-            host.console.end_progress()
-    with client:
-        require_option_support(client, request.params)
-        if request.method.is_streaming:
-            return host.follow(client.stream(request))
-        return client.call(request, deadline_seconds=60)
-
 
 _CopyT = TypeVar("_CopyT", bound=rpc.ModelCopy)
 _EXPORT_HINT = "exo models show NAME -o json > card.json"
@@ -244,14 +220,17 @@ def list_models(
     prefix: Annotated[
         str | None, typer.Argument(metavar="PREFIX", help="List only names that start with this.", show_default="all")
     ] = None,
+    cache: Annotated[
+        bool, typer.Option("--cache", help="Also list cached conversions of GGUF files, which exo models rm deletes.")
+    ] = False,
 ) -> None:
     """List the models on a machine (same as exo models)."""
     host, sort = Host.of(ctx), sort or (ctx.parent.params.get("sort") if ctx.parent else None)
     if not cluster:
-        _print_models(host, sort, prefix)
+        _print_models(host, sort, prefix, cache=cache)
         return
     reply = host.call(rpc.cluster_models(), deadline_seconds=60)
-    reply["items"] = _select_models(reply["items"], sort, prefix)
+    reply["items"] = [item for item in _select_models(reply["items"], sort, prefix) if cache or not _is_cached(item)]
     host.show_list(views.NODE_MODEL, reply, "no models")
     for name in reply.get("silent") or ():
         host.console.info(f"no response from {name}")
@@ -274,10 +253,19 @@ def _select_models(items: Sequence[_CopyT], order: str | None, prefix: str | Non
     return items
 
 
-def _print_models(host: Host, order: str | None, prefix: str | None = None) -> None:
+def _is_cached(item: rpc.ModelCopy) -> bool:
+    """Return whether an item is the mlx engine's conversion of a GGUF file, which cannot be run by its name."""
+    return item.get("source") == "cache"
+
+
+def _print_models(host: Host, order: str | None, prefix: str | None = None, *, cache: bool = False) -> None:
     reply = call_model_rpc(host, rpc.models())
-    reply["items"] = _select_models(reply["items"], order, prefix)
+    items = _select_models(reply["items"], order, prefix)
+    reply["items"] = [item for item in items if cache or not _is_cached(item)]
     host.show_list(views.MODEL, reply, "no models")
+    if not cache and host.console.on_terminal and (cached := list(filter(_is_cached, items))):
+        size = format_bytes(sum(item.get("on_disk_bytes") or 0 for item in cached))
+        host.console.info(f"cached conversions of GGUF files take {size}: exo models list --cache")
     for item in reply["items"]:
         _print_warning(host, item)
 
@@ -410,7 +398,9 @@ def search(
 def fit(
     ctx: typer.Context,
     words: KeywordsArgument = None,
-    list_all: Annotated[bool, typer.Option("--all", help="List every model that fits, as in a pipe.")] = False,
+    list_all: Annotated[
+        bool, typer.Option("--all", help="List every model that fits or matches, as in a pipe.")
+    ] = False,
     recommended: Annotated[
         bool, typer.Option("--recommended", help="List the recommendations, in a pipe or any output format too.")
     ] = False,
@@ -422,7 +412,8 @@ def fit(
 
     On a terminal, recommends a model for chat, coding agents, vision and embeddings, and says what one more machine
     would add. With --all, in a pipe or with --output, lists the catalog models that fit now, largest first. With
-    keywords, such as qwen3 or vision, lists the matching models, and why any do not fit.
+    keywords, such as qwen3 or vision, lists the matching models, and why any do not fit. A terminal gets one screen of
+    them, after the recommendation for a purpose.
 
     Without a running node, checks this machine only. Memory is estimated as in exo place. Speeds are rough estimates
     for one request, from a node's measured speed or else its memory bandwidth.
@@ -435,12 +426,43 @@ def fit(
         host, as_summary=is_summary, is_required=recommended
     ):
         return
-    reply = call_model_rpc(host, rpc.fit_models(words=" ".join(words or ())))
+    _print_fits(host, words or (), as_summary=is_summary and bool(words) and not list_all)
+    if host.format is Format.PLAIN and not (list_all or words):
+        host.console.info("for recommendations: exo models fit --recommended")
+
+
+def _print_fits(host: Host, words: Sequence[str], *, as_summary: bool) -> None:
+    reply = call_model_rpc(host, rpc.fit_models(words=" ".join(words)))
+    if words and not reply["items"]:
+        _report_no_match(host, words)
+        if host.console.on_terminal and host.format is Format.TABLE:
+            return
+    if as_summary:
+        _print_best_matches(host, words, reply["items"])
+        return
     host.show_list(views.MODEL_FIT, reply, "no models fit")
     if reply.get("note"):
         host.console.info(str(reply["note"]))
-    if host.format is Format.PLAIN and not (list_all or words):
-        host.console.info("for recommendations: exo models fit --recommended")
+
+
+def _report_no_match(host: Host, words: Sequence[str]) -> None:
+    host.console.info(f"no model in the catalog matches {' '.join(words)!a}")
+    host.console.hint(Hint(" ".join(map(quote, ["exo", "models", "search", *words])), "looks on Hugging Face"))
+    if len(words) == 1:
+        host.console.hint(Hint(f"exo place {quote(words[0])} --dry-run", "checks a model outside the catalog"))
+
+
+def _print_best_matches(host: Host, words: Sequence[str], items: list[rpc.ModelFit]) -> None:
+    """Print the recommendation if the keyword is a purpose, and then as many matches as fit on a screen."""
+    if purpose := recommendations.find_purpose(words):
+        for choice in call_model_rpc(host, rpc.recommend_models(purpose=purpose))["items"][:1]:
+            for line in (*recommendations.format_recommendation(choice), ""):
+                host.console.prose(line)
+    shown = recommendations.select_best_fits(items)
+    host.show_list(views.MODEL_FIT, {"items": shown})
+    if len(shown) < len(items):
+        command = " ".join(map(quote, ["exo", "models", "fit", *words, "--all"]))
+        host.console.prose(sanitize(f"To list the other {len(items) - len(shown)}: {command}"))
 
 
 def _print_recommendations(host: Host, *, as_summary: bool, is_required: bool) -> bool:

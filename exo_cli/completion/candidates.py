@@ -118,11 +118,11 @@ def find_candidates(
     words: list[str], current: str, plugins: "Callable[[], Candidates]"
 ) -> "tuple[Candidates | None, str]":
     """Return the candidates for `current` (None for file names) and the prefix to put before each."""
-    from exo_cli.completion.command_table import PLUGINS, TABLE
+    from exo_cli.completion.command_table import TABLE
 
     parsed = _ParsedWords(TABLE, words)
     if parsed.arguments and not parsed.path:
-        parsed = _ParsedWords(TABLE, _expand_alias(words, parsed.arguments[0]))
+        parsed = _ParsedWords(_build_alias_root(parsed.arguments[0]), words)
     command = parsed.command
     if parsed.value_kind is not None:
         return _complete_option_value(parsed.value_kind, current)
@@ -132,20 +132,27 @@ def find_candidates(
             return _complete_option_value(kind, value, prefix=f"{name}=")
         return _complete_option_name(command, current), ""
     if command["commands"] and not parsed.arguments and not parsed.options_ended:
-        subcommands = [(name, child["help"]) for name, child in command["commands"].items() if name not in PLUGINS]
-        if command is TABLE:
-            subcommands += plugins()
-        return _filter_by_prefix(subcommands, current), ""
+        return _filter_by_prefix(_list_subcommands(command, plugins), current), ""
     return _filter_by_prefix(_complete_argument(parsed, current), current), ""
 
 
-def _expand_alias(words: list[str], name: str) -> list[str]:
-    """Replace one of Ollama's commands with the words after which the same values follow."""
-    from exo_cli.completion.command_table import ALIASES
+def _list_subcommands(command: "dict[str, Any]", plugins: "Callable[[], Candidates]") -> Candidates:
+    from exo_cli.completion.command_table import ALIAS_TABLE, PLUGINS, TABLE
 
-    position = words.index(name)
-    expansion = {"run": "chat --model", "cp": "models add --from"}.get(name) or ALIASES.get(name, name)
-    return [*words[:position], *expansion.split(), *words[position + 1 :]]
+    names = {name: child["help"] for name, child in command["commands"].items() if name not in PLUGINS}
+    if command is TABLE:
+        names |= {name: alias["help"] for name, alias in ALIAS_TABLE.items()} | dict(plugins())
+    return list(names.items())
+
+
+def _build_alias_root(name: str) -> "dict[str, Any]":
+    """Return a root whose only command is one of Ollama's, with its own options and those that it passes on."""
+    from exo_cli.completion.command_table import ALIAS_TABLE, ALIASES, TABLE
+
+    if (alias := ALIAS_TABLE.get(name)) is None:
+        return TABLE
+    options = _ParsedWords(TABLE, ALIASES[name].split()).command["options"] if name != "ps" else {}
+    return TABLE | {"commands": {name: alias | {"options": options | alias["options"], "commands": {}}}}
 
 
 def _filter_by_prefix(candidates: Candidates | None, prefix: str) -> Candidates | None:

@@ -154,7 +154,7 @@ def format_welcome() -> str:
     steps = "\n".join(f"  {command:25} {purpose}" for command, purpose in _FIRST_STEPS.items())
     return (
         f"exo runs large language models on the machines you have.\n\n{steps}\n\n"
-        "Ollama's run, pull, ps, ls, show, stop and rm work too.\n"
+        "Ollama's run, pull, create, cp, ps, ls, show, stop and rm work too.\n"
         "For all commands, run: exo --help"
     )
 
@@ -173,6 +173,11 @@ def _write_sections(command: Any, path: str, ctx: Any, formatter: Any) -> None:
         _write_groups(
             formatter, {**groups, "Commands" if path else "Plugin commands": others}, max(map(len, rows), default=0)
         )
+    if not path:
+        from exo_cli.completion.command_table import ALIASES
+
+        with formatter.section("Ollama's commands"):
+            formatter.write_text(f"{', '.join(ALIASES)} (see exo COMMAND --help)")
     arguments, options = list[tuple[str, str]](), dict[str, tuple[str, str]]()
     panels: dict[str, str] = {}  # Generated flags name their own group.
     for parameter in command.get_params(ctx):

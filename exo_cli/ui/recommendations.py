@@ -9,6 +9,7 @@ from exo_cli.ui.table import Role
 from exo_cli.ui.views import SPEED_SOURCE, Column, Kind, field_formatter, size_formatter
 
 PURPOSE_LABELS = {"chat": "Chat", "agent": "Coding agent", "vision": "Vision", "embedding": "Embeddings"}
+_MAX_ROWS, _USABLE_TOKENS_PER_SECOND = 14, 5
 RECOMMENDATION = Kind(
     "Recommendation",
     "model",
@@ -41,6 +42,34 @@ def describe_recommendation(item: rpc.Recommendation) -> str:
     return ", ".join(filter(None, parts))
 
 
+def find_purpose(words: Sequence[str]) -> str | None:
+    """Return the purpose for which there is a recommendation, if that is all that the keywords name."""
+    query = " ".join(words).lower()
+    purpose = rpc.PURPOSE_SYNONYMS.get(query, query)
+    return "agent" if purpose == "code" else purpose if purpose in PURPOSE_LABELS else None
+
+
+def select_best_fits(items: Sequence[rpc.ModelFit]) -> list[rpc.ModelFit]:
+    """Return a screenful: the largest models that are fast enough, the fastest others, then the smallest misfits."""
+
+    def rank(item: rpc.ModelFit) -> tuple[bool, float, int]:
+        if item["why_not"]:
+            return True, 0, item["total_bytes"]
+        speed = min(item["tokens_per_second"] or _USABLE_TOKENS_PER_SECOND, _USABLE_TOKENS_PER_SECOND)
+        return False, -speed, -item["total_bytes"]
+
+    ranked = sorted(items, key=rank)
+    fitting = [item for item in ranked if not item["why_not"]]
+    # The reason that a model does not fit takes several lines.
+    return fitting[:_MAX_ROWS] + ranked[len(fitting) :][: max(0, _MAX_ROWS - len(fitting)) // 3]
+
+
+def format_recommendation(item: rpc.Recommendation) -> Iterator[str]:
+    """Yield the purpose with its model, then the command and any caveat."""
+    yield sanitize(f"{PURPOSE_LABELS.get(item['purpose'])}: {item['name']} ({describe_recommendation(item)})")
+    yield from (sanitize(f"  {line}") for line in (item["command"], item["caveat"]) if line)
+
+
 def format_recommendations(items: Sequence[rpc.Recommendation]) -> Iterator[str]:
     """Yield a paragraph for each purpose, then one on what another machine would add."""
     current = {item["purpose"]: item for item in items if not item["with_node_like"]}
@@ -49,8 +78,7 @@ def format_recommendations(items: Sequence[rpc.Recommendation]) -> Iterator[str]
             extra = ", or the multimodal extra is missing" if purpose in {"vision", "embedding"} else ""
             yield f"{label}: no recommended model fits{extra}"
         else:
-            yield sanitize(f"{label}: {item['name']} ({describe_recommendation(item)})")
-            yield from (sanitize(f"  {line}") for line in (item["command"], item["caveat"]) if line)
+            yield from format_recommendation(item)
         yield ""
     if gains := [item for item in items if item["with_node_like"]]:
         yield sanitize(f"With one more node like {gains[0]['with_node_like']}:")

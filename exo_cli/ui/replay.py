@@ -40,7 +40,9 @@ LOG_ALIGNMENT = RenamedKind(
 def format_alignment(item: reports.LogComparison) -> Iterator[str]:
     """Describe where several nodes' logs diverge, which suffixes were discarded, and which log is authoritative."""
     history = sanitize(item["authoritative_log"])
-    yield f"logs match up to record {format_cell(item['last_common_index'])}; the authoritative log is {history}"
+    index = item["last_common_index"]
+    overlap = f"logs match up to record {index}" if index >= 0 else "logs have no record in common"
+    yield f"{overlap}; the authoritative log is {history}"
     if (difference := item["first_difference"]) is not None:
         yield f"first difference: record {difference['index']}"
         for record in difference["records"]:

@@ -2,7 +2,6 @@
 
 import shlex
 import shutil
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +18,7 @@ from exo_cli.api import (
     NotFoundError,
     UnavailableError,
     UsageError,
+    find_context_length,
     normalize_model_name,
     rpc,
 )
@@ -26,7 +26,7 @@ from exo_serve import DEFAULT_LISTEN, require_server_packages
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, find_instances, get_kv_bits, no_model_error, prepare_instance
 from exo_serve.launch.script import format_script
-from exo_serve.launch.settings import LOOPBACK, Agent, Backend
+from exo_serve.launch.settings import LOOPBACK, Backend
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -76,15 +76,25 @@ def launch(
     if api_key_file is not None and not print_only:
         raise UsageError("--api-key-file requires --print, since the private server needs no key", "exo launch --help")
     AGENTS[agent].check_managed_settings()
-    request = ModelRequest(AGENTS[agent], normalize_model_name(model) if model else "", context, kv_bits)
+    name, options = normalize_model_name(model) if model else "", _list_other_options(host, print_only, api_key_file)
+    request = ModelRequest(AGENTS[agent], name, context, kv_bits, options, tuple(arguments or ()))
     if print_only:
-        _print_script(host, request, arguments or (), api_key_file)
+        _print_script(host, request, api_key_file)
     else:
-        raise typer.Exit(_run_session(host, request, arguments or ()))
+        raise typer.Exit(_run_session(host, request))
 
 
-def _run_session(host: Host, request: ModelRequest, arguments: Sequence[str]) -> int:
-    agent = request.agent
+def _list_other_options(host: Host, print_only: bool, api_key_file: Path | None) -> tuple[str, ...]:
+    options = ["--print"] if print_only else []
+    if api_key_file is not None:
+        options += ["--api-key-file", str(api_key_file)]
+    if host.endpoint.source == "--endpoint":
+        options += ["--endpoint", host.endpoint.address]
+    return tuple(options)
+
+
+def _run_session(host: Host, request: ModelRequest) -> int:
+    agent, arguments = request.agent, request.arguments
     if (program := shutil.which(agent.name)) is None:
         raise NotFoundError(f"{agent.name} is not installed, or not on PATH", agent.install_command)
     # Report invalid settings before a model is downloaded and loaded.
@@ -93,12 +103,12 @@ def _run_session(host: Host, request: ModelRequest, arguments: Sequence[str]) ->
     from exo_serve.launch.session import SessionContext, run_agent
 
     # A node that is started here exits when this connection closes.
-    with _connect(host, agent, request.model, start=True) as client:
+    with _connect(host, request, start=True) as client:
         if not request.model and (choice := host.offer_model(client, "agent")):
             if choice.options and not (request.context_tokens or request.kv_bits):
                 request = replace(request, **choice.options)
             request = replace(request, model=choice.name)
-        model, instances = find_instances(client, agent, request.model or None)
+        model, instances = find_instances(client, request)
         item = prepare_instance(host, client, replace(request, model=model), instances)
         is_preset = model == item.get("preset") or model in item.get("presets", ())
         name, context_tokens = model if is_preset else item["model"], item["context_tokens"]
@@ -125,12 +135,12 @@ def _mention_saved_prefixes(host: Host, client: Client) -> None:
         host.console.hint(Hint(f"exo node {verb} --save-prefixes 20GB", explanation))
 
 
-def _print_script(host: Host, request: ModelRequest, arguments: Sequence[str], api_key_file: Path | None) -> None:
+def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) -> None:
     """Print the settings for the local node's server, or else for `exo serve` on its default address."""
     item, info, server = None, rpc.ModelInfo(), None
     try:
-        with _connect(host, request.agent, request.model, start=False) as client:
-            model, instances = find_instances(client, request.agent, request.model or None)
+        with _connect(host, request, start=False) as client:
+            model, instances = find_instances(client, request)
             request, item = replace(request, model=model), request.select_instance(instances)
             info = _fetch_model_info(client, model, item)
             server = client.call(rpc.node())["item"].get("server") if host.endpoint.socket_path else None
@@ -143,8 +153,9 @@ def _print_script(host: Host, request: ModelRequest, arguments: Sequence[str], a
     else:
         url, api_key_file = _get_local_url(server), api_key_file or _get_key_file(host, server)
     if item is None:
-        context_tokens = request.context_tokens or min(request.wanted_tokens, info.get("context_length", 1 << 30))
-        replace(request, context_tokens=context_tokens).check_context()
+        max_tokens = info.get("context_length") or find_context_length(host, request.model)
+        request.check_context(max_tokens)
+        context_tokens = min(request.wanted_tokens, max_tokens or request.wanted_tokens)
         kv_option = ("--kv-bits", str(request.kv_bits)) if request.kv_bits else ()
         commands.insert(0, ["exo", "place", request.model, "--context", str(context_tokens), *kv_option])
     else:
@@ -155,7 +166,7 @@ def _print_script(host: Host, request: ModelRequest, arguments: Sequence[str], a
         from exo_serve.auth import read_keys
 
         backend = replace(backend, api_key=read_keys(api_key_file)[0])
-    lines = format_script(request.agent, backend, arguments)
+    lines = format_script(request.agent, backend, request.arguments)
     if commands:
         host.console.info(f"these settings need: {' && '.join(map(shlex.join, commands))}")
     for line in lines:
@@ -177,12 +188,12 @@ def _get_key_file(host: Host, server: rpc.Server) -> Path | None:
     return Path(server["api_key_file"])
 
 
-def _connect(host: Host, agent: Agent, model: str, *, start: bool) -> Client:
+def _connect(host: Host, request: ModelRequest, *, start: bool) -> Client:
     try:
-        return host.connect_or_start("session", start=start and (bool(model) or host.console.can_ask))
+        return host.connect_or_start("session", start=start and (bool(request.model) or host.console.can_ask))
     except UnavailableError as error:
-        if not model and error.details.get("reason") == "absent":
-            raise no_model_error(agent) from None
+        if not request.model and error.details.get("reason") == "absent":
+            raise no_model_error(request) from None
         raise
 
 

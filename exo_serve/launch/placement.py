@@ -1,15 +1,26 @@
 """Find or place an instance with a context in which an agent can work."""
 
-import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import cast
 
-from exo_cli.api import Client, ExoError, Host, InfeasibleError, JsonObject, UsageError, rpc
+from exo_cli.api import (
+    Client,
+    ExoError,
+    Hint,
+    Host,
+    InfeasibleError,
+    JsonObject,
+    UsageError,
+    find_context_length,
+    quote,
+    rpc,
+)
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.settings import Agent
 
 DEFAULT_CONTEXT_TOKENS = 65_536
+_FIT_HINT = "exo models fit agent"
 _MIN_GAIN = 1.125
 """How much longer a context must be to justify a quantized cache, or loading a placed model again."""
 _MIN_AUTO_KV_BITS = 8
@@ -18,12 +29,20 @@ _MIN_AUTO_KV_BITS = 8
 
 @dataclass(frozen=True, slots=True)
 class ModelRequest:
-    """The agent and the options of `exo launch`. `context_tokens` is a minimum."""
+    """The agent and the options of `exo launch`.
+
+    Attributes:
+        context_tokens: A minimum.
+        other_options: The typed options that do not affect placement, which hints repeat.
+        arguments: The arguments for the agent.
+    """
 
     agent: Agent
     model: str
     context_tokens: int | None = None
     kv_bits: int | None = None
+    other_options: tuple[str, ...] = ()
+    arguments: tuple[str, ...] = ()
 
     @property
     def wanted_tokens(self) -> int:
@@ -32,7 +51,8 @@ class ModelRequest:
     def format_command(self) -> str:
         options = {"-m": self.model, "--context": self.context_tokens, "--kv-bits": self.kv_bits}
         words = (str(word) for option in options.items() if option[1] is not None for word in option)
-        return shlex.join(["exo", "launch", self.agent.name, *words])
+        arguments = ("--", *self.arguments) if self.arguments else ()
+        return " ".join(map(quote, ["exo", "launch", self.agent.name, *words, *self.other_options, *arguments]))
 
     def select_instance(self, instances: Sequence[rpc.Instance]) -> rpc.Instance | None:
         """Return the instance with the longest context among those that the agent and the options allow."""
@@ -44,10 +64,19 @@ class ModelRequest:
         )
         return max(usable, key=lambda item: item["context_tokens"], default=None)
 
-    def check_context(self) -> None:
-        """Raise UsageError if the agent cannot work in an instance that is placed with this context."""
-        if self.context_tokens and self.context_tokens < self.agent.min_context_tokens:
-            hint = ModelRequest(self.agent, self.model, self.agent.min_context_tokens, self.kv_bits).format_command()
+    @property
+    def has_short_context(self) -> bool:
+        return self.context_tokens is not None and self.context_tokens < self.agent.min_context_tokens
+
+    def check_context(self, max_tokens: int | None) -> None:
+        """Raise UsageError if the agent cannot work with this context, or the model's `max_tokens` do not allow it."""
+        if max_tokens is not None and max_tokens < self.agent.min_context_tokens:
+            raise _too_small_error(self, max_tokens)
+        if max_tokens is not None and max_tokens < (self.context_tokens or 0):
+            message = f"--context: {self.model} supports at most {max_tokens} tokens, got {self.context_tokens}"
+            raise UsageError(message, replace(self, context_tokens=max_tokens).format_command())
+        if self.has_short_context:
+            hint = replace(self, context_tokens=self.agent.min_context_tokens).format_command()
             raise UsageError(f"--context: {_describe_minimum(self.agent)}, got {self.context_tokens}", hint)
 
 
@@ -56,23 +85,42 @@ def get_kv_bits(item: rpc.Instance) -> int | None:
     return cast("JsonObject", item).get("kv_bits")
 
 
-def no_model_error(agent: Agent) -> UsageError:
+def no_model_error(request: ModelRequest) -> UsageError:
     """Build the error for a launch that neither names a model nor finds one."""
-    hint = f"exo launch {agent.name} -m MODEL"
-    return UsageError("no model is placed, so --model is required", hint, "exo models fit")
+    hint = replace(request, model="MODEL").format_command()
+    return UsageError("no model is placed, so --model is required", hint, _FIT_HINT)
 
 
-def find_instances(client: Client, agent: Agent, model: str | None) -> tuple[str, list[rpc.Instance]]:
+def _too_small_error(request: ModelRequest, max_tokens: int) -> UsageError:
+    message = (
+        f"{request.model} is too small for {request.agent.name}: it supports at most {max_tokens} tokens of context, "
+        f"and {request.agent.name} needs at least {request.agent.min_context_tokens}"
+    )
+    others = _suggest_other_agent(request, [{"context_tokens": max_tokens, "kv_bits": request.kv_bits}])
+    return UsageError(message, Hint(_FIT_HINT, "recommends a model"), *others, details={"context_length": max_tokens})
+
+
+def _suggest_other_agent(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> list[str]:
+    """Return the launch of an agent that can work within one of the limits, if any. It takes other arguments."""
+    return [
+        replace(request, agent=other, arguments=(), **limit).format_command()
+        for limit in limits
+        for other in AGENTS.values()
+        if limit["context_tokens"] >= other.min_context_tokens
+    ][:1]
+
+
+def find_instances(client: Client, request: ModelRequest) -> tuple[str, list[rpc.Instance]]:
     """Return the model to use, by default the only placed one, and its instances."""
-    if model is not None:
+    if model := request.model:
         reply = client.call(rpc.instances(model=model))
         return model, [item for item in reply["items"] if item["instance_id"] in reply.get("matches", ())]
     instances = [item for item in client.call(rpc.instances())["items"] if _can_chat(item)]
     names = sorted({item["model"] for item in instances})
     if not names:
-        raise no_model_error(agent)
+        raise no_model_error(request)
     if len(names) > 1:
-        hint = ModelRequest(agent, names[0]).format_command()
+        hint = replace(request, model=names[0]).format_command()
         raise UsageError(f"multiple models are placed: {', '.join(names)}", hint, code="several_models")
     return names[0], instances
 
@@ -83,10 +131,11 @@ def prepare_instance(
     """Return a ready instance: one of `instances` if its context is long enough, or else the best that fits."""
     item = request.select_instance(instances)
     if item is None or item["context_tokens"] < request.wanted_tokens:
-        request.check_context()
+        if request.has_short_context:  # Otherwise the node knows best what the model supports.
+            request.check_context(find_context_length(host, request.model))
         item = _place_best(host, client, request, item)
     if not _can_chat(item):
-        raise UsageError(f"{request.model} is not a chat model", "exo models search instruct")
+        raise UsageError(f"{request.model} is not a chat model", _FIT_HINT)
     return item if item.get("status") == "ready" else host.wait_until_ready(client, item, None)
 
 
@@ -103,6 +152,8 @@ def _place_best(host: Host, client: Client, request: ModelRequest, placed: rpc.I
         except UsageError as error:
             if not isinstance(max_tokens := error.details.get("context_length"), int):
                 raise
+            if max_tokens < request.agent.min_context_tokens:
+                raise _too_small_error(request, max_tokens) from None
             refusal: ExoError = error
             cause = f"{request.model} supports only {max_tokens} tokens of context"
             limits: list[rpc.ContextLimit] = [{"context_tokens": max_tokens, "kv_bits": choice["kv_bits"]}]
@@ -160,20 +211,15 @@ def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rp
         return error
     agent, longest = request.agent, limits[-1]
     hints = [
-        ModelRequest(agent, request.model, **limit).format_command()
+        replace(request, **limit).format_command()
         for limit in limits
         if limit["context_tokens"] >= agent.min_context_tokens
     ]
     message = error.message
     if limits[0]["context_tokens"] < agent.min_context_tokens:
         message = f"{_describe_minimum(agent)}: {message.removeprefix('--context: ')}"
-    others = [
-        ModelRequest(other, request.model, **limit).format_command()
-        for limit in (limits[0], longest)
-        for other in AGENTS.values()
-        if limit["context_tokens"] >= other.min_context_tokens
-    ]
-    return type(error)(message, *hints or [*others[:1], "exo models fit"], code=error.code, details=error.details)
+    others = _suggest_other_agent(request, (limits[0], longest))
+    return type(error)(message, *hints or [*others, _FIT_HINT], code=error.code, details=error.details)
 
 
 def _describe_minimum(agent: Agent) -> str:

@@ -73,7 +73,8 @@ def test_legacy_imports_are_flagged(exo, home, config, dtype, n_weights, flagged
 @pytest.mark.usefixtures("home")
 def test_cached_conversions_are_listed_and_removable(exo):
     folder = write_stub_model(find_paths().converted / "org--x-0123456789abcdef")
-    assert folder.name in exo("models").out
+    assert folder.name not in exo("models").out
+    assert folder.name in exo("models", "list", "--cache").out
     item = show_model(exo, folder.name)
     assert (item["keeper"], item["here_bytes"]) == ("cache", sum(file.stat().st_size for file in folder.iterdir()))
     assert exo("models", "rm", folder.name).code == 0

@@ -126,3 +126,13 @@ def test_search_shows_the_catalog_while_the_hub_is_silent(node, terminal):
     search_command.wait_for_output("Hugging Face")
     is_over.set()
     assert "from-the-catalog" in search_command.output
+
+
+def test_fit_with_a_purpose_prints_the_recommendation_and_one_screen(node, terminal):
+    row = {"model": "org/m", "total_bytes": 1, "why_not": None}
+    rows = [row | {"name": f"m{index}", "tokens_per_second": 0.5 if index < 50 else 9.0} for index in range(100)]
+    node(fit_models=reply_with({"items": rows}), recommend_models=reply_with({"items": [BIG]}))
+    fit = terminal("models", "fit", "chat")
+    fit.wait_for_output("To list the other 86: exo models fit chat --all")
+    assert fit.output.index("Chat: big") < fit.output.index("m50")
+    assert "m49" not in fit.output

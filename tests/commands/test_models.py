@@ -243,3 +243,8 @@ def test_show_has_the_size_precision_and_context(exo, home):
 def test_unknown_size_lists_the_family_with_the_exit_code_of_0_3(exo, name, code):
     outcome = exo("models", "pull", name)
     assert (outcome.code, outcome.err.splitlines()[1]) == (code, "  gemma3-1b")
+
+
+def test_fit_takes_a_tag_and_says_when_nothing_matches(exo):
+    assert exo("models", "fit", "smollm2:360m", "-o", "value=.name").out == "smollm2-360m\n"
+    assert "no model in the catalog matches 'nosuch'" in exo("models", "fit", "nosuch").err

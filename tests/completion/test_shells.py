@@ -45,6 +45,8 @@ def test_tab_completes_commands_names_and_files(shell, node, tmp_path):
         (f"exo place ../{tmp_path.name}/Q8", ["place", f"../{tmp_path.name}/Q8.gguf"]),
         ("exo place --engine ll", ["place", "--engine", "llamacpp"]),
         ("exo pla", ["place"]),
+        ("exo cre", ["create"]),
+        ("exo show mine --modelf", ["show", "mine", "--modelfile"]),
         ("exo place smol", ["place", "smollm2"]),
         ("exo place gemma3:", ["place", "gemma3:270m"]),
         ("exo place mlx-community/Q", ["place", "mlx-community/Qwen3-4B"]),

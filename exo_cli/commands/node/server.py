@@ -34,7 +34,7 @@ def _find_running_url() -> str:
 
 
 def _fetch_server(client: Client) -> rpc.Server:
-    return client.call(rpc.node())["item"].get("server", {"state": "off"})
+    return client.call(rpc.node())["item"].get("server") or rpc.Server(state="off")
 
 
 @waiting_for("the HTTP server to start")

@@ -14,7 +14,16 @@ from typing import NamedTuple, Protocol
 
 import typer
 
-from exo_cli.api import ConflictError, ExoError, Host, NotFoundError, UsageError, normalize_model_name, select_endpoint
+from exo_cli.api import (
+    ConflictError,
+    ExoError,
+    Host,
+    NotFoundError,
+    UsageError,
+    call_model_rpc,
+    normalize_model_name,
+    select_endpoint,
+)
 from exo_cli.commands import ALIASES
 from exo_cli.commands.ollama.arguments import Arguments, split_arguments
 from exo_cli.commands.ollama.ps import list_instances
@@ -40,7 +49,7 @@ class Call:
 def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
     """Run the alias that `ctx` names, with the unparsed `ctx.args`."""
     host, name = Host.of(ctx), str(ctx.info_name)
-    alias = _ALIASES[name]
+    alias = ALIAS_SPECS[name]
     arguments = split_arguments(name, ctx.args, alias.options)
     if not {"-h", "--help"}.isdisjoint(arguments.options):
         host.console.data(f"Usage: exo {name} {alias.usage}\n\n  {alias.summary}")
@@ -139,9 +148,14 @@ def _find_instances(host: Host, name: str) -> list[str]:
     return reply.get("matches") or [item["instance_id"] for item in reply["items"] if name in item.get("presets", ())]
 
 
-def _find_stored(host: Host, name: str) -> rpc.Model | None:
-    from exo_cli.commands.models import call_model_rpc
+def _find_instances_of_files(host: Host, name: str) -> list[str]:
+    """Return the instances of a stored model, whether they were placed by its name or by its path."""
+    stored = _find_stored(host, name)
+    names = dict.fromkeys(filter(None, (name, stored and stored["model"], stored and stored.get("path"))))
+    return list(dict.fromkeys(each for other in names for each in _find_instances(host, other)))
 
+
+def _find_stored(host: Host, name: str) -> rpc.Model | None:
     return next(iter(call_model_rpc(host, rpc.models(model=name))["items"]), None)
 
 
@@ -160,7 +174,7 @@ def _for_each_model(action: Callable[[Call, str], None]) -> Callable[[Call], Non
 
 
 def _stop(call: Call, name: str) -> None:
-    if instance_ids := _find_instances(call.host, name):
+    if instance_ids := _find_instances(call.host, name) or _find_instances_of_files(call.host, name):
         call.run("delete", *call.arguments.options, *instance_ids)
     elif _find_stored(call.host, name):
         call.host.console.info(f"{name} is not loaded")
@@ -174,7 +188,7 @@ def _remove(call: Call, name: str) -> None:
     try:
         call.run("models", "rm", *call.arguments.options, "--", name)
     except ConflictError:
-        if not (instance_ids := _find_instances(call.host, name)):
+        if not (instance_ids := _find_instances_of_files(call.host, name)):
             raise
         with call.host.connect() as client:
             for instance_id in instance_ids:
@@ -231,7 +245,7 @@ _RUN_OPTIONS = {"--keepalive": True, "--dimensions": True} | dict.fromkeys(
     ("--think", "--hidethinking", "--verbose", "--nowordwrap", "--truncate"), False
 )
 _LIST = Alias(_list, "[PREFIX]", "List the models on this machine.", range(2))
-_ALIASES = {
+ALIAS_SPECS = {
     "run": Alias(
         _run,
         "MODEL [PROMPT] [--keepalive TIME] [--think[=LEVEL]] [--verbose]",

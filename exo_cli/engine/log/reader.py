@@ -176,6 +176,7 @@ class _SegmentScanner:
         self.is_file = False
         # An editor or shell may have added whitespace to an export. In a node's own segment, that is corruption.
         self.is_export = not _SEGMENT_NAME.fullmatch(Path(path).name)
+        self.may_be_log = True
         self.at_eof = False
         self.deferred_error: Exception | None = None
         self.line_number = 0
@@ -194,6 +195,7 @@ class _SegmentScanner:
         # Hot loop: the position lives in locals and is stored on `self` only for the slow path.
         path, new, number, offset, last = self.path, tuple.__new__, self.line_number, self.offset, self.last_line
         batch, tail = self._read_batch(), b"" if last is None else b"\n"
+        self.may_be_log = not (self.is_file and self.is_export) or any(map(_has_line_prefix, batch))
         while batch:
             next_batch: list[bytes] | None = None
             for remaining, raw, line in zip(range(len(batch) - 1, -1, -1), batch, decode_lines(batch), strict=True):
@@ -271,6 +273,8 @@ class _SegmentScanner:
             raise BadDataError(
                 f"{self.path} is not an event log: no valid record in {self.line_number} lines", "exo replay --help"
             )
+        if not (self.skip_bad or self.may_be_log or self.last_line):
+            raise BadDataError(f"{self.path} is not an event log", "exo replay --help")
         if not self.skip_bad:
             raise self._bad_data_error(
                 f"is corrupt: {error}", f"exo replay --skip-bad {quote_path(self.path)}"
@@ -387,3 +391,7 @@ def _is_segment_finished(path: Path, directory: Path | None, inode: int) -> bool
         newer = directory is not None and any(_is_newer(segment, path) for segment in list_segments(directory))
         return newer or path.stat().st_ino != inode
     return True
+
+
+def _has_line_prefix(raw: bytes) -> bool:
+    return any(prefix in raw for prefix in _LINE_PREFIXES)

@@ -75,7 +75,7 @@ class ServerSupervisor:
     async def _read_address(self, stream: trio.abc.ReceiveStream, pid: int) -> None:
         async for line in _read_lines(stream):
             with suppress(ValueError, TypeError):
-                self.item = {**json.loads(line), "state": "running", "pid": pid}
+                self.item = json.loads(line) | {"state": "running", "pid": pid}
                 _LOG.info("serving %s", self.item.get("url"))
 
 
@@ -83,7 +83,7 @@ async def _read_lines(stream: trio.abc.ReceiveStream) -> AsyncIterator[str]:
     buffer = LineBuffer(_MAX_LINE_BYTES)
     async for chunk in stream:
         try:
-            for line in buffer.feed(chunk):
+            for line in buffer.feed(bytes(chunk)):
                 yield line.decode(errors="replace")
         except OverlongLineError:
             buffer = LineBuffer(_MAX_LINE_BYTES)

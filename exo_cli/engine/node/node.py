@@ -332,7 +332,7 @@ class Node:
 
     @property
     def http_server(self) -> rpc.Server | None:
-        return self._server and self._server.item
+        return self._server.item if self._server else None
 
     @property
     def routing_table(self) -> RoutingTable:

@@ -165,7 +165,8 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     problems += _instance_problems(state, instances)
     problems += _server_problems(node)
     heartbeats = node.replica.membership.peers
-    item: rpc.Status = {
+    server: rpc.ServerField = {"server": node.http_server} if node.http_server else {}
+    return {
         "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
         "faults": problems,
         "broken_links": list(link_problem_items(state)),
@@ -187,8 +188,8 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
         "open_streams": node.open_streams,
         "dropped": dict(node.dropped),
         **link,
+        **server,
     }
-    return {**item, "server": node.http_server} if node.http_server else item
 
 
 def _active_download_items(node: RpcContext) -> list[rpc.Download]:

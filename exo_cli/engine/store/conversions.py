@@ -1,6 +1,6 @@
 """Listing and deleting the safetensors copies that the mlx engine caches for GGUF files.
 
-They are listed with the models because they take as much disk space, but they cannot be placed by name.
+They can be listed and deleted like models, because they take as much disk space, but cannot be placed by name.
 """
 
 import shutil

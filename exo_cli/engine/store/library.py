@@ -3,14 +3,24 @@
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from exo_cli.engine.core.errors import PERMANENT, ConflictError, UsageError
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.errors import PERMANENT, ConflictError, ExoError, UsageError
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.store import inventory
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
 from exo_cli.engine.store.inventory import StoredModel, Verification
 from exo_cli.engine.store.locations import choose_download_folder, find_gguf_file, load_path, writable_folders
 from exo_cli.engine.store.lookup import ModelLookup, is_path
+
+
+def _inspect_model_path(path: str) -> StoredModel:
+    """Describe the model at a path. Raises UsageError if there is none."""
+    try:
+        card = inventory.card_from_path(Path(path))
+    except ExoError:
+        hint = Hint(f"exo place {quote(path)} --dry-run", "says what is wrong with it")
+        raise UsageError(f"{path!a} is neither a model name nor a model's path", hint, details=PERMANENT) from None
+    return inventory.inspect_path(Path(card.path or path))
 
 
 class ModelLibrary(ModelLookup):
@@ -24,7 +34,7 @@ class ModelLibrary(ModelLookup):
     def models(self, name: str | None = None) -> list[StoredModel]:
         """List the local copies of a model in order of precedence, or all models if `name` is None."""
         requested, name = name, name and self.resolve_preset(name)
-        # Inspect only paths from presets, which were validated as models; callers must not probe arbitrary paths.
+        # Inspect only paths that were validated as models; callers must not probe arbitrary paths.
         if name and name != requested and is_path(name):
             return [inventory.inspect_path(Path(name))] if Path(name).exists() else []
         stored = list(inventory.scan_models(self.locations))
@@ -32,6 +42,9 @@ class ModelLibrary(ModelLookup):
             return stored
         if by_path := [model for model in stored if str(model.folder) == name]:
             return by_path[:1]
+        return [_inspect_model_path(name)] if is_path(name) else self._select_copies(name, stored)
+
+    def _select_copies(self, name: str, stored: list[StoredModel]) -> list[StoredModel]:
         paths = {find_gguf_file(self.locations, name), *self.find_folders(name)}
         matches = [model for model in stored if model.folder in paths]
         if not any(model.is_complete for model in matches):

@@ -87,6 +87,11 @@ class ModelStore(ModelLibrary):
             raise
 
     async def _remote_card(self, name: str) -> ModelCard:
+        if await trio.to_thread.run_sync(self.conversions.entries, name):
+            hint = Hint.advice("use the name or path of that file")
+            raise NotFoundError(
+                f"{name} is not a model, but the cached conversion of a GGUF file", hint, details=PERMANENT
+            )
         if "/" not in name:
             raise unknown_model_error(name, await trio.to_thread.run_sync(self.names))
         return await self._hub.read_card(name)

@@ -75,7 +75,7 @@ def _build_install_command(extras: set[str], *, reinstall: bool = False) -> str:
         options += ["--reinstall-package", PACKAGE] if _installed_by_uv() else ["--force-reinstall"]
     # `uv tool install` removes every extra and plugin that the command does not repeat.
     tool_requirements = _uv_tool_requirements()
-    for requirement in tool_requirements:
+    for requirement in [*tool_requirements, *_list_added_plugins(tool_requirements)]:
         name, previous = requirement["name"], set(requirement.get("extras", ()))
         if name == PACKAGE:
             # Both backends ship the same library file, so one replaces the other.
@@ -122,6 +122,17 @@ def _uv_tool_requirements() -> list[dict[str, Any]]:
         return list(tomllib.loads(Path(sys.prefix, "uv-receipt.toml").read_text("utf-8"))["tool"]["requirements"])
     except (OSError, ValueError, KeyError):
         return []
+
+
+def _list_added_plugins(tool_requirements: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the plugins that `uv pip install` has added to a tool, which its receipt does not list."""
+    from importlib.metadata import distributions
+
+    if not tool_requirements:
+        return []
+    packages = (each for each in distributions() if any(entry.group.startswith("exo.") for entry in each.entry_points))
+    names = {re.sub(r"[-_.]+", "-", package.name).lower() for package in packages}
+    return [{"name": name} for name in sorted(names - {requirement["name"] for requirement in tool_requirements})]
 
 
 def _installed_by_uv() -> bool:

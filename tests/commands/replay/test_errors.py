@@ -45,6 +45,7 @@ def bad_inputs(tmp_path, monkeypatch, zstd_bomb):
     """Change to a directory of invalid inputs: FIFOs, a zstd bomb, deeply nested JSON, faulty reducers and more."""
     monkeypatch.chdir(tmp_path)
     Path("empty").touch()
+    Path("state.json").write_text('{\n "instances": {}\n}\n')
     Path("loop").symlink_to("loop")
     os.mkfifo("pipe")
     os.mkfifo("pipe2")
@@ -66,6 +67,7 @@ def bad_inputs(tmp_path, monkeypatch, zstd_bomb):
         (("pipe", "pipe2", "--check"), 2, "cannot compare a pipe"),
         (("pipe", "--follow"), 2, "--follow requires a native log"),
         pytest.param(("bomb.zst", "--at", "-1"), 12, "not an event log", marks=pytest.mark.long),
+        (("state.json",), 12, "state.json is not an event log"),
         (("bomb.zst",), 12, "bomb.zst"),
         (("empty", "--reducer", "exo_cli.engine.core.reducer:apply"), 12, "empty contains no event log"),
         (("x" * 5000,), 12, "File name too long"),

@@ -60,4 +60,7 @@ def test_uv_tool_keeps_extras_and_plugins(install, tmp_path, extra, expected):
     (tmp_path / "uv-receipt.toml").write_text(
         '[tool]\nrequirements = [{name = "exo-cli", extras = ["cpu", "serve"]}, {name = "exo-x", specifier = ">=2"}]'
     )
-    assert install_command(extra) == f"uv tool install --with 'exo-x>=2' '{tmp_path}[{expected}]'"
+    (plugin := tmp_path / "exo_added-1.dist-info").mkdir()
+    (plugin / "METADATA").write_text("Name: exo_added\nVersion: 1\n")
+    (plugin / "entry_points.txt").write_text("[exo.commands.v1]\nadded = exo_added:app\n")
+    assert install_command(extra) == f"uv tool install --with 'exo-x>=2' --with exo-added '{tmp_path}[{expected}]'"

@@ -42,7 +42,7 @@ async def test_load_and_pull_succeed_for_placed_model(api):
             "cannot unload m: the server runs without --auto-place",
         ),
         ("/api/embed", {}, 400, "model: field required"),
-        ("/api/copy", {}, 404, "unknown path '/api/copy'"),
+        ("/api/push", {}, 404, "unknown path '/api/push'"),
     ],
 )
 async def test_ollama_errors_are_plain_strings(api, path, body, status, message):

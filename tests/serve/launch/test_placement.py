@@ -56,10 +56,26 @@ def test_takes_the_best_context_and_says_so(fitting_tokens, options, expected, w
         (44_032, {"context_tokens": 65_536}, "it fits with 44032", "claude -m llama --context 44032"),
         (12_288, {}, "at least 40960", "--kv-bits 4"),
         (8192, {"placed_tokens": 8192}, "at least 40960", "aider -m llama --context 8192"),
-        (65_536, {"max_tokens": 32_768}, "supports at most 32768", "codex -m llama --context 32768"),
+        (65_536, {"max_tokens": 32_768}, "too small for claude: it supports at most 32768", "recommends a model"),
+        (44_032, {"context_tokens": 65_536, "arguments": ("-p", "a b")}, "it fits", "--context 44032 -- -p 'a b'"),
     ],
 )
-def test_refuses_with_a_launch_that_would_work(fitting_tokens, options, message, hint):
+def test_refuses_with_a_launch_that_would_work(monkeypatch, fitting_tokens, options, message, hint):
+    monkeypatch.setattr("exo_serve.launch.placement.find_context_length", lambda _host, _model: 131_072)
     with pytest.raises(ExoError, match=message) as raised:
         launch("claude", fitting_tokens, **options)
     assert raised.value.hints[0].endswith(hint)
+
+
+@pytest.mark.parametrize("options", [[], ["--context", "4096"], ["--context", "65536"]])
+def test_print_knows_that_a_catalog_model_is_too_small_before_its_download(exo, options):
+    outcome = exo("launch", "claude", "-m", "smollm2:360m", "--print", *options, "--", "-p", "hi")
+    assert (outcome.code, outcome.out) == (2, "")
+    assert outcome.err.startswith("error: smollm2:360m is too small for claude: it supports at most 8192 tokens")
+    assert "hint: exo models fit agent\n" in outcome.err
+    assert "hint: exo launch aider -m smollm2:360m --context 8192 --print\n" in outcome.err
+
+
+def test_hint_keeps_print_and_the_agents_arguments(exo):
+    outcome = exo("launch", "claude", "-m", "qwen3.5-4b", "--print", "--context", "4096", "--", "-p", "a b")
+    assert "hint: exo launch claude -m qwen3.5-4b --context 40960 --print -- -p 'a b'\n" in outcome.err

@@ -8,6 +8,7 @@ import trio
 
 from exo_cli.engine.core.errors import ExoError, UnavailableError, UsageError
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -16,7 +17,8 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import build_entry_request, list_placed_ids
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.recommendations import PURPOSES, Recommender
-from exo_cli.engine.store.catalogue import CatalogEntry, list_model_ids, load_catalog
+from exo_cli.engine.store.catalogue import CatalogEntry, list_model_ids, load_catalog, shorten_model_name
+from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 
 HUB_SEARCH_SECONDS = 15
 
@@ -51,7 +53,7 @@ class ModelSearchHandlers:
 
     async def _search_hub(self, query: str) -> Sequence[Mapping[str, Any]]:
         with trio.move_on_after(HUB_SEARCH_SECONDS):
-            return await self._node.store.search(query)
+            return await self._node.store.search(query.replace(":latest", "").replace(":", " "))
         raise UnavailableError(f"Hugging Face did not answer within {HUB_SEARCH_SECONDS} s")
 
     async def fit_models(self, params: rpc.SearchParams, _emit: object) -> rpc.ListResult[rpc.ModelFit]:
@@ -139,7 +141,13 @@ def _fit_item(entry: CatalogEntry, outcome: Outcome) -> rpc.ModelFit:
 def _matches_query(entry: CatalogEntry, query: str) -> bool:
     """Return whether every query term occurs in the entry's name, repository, architecture or purposes."""
     names = " ".join((entry.name, entry.repository, str(entry.config["model_type"]), *entry.purposes)).lower()
-    return all(_term_pattern(term).search(names) for term in query.lower().split())
+    return all(_term_pattern(_normalize_term(term)).search(names) for term in query.split())
+
+
+def _normalize_term(term: str) -> str:
+    """Translate a name that other commands accept, such as a tag or a URL, or a purpose, to the catalog's word."""
+    name = shorten_model_name(normalize_hub_name(term.removeprefix("model/"))).lower()
+    return resolve_tagged_name(name) or rpc.PURPOSE_SYNONYMS.get(name) or name.removesuffix(":latest").replace(":", "-")
 
 
 def _term_pattern(term: str) -> re.Pattern[str]:

@@ -57,6 +57,7 @@ from exo_cli.engine.system.waits import waiting_for
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.cards import ModelCard
+    from exo_cli.engine.core.instance import Instance
     from exo_cli.engine.store.inventory import StoredModel
 
 
@@ -77,7 +78,7 @@ class LocalModelHandlers:
         of `model` also have its size and precision.
         """
         name, store = params.get("model"), self._node.store
-        name = name and await resolve_stored_name(self._node, await expand_alias(self._node, name))
+        name = name and await resolve_stored_name(self._node, await resolve_model_source(self._node, name))
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
         cached = await trio.to_thread.run_sync(store.conversions.entries, name)
         if name is None or not (items or cached):
@@ -97,7 +98,8 @@ class LocalModelHandlers:
 
         A cancelled download resumes on the next call.
         """
-        name, note = await resolve_catalog_name(self._node, await expand_alias(self._node, params.get("model") or ""))
+        source = await resolve_model_source(self._node, params.get("model") or "")
+        name, note = await resolve_catalog_name(self._node, source)
         await self.download(name, emit)
         response = await self.complete_model_response(name)
         if note:
@@ -146,7 +148,8 @@ class LocalModelHandlers:
         self, params: rpc.ModelParams, emit: rpc.Emit[rpc.ProgressEvent]
     ) -> rpc.ItemResult[rpc.Model]:
         """Verify the checksums of `model` and return its files by outcome. Emits `progress`."""
-        name = await resolve_stored_name(self._node, await expand_alias(self._node, params.get("model") or ""))
+        source = await resolve_model_source(self._node, params.get("model") or "")
+        name = await resolve_stored_name(self._node, source)
         on_progress = make_progress_callback(emit, name, "reading")
         report = await trio.to_thread.run_sync(self._node.store.verify, name, on_progress)
         item: rpc.Model = {
@@ -171,7 +174,7 @@ class LocalModelHandlers:
             file = await trio.to_thread.run_sync(self._node.store.presets.remove, name)
             item: rpc.Model = {"model": name, "deleted": [str(file)], "kept": preset.model}
             return {"revision": self._node.state.index, "item": item}
-        if instance_ids := self._instances_using(name) or await self._instances_using_conversion(name):
+        if instance_ids := self._instances_using(name) or await self._instances_using_files(name):
             raise ConflictError(f"{name} is placed on this node", f"exo delete {instance_ids[0]}")
         directories = await trio.to_thread.run_sync(self._node.store.remove, name)
         return {
@@ -195,13 +198,26 @@ class LocalModelHandlers:
         name = normalize_hub_name(params.get("model") or "")
         if preset := await find_preset(self._node, name):
             return preset.name
-        if not name.startswith("/") and (full_name := await expand_alias(self._node, name)) != name:
+        if name.startswith("/"):
+            return await self._find_own_name(name)
+        if (full_name := await expand_alias(self._node, name)) != name:
             raise NotFoundError(
                 f"no model is named exactly {name!a}",
                 f"exo models rm {quote(full_name)}",
                 details={"full_name": full_name},
             )
         return await resolve_removed_name(self._node, name)
+
+    async def _find_own_name(self, path: str) -> str:
+        """Return the name of the model that exo stores at a path. Raises ExoError for any other path."""
+        store = self._node.store
+        cached = [
+            each for each in await trio.to_thread.run_sync(store.conversions.entries) if each.folder == Path(path)
+        ]
+        [stored] = cached or await trio.to_thread.run_sync(store.models, str(Path(path)))
+        if not (cached or stored.location.is_writable):
+            raise NotFoundError(f"exo did not store {path}, and does not delete it", f"ls -l {quote(path)}")
+        return stored.name
 
     def _instances_using(self, name: str) -> list[str]:
         """Return the IDs of the instances that run a model on this node."""
@@ -213,21 +229,18 @@ class LocalModelHandlers:
             in (resolve_short_name(instance.model_card.model_id), stored_name(instance.model_card))
         ]
 
-    async def _instances_using_conversion(self, name: str) -> list[str]:
-        """Return the local mlx instances that run from the cached conversion `name`."""
+    async def _instances_using_files(self, name: str) -> list[str]:
+        """Return the local instances that were placed by the path of `name`, or run from that cached conversion."""
         node = self._node
-        local = [
-            instance
-            for instance in node.state.instance_components()
-            if instance.engine == "mlx" and instance.shard_on_node(node.node_id)
-        ]
-        return await trio.to_thread.run_sync(
-            lambda: [
-                instance.instance_id
-                for instance in local
-                if name in conversion_names(node.store.find(instance.model_card))
-            ]
-        )
+        local = [instance for instance in node.state.instance_components() if instance.shard_on_node(node.node_id)]
+
+        def uses_files(instance: "Instance") -> bool:
+            card = instance.model_card
+            if card.path and any(map(Path(card.path).is_relative_to, node.store.own_folders(name))):
+                return True
+            return instance.engine == "mlx" and name in conversion_names(node.store.find(card))
+
+        return await trio.to_thread.run_sync(lambda: [each.instance_id for each in local if uses_files(each)])
 
     def _model_item(self, stored: "StoredModel") -> rpc.Model:
         return {**stored_model_item(stored), "instances": self._instances_using(stored.name)}

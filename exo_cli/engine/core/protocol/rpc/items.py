@@ -97,6 +97,12 @@ class Server(TypedDict):
     hints: NotRequired[list[str]]
 
 
+class ServerField(TypedDict, total=False):
+    """Present for a node with `--serve`."""
+
+    server: Server
+
+
 class Node(MasterLink, Discovery, Outcome, total=False):
     """A cluster node. Process, log and connection details are reported only for the connected node."""
 

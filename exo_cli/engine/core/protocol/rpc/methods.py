@@ -340,6 +340,10 @@ class PresetParams(items.BaseModelName, total=False):
     replace: bool
 
 
+PURPOSE_SYNONYMS = {"coding": "code", "agents": "agent", "embed": "embedding", "embeddings": "embedding"}
+"""Other words for the catalog's purposes."""
+
+
 class SearchParams(TypedDict, total=False):
     """Keywords that must all match. With `catalog_only`, a search does not wait for the hub."""
 
