@@ -3,8 +3,10 @@
 `LLAMA_CPP_SOURCE` names a llama.cpp source tree, for its real vocabularies. `SMOLLM3_GGUF` names SmolLM3-3B as Q4_K_M.
 """
 
+import json
 import os
 import shutil
+import subprocess
 import sys
 from contextlib import contextmanager
 from itertools import takewhile
@@ -18,14 +20,27 @@ from exo_cli.engine.core.models.gguf_vocabulary import PRE_TOKENIZERS
 from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.store.inventory import read_gguf
-from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from tests.engine.inference.llamacpp_env import find_program, require_llamacpp_env
 from tests.models.nodes import Node, track_peak_memory
 from tests.oracle import gguf_cases, llama_cpp_tokenizer
+from tests.oracle.test_gguf import rewrite
 
 CHAT = ("chat", "--no-start", "--no-place", "--temperature", 0)
 END_OF_TEXT = 0
+SEPARATOR = "\n__ggml_vocab_test__\n"
 MIB = 1 << 20
-REAL_VOCABULARIES = ("deepseek-coder", "deepseek-llm", "gpt-2", "llama-bpe", "llama-spm", "qwen2", "qwen35")
+REAL_VOCABULARIES = (
+    "deepseek-coder",
+    "deepseek-llm",
+    "gemma-4",
+    "gpt-2",
+    "llama-bpe",
+    "llama-spm",
+    "phi-3",
+    "qwen2",
+    "qwen35",
+    "refact",
+)
 
 
 def require_path(variable):
@@ -75,6 +90,24 @@ def test_two_nodes_match_transformers(tmp_path, exo, name, strategy):
         assert actual == pytest.approx(dict(logprobs), abs=1e-4)
 
 
+def test_suppressed_token_is_never_sampled(tmp_path, exo):
+    (first, _), (second, _), *_ = gguf_cases.load_expected("gemma4_dense")["top_logprobs"][0]
+    changes = {"tokenizer.ggml.suppress_tokens": [first, 1 << 20]}
+    file = rewrite(gguf_cases.write_gguf(tmp_path, "gemma4_dense"), tmp_path / "suppressing.gguf", changes=changes)
+    instance = exo("place", file, "--context", 128, "--timeout", "10m")
+    try:
+        answer = exo(*CHAT, "--max-tokens", 1, "--top-logprobs", 1, gguf_cases.PROMPT)
+    finally:
+        exo("delete", instance["instance_id"])
+    assert [step["token_id"] for step in answer["logprobs"]["content"]] == [second]
+
+
+def test_phi3_absorbs_whitespace_after_control_tokens_like_llama_cpp():
+    file, text = require_path("LLAMA_CPP_SOURCE") / "models" / "ggml-vocab-phi-3.gguf", "<|user|>\n Hi<|end|>\n<s> a"
+    command = [find_program("llama-tokenize"), "--model", file, "--prompt", text, "--ids", "--log-disable"]
+    assert build_tokenizer(file).encode(text).ids == json.loads(subprocess.check_output(command))
+
+
 @pytest.mark.parametrize("name", PRE_TOKENIZERS)
 def test_pre_tokenizer_matches_llama_cpp(tmp_path, monkeypatch, name):
     monkeypatch.syspath_prepend(require_llamacpp_env()["PYTHONPATH"])
@@ -85,13 +118,15 @@ def test_pre_tokenizer_matches_llama_cpp(tmp_path, monkeypatch, name):
     if name == "pixtral":  # Its vocabulary is Tekken, but the build under test still splits it as Llama 3's.
         vocabulary["tokenizer.ggml.pre"] = (name := "tekken"), gguf.GGUFValueType.STRING
     text = gguf_cases.select_text(name)
+    if name == "kimi-k2":  # Unlike the model's own tokenizer, llama.cpp does not end a word before a capital.
+        text = text.lower()
     assert tokenizer.encode(text).ids == llama_cpp_tokenizer.tokenize(vocabulary, text, add_special=True)
 
 
 @pytest.mark.parametrize("name", REAL_VOCABULARIES)
 def test_real_vocabulary_passes_the_tests_of_llama_cpp(name):
     file = require_path("LLAMA_CPP_SOURCE") / "models" / f"ggml-vocab-{name}.gguf"
-    texts = Path(f"{file}.inp").read_bytes().decode().split("\n__ggml_vocab_test__\n")[:-1]
+    texts = Path(f"{file}.inp").read_bytes().decode().removesuffix(SEPARATOR).split(SEPARATOR)
     expected = [list(map(int, line.split())) for line in Path(f"{file}.out").read_text().splitlines()]
     tokenizer = build_tokenizer(file)
     assert [tokenizer.encode(text, add_special_tokens=False).ids for text in texts] == expected

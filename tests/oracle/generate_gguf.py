@@ -20,7 +20,7 @@ import sentencepiece
 import torch
 import transformers
 from safetensors.torch import load_file, save_file
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
 from tests.oracle import cases, gguf_cases, recipes
 from tests.oracle.generate import Architecture
@@ -33,7 +33,7 @@ NOISE = np.random.RandomState(0).randint(-27, 28, 1021) / 16
 
 
 class Recipe(NamedTuple):
-    """`tokenizer` is the name of a pre-tokenizer, or `spm`. `settings` are added to those of tests/oracle/recipes."""
+    """`tokenizer` is the name of a pre-tokenizer, `spm` or `gemma4`. `settings` add to tests/oracle/recipes."""
 
     model_type: str
     tokenizer: str
@@ -47,18 +47,29 @@ YARN = recipes.YARN | {"original_max_position_embeddings": 64, "beta_fast": 8.0}
 EXPERTS = {"moe_intermediate_size": 32, "shared_expert_intermediate_size": 64}
 # GGUF does not store these settings, so they have the values of the published models.
 QWEN3_MOE = EXPERTS | {"norm_topk_prob": True, "rope_scaling": YARN}
+GEMMA2 = {"query_pre_attn_scalar": 32, "head_dim": 32, "rope_theta": 10000.0}
 GEMMA3 = {"sliding_window_pattern": 6, "num_hidden_layers": 6, "query_pre_attn_scalar": 32, "head_dim": 32}
 LATENT = {"moe_intermediate_size": 32, "kv_lora_rank": 64, "qk_nope_head_dim": 32}
 DEEPSEEK = LATENT | {"rope_scaling": YARN | {"mscale": 0.7, "mscale_all_dim": 0.7}, "n_shared_experts": 2}
 MISTRAL_ROPE = YARN | {"rope_theta": 70.0, "mscale": 1.0, "mscale_all_dim": 1.0, "llama_4_scaling_beta": 0.3}
 MISTRAL_ROPE |= {"original_max_position_embeddings": 16, "beta_fast": 2.0}
 QWEN3_5 = {"linear_num_value_heads": 6, "mtp_num_hidden_layers": 1}
+GEMMA4 = {"head_dim": 32, "global_head_dim": 64, "vocab_size_per_layer_input": VOCAB_SIZE, "moe_intermediate_size": 32}
+GEMMA4_SHARED = {"attention_k_eq_v": False, "num_global_key_value_heads": 2, "use_double_wide_mlp": True}
+GEMMA4_SHARED |= {"hidden_size_per_layer_input": 32, "num_hidden_layers": 7}
+GEMMA4_SHARED |= {"layer_types": ["sliding_attention"] * 3 + ["sliding_attention", "full_attention"] * 2}
+NEMOTRON = {"moe_intermediate_size": 32, "moe_shared_expert_intermediate_size": 64}
+LONGROPE = {"type": "longrope", "short_factor": [1.0] * 6, "long_factor": [1.0, 1.5, 2.0, 4.0, 5.0, 7.0]}
 FUSED = ("--fuse-qkv", "--fuse-gate-up-exps")
 RECIPES = {
     "deepseek_v2": Recipe("deepseek_v2", "deepseek-llm", DEEPSEEK | {"q_lora_rank": None}),
     "deepseek_v3": Recipe("deepseek_v3", "deepseek-v3", DEEPSEEK),
     "deepseek_v32": Recipe("deepseek_v32", "deepseek-v3", DEEPSEEK),
+    "gemma2": Recipe("gemma2", "spm", GEMMA2),
     "gemma3": Recipe("gemma3_text", "spm", GEMMA3),
+    "gemma4_dense": Recipe("gemma4_unified", "gemma4", GEMMA4),
+    "gemma4_moe": Recipe("gemma4", "gemma4", GEMMA4),
+    "gemma4_shared": Recipe("gemma4_text", "gemma4", GEMMA4 | GEMMA4_SHARED),
     "glm4": Recipe("glm4", "glm4", {}),
     "glm4_moe": Recipe(
         "glm4_moe", "glm4", EXPERTS | {"use_qk_norm": True, "attention_bias": True, "num_nextn_predict_layers": 1}
@@ -68,11 +79,24 @@ RECIPES = {
         "glm4",
         LATENT | {"rope_scaling": None, "first_k_dense_replace": 1, "num_nextn_predict_layers": 1},
     ),
+    "glm_moe_dsa": Recipe("glm_moe_dsa", "glm4", LATENT | {"rope_scaling": None, "num_nextn_predict_layers": 1}),
+    "glm_moe_dsa_shared": Recipe(
+        "glm_moe_dsa", "glm4", LATENT | {"rope_scaling": None, "indexer_types": ["full", "shared", "shared", "full"]}
+    ),
     "gpt_oss": Recipe("gpt_oss", "gpt-4o", {"rope_scaling": YARN | {"truncate": False}}),
+    "granite": Recipe("granite", "refact", {"tie_word_embeddings": True}),
+    "granitemoe": Recipe("granitemoe", "refact", {}),
     "llama": Recipe("llama", "llama-bpe", {"rope_theta": 500000.0, "rope_scaling": None, "attention_bias": True}),
+    "minimax_m2": Recipe("minimax_m2", "minimax-m2", {}),
     "ministral3": Recipe("ministral3", "tekken", {"rope_parameters": MISTRAL_ROPE, "sliding_window": None}),
     "mistral": Recipe("mistral", "spm", {"sliding_window": None, "head_dim": 32}),
     "mixtral": Recipe("mixtral", "spm", {"sliding_window": None}),
+    "nemotron_h_moe": Recipe("nemotron_h", "tekken", NEMOTRON | {"hybrid_override_pattern": "ME*M"}),
+    "nemotron_h_latent": Recipe(
+        "nemotron_h", "tekken", NEMOTRON | {"hybrid_override_pattern": "M*ME", "moe_latent_size": 32}
+    ),
+    "phi3": Recipe("phi3", "spm", {"rope_scaling": LONGROPE, "partial_rotary_factor": 0.75}),
+    "phi4": Recipe("phi3", "dbrx", {"rope_scaling": None, "sliding_window": None}),
     "qwen2": Recipe("qwen2", "qwen2", {"rope_scaling": YARN, "tie_word_embeddings": True}),
     "qwen2_fused": Recipe("qwen2", "deepseek-r1-qwen", {"rope_scaling": None}, FUSED),
     "qwen2_moe": Recipe("qwen2_moe", "qwen2", EXPERTS),
@@ -81,13 +105,14 @@ RECIPES = {
     "qwen3_5_moe": Recipe("qwen3_5_moe", "qwen35", QWEN3_5 | EXPERTS),
     "qwen3_5_moe_fused": Recipe("qwen3_5_moe", "qwen35", QWEN3_5 | EXPERTS, FUSED),
     "qwen3_moe": Recipe("qwen3_moe", "qwen2", QWEN3_MOE),
+    "qwen3_next": Recipe("qwen3_next", "qwen2", EXPERTS | QWEN3_5),
     "smollm3": Recipe("smollm3", "smaug-bpe", {"no_rope_layer_interval": 4}),
 }
 
 
 def create_tensor(name, shape):
     noise = np.resize(np.roll(NOISE, zlib.crc32(name.encode())), shape)
-    values = noise / 8 if len(shape) > 1 else noise / 4 + name.endswith("weight")
+    values = noise / 8 if len(shape) > 1 else noise / 4 + name.endswith(("weight", "scale", "scalar"))
     return torch.from_numpy(values.astype(np.float32))
 
 
@@ -100,7 +125,7 @@ def write_checkpoint(folder, recipe):
     file = folder / "model.safetensors"
     weights = {name: create_tensor(name, tuple(value.shape)) for name, value in load_file(file).items()}
     # transformers does not save multi-token prediction layers. A copy of the last layer stands in for one.
-    last = f"layers.{settings['num_hidden_layers'] - 1}."
+    last = f"layers.{recipes.SIZES['num_hidden_layers'] - 1}."
     for key, prefix in (("mtp_num_hidden_layers", "mtp.layers.0."), ("num_nextn_predict_layers", "model.layers.4.")):
         if settings.get(key):
             weights |= {prefix + name.split(last)[1]: weights[name].clone() for name in weights if last in name}
@@ -122,10 +147,32 @@ def write_byte_level_tokenizer(folder):
     )
     tokenizer.train_from_iterator([gguf_cases.TEXT], trainer)
     tokenizer.add_tokens(["<think>"])
+    save_tokenizer(tokenizer, folder)
+
+
+def save_tokenizer(tokenizer, folder):
     special = {"bos_token": "[gMASK]", "eos_token": "<|endoftext|>"}
     transformers.TokenizersBackend(tokenizer_object=tokenizer, chat_template=TEMPLATE, **special).save_pretrained(
         folder
     )
+
+
+def write_gemma4_tokenizer(folder):
+    """Train BPE on characters, and add a token for each byte. As in Gemma, no token joins a line break to text."""
+    space = "\N{LOWER ONE EIGHTH BLOCK}"
+    tokenizer = Tokenizer(models.BPE())
+    tokenizer.normalizer = normalizers.Replace(" ", space)
+    trainer = trainers.BpeTrainer(
+        vocab_size=VOCAB_SIZE - 256, special_tokens=SPECIAL_TOKENS, max_token_length=6, show_progress=False
+    )
+    tokenizer.train_from_iterator([*gguf_cases.TEXT.split("\n"), "\n\n"], trainer)
+    trained = json.loads(tokenizer.to_str())["model"]
+    tokens = [*trained["vocab"], *(f"<0x{byte:02X}>" for byte in range(256))]
+    tokens += [f"<unused{index}>" for index in range(VOCAB_SIZE - len(tokens))]
+    ids = {token: index for index, token in enumerate(tokens)}
+    tokenizer.model = models.BPE(ids, list(map(tuple, trained["merges"])), byte_fallback=True)
+    tokenizer.decoder = decoders.Sequence([decoders.Replace(space, " "), decoders.ByteFallback(), decoders.Fuse()])
+    save_tokenizer(tokenizer, folder)
 
 
 def write_sentencepiece_tokenizer(folder):
@@ -153,6 +200,9 @@ def convert(folder, recipe):
     base.get_vocab_base_pre = lambda *_: recipe.tokenizer
     # The override only demands `add_bos_token`, which transformers 5 does not save.
     import_module("conversion.deepseek").DeepseekV32Model.set_vocab = base.set_vocab
+    # This one goes by the name of the tokenizer's class.
+    phi = base._set_vocab_sentencepiece if recipe.tokenizer == "spm" else base._set_vocab_gpt2
+    import_module("conversion.phi").Phi3MiniModel.set_vocab = phi
     sys.argv[1:] = [str(folder), "--outtype", "f32", "--outfile", str(target), "--model-name", "tiny", *recipe.options]
     script.main()
     return target
@@ -186,7 +236,8 @@ def main(source, *names):
         with tempfile.TemporaryDirectory() as parent:
             folder = Path(parent, "tiny")
             model = write_checkpoint(folder, recipe)
-            (write_sentencepiece_tokenizer if recipe.tokenizer == "spm" else write_byte_level_tokenizer)(folder)
+            writers = {"spm": write_sentencepiece_tokenizer, "gemma4": write_gemma4_tokenizer}
+            writers.get(recipe.tokenizer, write_byte_level_tokenizer)(folder)
             file = convert(folder, recipe)
             gguf_cases.save_case(name, file, compute_expected(model, file, recipe))
         print(name, flush=True)

@@ -22,9 +22,9 @@ _UNSEEN_TEXT = "<|user|> Zebra\u00a0ǅ ☃<think>a<|user|>\n\nb  c"
 def select_text(pre_tokenizer):
     """Return the text on which to compare with llama.cpp.
 
-    For two pre-tokenizers, its released builds end a word at a combining mark, unlike the models' own tokenizers.
+    For some pre-tokenizers, its released builds end a word at a combining mark, unlike the models' own tokenizers.
     """
-    has_marks = pre_tokenizer not in ("gpt-4o", "tekken")
+    has_marks = pre_tokenizer not in ("gpt-4o", "kimi-k2", "minimax-m2", "tekken")
     return "".join(char for char in TEXT + _UNSEEN_TEXT if has_marks or unicodedata.category(char)[0] != "M")
 
 

@@ -1,6 +1,9 @@
 """Files from llama.cpp's converter against transformers' logits and llama.cpp's tokens. See generate_gguf.py."""
 
 import json
+import re
+from dataclasses import replace
+from pathlib import Path
 
 import gguf
 import mlx.core as mx
@@ -9,7 +12,8 @@ import pytest
 from gguf import GGMLQuantizationType as Type
 from mlx.utils import tree_flatten
 
-from exo_cli.engine.core.models.gguf_mlx import GGUF_ARCHITECTURES, converted_card, plan_conversion
+from exo_cli.engine.core.models import gguf_names
+from exo_cli.engine.core.models.gguf_mlx import GGUF_ARCHITECTURES, converted_card, plan_conversion, unsupported_feature
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_conversion
 from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, convert_gguf_cached
@@ -17,10 +21,11 @@ from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, 
 from exo_cli.engine.inference.mlx.loading import loader
 from exo_cli.engine.inference.mlx.loading.shard_loader import ShardLoader
 from exo_cli.engine.inference.mlx.model_runner import Stage, StageSpec
+from exo_cli.engine.inference.mlx.stages.split_check import find_cuts
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.store.inventory import read_gguf
-from tests.oracle import cases, gguf_cases, runner
+from tests.oracle import cases, generate_gguf_names, gguf_cases, runner
 from tests.oracle.test_logits import disable_compile
 from tests.support.builders import make_instance
 from tests.support.tiers import sample
@@ -29,6 +34,15 @@ __all__ = ["disable_compile"]
 
 TOLERANCE = 5e-5
 CASES = gguf_cases.list_cases()
+# CI samples these families, whose cases would take half a minute together.
+SLOW_PREFIXES = ("gemma2", "gemma4", "glm_moe_dsa", "granite", "minimax", "nemotron", "phi", "qwen3_next")
+
+
+def sample_cases(*quick, long=()):
+    """Put `quick` in the quick tier. Of the other cases with `SLOW_PREFIXES`, only `long` run in CI."""
+    is_swept = [name.startswith(SLOW_PREFIXES) and name not in long for name in CASES]
+    params = zip(sample(CASES, *quick), is_swept, strict=True)
+    return [pytest.param(*each.values, marks=pytest.mark.accept) if flag else each for each, flag in params]
 
 
 def load_stage(file, layers):
@@ -49,8 +63,11 @@ def rewrite(source, target, convert_tensor=lambda _, values: {_: (values, Type.F
     fields = {key: field for key, field in reader.fields.items() if not key.startswith("GGUF.")}
     writer, changes = gguf.GGUFWriter(target, fields.pop("general.architecture").contents()), dict(changes)
     for key, field in fields.items():
-        if (value := changes.get(key, field.contents())) is not None:
+        if (value := changes.pop(key, field.contents())) is not None:
             writer.add_key_value(key, value, *field.types)
+    for key, value in changes.items():
+        if value is not None:
+            writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
     for tensor in reader.tensors:
         for name, (data, kind) in convert_tensor(tensor.name, np.array(tensor.data)).items():
             writer.add_tensor(name, data, raw_dtype=kind)
@@ -68,7 +85,14 @@ def test_every_model_type_has_a_case(tmp_path):
     assert {plan.config["model_type"] for plan in plans} == expected
 
 
-@pytest.mark.parametrize("name", sample(CASES, "deepseek_v3", "gemma3", "qwen3_5_moe"))
+@pytest.mark.long
+def test_names_are_those_of_the_gguf_package():
+    assert Path(gguf_names.__file__).read_text() == generate_gguf_names.render()
+
+
+@pytest.mark.parametrize(
+    "name", sample_cases("deepseek_v3", "gemma3", "qwen3_5_moe", long=("gemma4_shared", "granitemoe", "phi3"))
+)
 def test_two_stages_match_transformers_and_their_reservations(tmp_path, name):
     file = gguf_cases.write_gguf(tmp_path, name)
     card = converted_card(*read_gguf(file, "m"))
@@ -81,7 +105,7 @@ def test_two_stages_match_transformers_and_their_reservations(tmp_path, name):
     assert cases.relative_error(logits, gguf_cases.load_expected(name)["logits"]) < TOLERANCE
 
 
-@pytest.mark.parametrize("name", sample(CASES, "gpt_oss", "mistral"))
+@pytest.mark.parametrize("name", sample_cases("gpt_oss", "mistral", long=("gemma4_dense",)))
 def test_tokenizer_matches_llama_cpp(tmp_path, name):
     folder = loader.open_model_directory(gguf_cases.write_gguf(tmp_path, name), tmp_path, layers=range(1))
     tokenizer, expected = load_tokenizer(folder.path, folder.config), gguf_cases.load_expected(name)
@@ -113,7 +137,7 @@ def write_quantized(file, kind):
     """Quantize what llama-quantize would. Return that file, and one with the same values in float32."""
 
     def quantize(name, values):
-        is_matrix = name.endswith(".weight") and values.ndim > 1 and "ffn_gate_inp" not in name
+        is_matrix = name.endswith(".weight") and values.ndim > 1 and not re.search("ffn_gate_inp|_norm", name)
         chosen = kind if is_matrix and values.shape[-1] % 32 == 0 else Type.F32
         return {name: (gguf.quantize(values, chosen), chosen)}
 
@@ -216,3 +240,74 @@ def test_glm_stops_at_the_end_of_a_turn_or_tool_call(tmp_path):
     config = json.loads((convert_gguf_cached(tmp_path, file, layers=range(1, 2)) / "config.json").read_text())
     tokens = read_header(file, VOCABULARY_KEYS).metadata["tokenizer.ggml.tokens"]
     assert {tokens[index] for index in config["eos_token_id"]} == {"<|endoftext|>", "<|user|>", "<|observation|>"}
+
+
+@pytest.mark.accept
+@pytest.mark.parametrize("name", ["gemma4_moe", "gemma4_shared", "glm_moe_dsa", "glm_moe_dsa_shared"])
+def test_card_has_the_cuts_that_a_trial_finds(tmp_path, name):
+    card = converted_card(*read_gguf(file := gguf_cases.write_gguf(tmp_path, name), "m"))
+    config = loader.open_model_directory(file, tmp_path, layers=range(1, 2)).config
+    assert list(card.cuts or range(1, card.n_layers)) == find_cuts(config)
+
+
+@pytest.mark.accept
+@pytest.mark.parametrize(
+    ("name", "source", "layer"), [("gemma4_shared", "blk.4.attn_k", 6), ("glm_moe_dsa_shared", "blk.0.indexer", 1)]
+)
+def test_tensors_of_layers_that_share_state_are_skipped(tmp_path, name, source, layer):
+    def copy(tensor, values):
+        names = [tensor, f"blk.{layer}.{tensor.split('.', 2)[2]}"] if tensor.startswith(source) else [tensor]
+        return dict.fromkeys(names, (values, Type.F32))
+
+    file = rewrite(gguf_cases.write_gguf(tmp_path, name), tmp_path / "older.gguf", copy)
+    assert cases.relative_error(compute_logits(file), gguf_cases.load_expected(name)["logits"]) < TOLERANCE
+
+
+@pytest.mark.accept
+def test_older_qwen3_next_layout(tmp_path):
+    """The first files have the four input projections in one tensor, with the rows of each key head together."""
+    waiting = []
+
+    def join(tensor, values):
+        if "attn_qkv" in tensor:
+            waiting.extend(np.split(values, [64, 128]))
+            return {}
+        if "attn_gate" not in tensor:
+            return {tensor: (values, Type.F32)}
+        joint = np.concatenate([part.reshape(2, -1, 64) for part in (*waiting[-3:], values)], axis=1)
+        return {tensor.replace("attn_gate", "ssm_in"): (joint.reshape(-1, 64), Type.F32)}
+
+    file = rewrite(gguf_cases.write_gguf(tmp_path, "qwen3_next"), tmp_path / "older.gguf", join)
+    assert cases.relative_error(compute_logits(file), gguf_cases.load_expected("qwen3_next")["logits"]) < TOLERANCE
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "renamed", "reason"),
+    [
+        ("granite", {"rope.scaling.finetuned": False}, {}, "rope.scaling.finetuned"),
+        ("granite", {"attention.key_length": 32, "rope.dimension_count": 32}, {}, "key_length"),
+        ("granite", {"attention.causal": False}, {}, "attention.causal"),
+        ("granite", {"rope.scaling.attn_factor": 2.0}, {}, "attn_factor"),
+        ("granitemoe", {}, {"blk.0.ffn_up_exps.weight": "blk.0.ffn_up_shexp.weight"}, "ffn_up_shexp"),
+        ("gemma4_dense", {}, {"blk.0.attn_q.weight": "blk.0.attn_qkv.weight"}, "attn_qkv"),
+        ("gemma4_dense", {}, {"rope_freqs.weight": "x"}, "rope_freqs"),
+        ("gemma4_dense", {}, {"blk.2.attn_v.weight": "blk.3.attn_v.weight"}, "head_count_kv"),
+        ("gemma4_shared", {"attention.shared_kv_layers": 3}, {}, "shared_kv_layers"),
+        ("gemma4_shared", {"attention.shared_kv_layers": 1}, {}, "feed_forward_length"),
+        ("glm_moe_dsa", {"context_length": 1 << 20, "attention.indexer.types": 0}, {}, "indexer.types"),
+        ("nemotron_h_moe", {"expert_used_count": (4, 2)}, {}, "for each layer"),
+        ("nemotron_h_moe", {}, {"blk.0.ssm_in.weight": "blk.0.ffn_up.weight"}, "layer 0"),
+        ("phi3", {}, {"rope_factors_short.weight": "x"}, "LongRoPE"),
+    ],
+)
+def test_file_that_would_compute_something_else_is_left_to_llama_cpp(tmp_path, name, settings, renamed, reason):
+    header = read_header(gguf_cases.write_gguf(tmp_path, name))
+    header.metadata.update({f"{header.metadata['general.architecture']}.{key}": settings[key] for key in settings})
+    tensors = tuple(replace(tensor, name=renamed.get(tensor.name, tensor.name)) for tensor in header.tensors)
+    assert reason in unsupported_feature([replace(header, tensors=tensors)])
+
+
+@pytest.mark.parametrize(("tokens", "stop_ids"), [(["a", "<|end|>"], [0, 1]), (["a", "<|end|>", "<|return|>"], [0, 2])])
+def test_end_token_stops_a_response_except_in_harmony(tokens, stop_ids):
+    vocabulary = Vocabulary({"tokenizer.ggml.tokens": tokens, "tokenizer.ggml.eos_token_id": 0})
+    assert vocabulary.build_model_config()["eos_token_id"] == stop_ids

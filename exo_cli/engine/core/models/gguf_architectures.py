@@ -1,10 +1,10 @@
 """The description of how a GGUF architecture's tensors and metadata map to an mlx-lm model.
 
 The family records hold the mappings, which invert llama.cpp's convert_hf_to_gguf.py. Each needs a case in
-tests/oracle/generate_gguf.py.
+tests/oracle/generate_gguf.py. Most tensor names come from `gguf_names.py`, so a mapping lists only the others.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -30,6 +30,7 @@ class Target:
         is_float: Whether the module must not be quantized.
         function: Undoes what the converter did to the values.
         new_axis: The position of an axis of size one that the converter removed.
+        is_flat: Whether the converter reshaped a vector into a matrix.
     """
 
     path: str
@@ -39,12 +40,18 @@ class Target:
     is_parameter: bool = False
     function: Literal["decrement", "log_negated"] | None = None
     new_axis: int | None = None
+    is_flat: bool = False
 
 
 Tensors = Mapping[str, str | Target | tuple[Target, ...]]
-"""By GGUF name, without `blk.N.` and the suffix. The targets of a layer are relative to that layer."""
+"""By GGUF name, without `blk.N.` and the suffix. The targets of a layer are relative to that layer.
+
+A tensor without targets is refused.
+"""
 Settings = Mapping[str, str | tuple[str, float]]
 """By config key: the metadata key without the architecture, and any default."""
+Shapes = Mapping[str, tuple[int, ...]]
+"""The shapes of a file's tensors, by their names both with and without `blk.N.`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,31 +59,40 @@ class GgufArchitecture:
     """One `model_type` that files of the architecture `name` can hold.
 
     Attributes:
+        tensors: The tensors that `gguf_names.py` lacks, or that need more than another name.
         constants: Settings that llama.cpp has built in.
         required: The values that metadata keys must have if they are present.
         ignored_keys: Metadata keys that do not affect what llama.cpp computes for text.
-        read_settings: Adds the remaining settings to the config, given the tensor names without `blk.N.`.
+        per_layer_keys: Metadata keys that may have a value for each layer. The largest is read.
+        read_settings: Adds the remaining settings to the config.
+        is_unused: By the config, a layer and a name as in `tensors`: whether the model has no use for the tensor.
+        list_cuts: If layers can share state: those with which a pipeline stage can start. GGUF has no split check.
         marker: A tensor that tells this model type from the architecture's entry without a marker.
         prefix: Precedes each parameter name.
         attention_tensors: In a hybrid model, the names that mean something else in a full attention layer.
         has_partial_rope: Whether RoPE may cover only a part of each head.
         has_dense_mlp: Whether the header must give the width of a dense MLP.
         truncates_yarn: YaRN's `truncate`, for files from older converters, which did not store it.
-        takes_rope_freqs: Whether a tensor may hold RoPE's scaling factors.
+        rope_tensors: The tensors that may hold RoPE's scaling factors.
+        has_offset_norms: Whether a norm scales by one plus its weight. The converter stores that sum.
     """
 
     name: str
     model_type: str
-    tensors: Tensors
+    tensors: Tensors = field(default_factory=dict)
     settings: Settings = field(default_factory=dict)
     constants: Mapping[str, object] = field(default_factory=dict)
     required: Mapping[str, object] = field(default_factory=dict)
     ignored_keys: tuple[str, ...] = ()
-    read_settings: Callable[[GgufMetadata, Config, Collection[str]], None] | None = None
+    per_layer_keys: tuple[str, ...] = ()
+    read_settings: Callable[[GgufMetadata, Config, Shapes], None] | None = None
+    is_unused: Callable[[Config, int, str], bool] | None = None
+    list_cuts: Callable[[Config], Sequence[int]] | None = None
     marker: str | None = None
     prefix: str = ""
     attention_tensors: Tensors = field(default_factory=dict)
     has_partial_rope: bool = False
     has_dense_mlp: bool = True
     truncates_yarn: bool = True
-    takes_rope_freqs: bool = False
+    rope_tensors: tuple[str, ...] = ()
+    has_offset_norms: bool = False

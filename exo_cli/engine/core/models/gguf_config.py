@@ -1,27 +1,26 @@
 """Translate GGUF metadata into `config.json`. A key that the translation does not read makes the model unsupported."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from exo_cli.engine.core.models.config_fields import Config
-from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata
 
 _MAX_LAYERS = 10_000
 
 
-def build_config(
-    architecture: GgufArchitecture, header_metadata: Mapping[str, object], tensor_names: Collection[str]
-) -> Config:
-    """Return a model's config, except for its vocabulary and quantization. `tensor_names` have no `blk.N.`.
+def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, object], shapes: Shapes) -> Config:
+    """Return a model's config, except for its vocabulary and quantization.
 
     Raises:
         UnsupportedGgufError: A setting is missing, invalid or not implemented.
     """
-    metadata = GgufMetadata(header_metadata)
+    metadata = GgufMetadata(header_metadata, architecture.per_layer_keys)
     hidden, heads = metadata.get_number("embedding_length"), metadata.get_number("attention.head_count")
     n_layers = metadata.get_number("block_count") - metadata.get_number("nextn_predict_layers", 0)
     if not 0 < n_layers <= _MAX_LAYERS:
         raise metadata.refuse("block_count")
+    other_epsilon = metadata.get_number("attention.layer_norm_epsilon", 0.0) or None
     config: Config = {
         "model_type": architecture.model_type,
         "hidden_size": hidden,
@@ -30,12 +29,12 @@ def build_config(
         "num_attention_heads": heads,
         "num_key_value_heads": metadata.get_number("attention.head_count_kv", heads),
         "head_dim": metadata.get_number("attention.key_length", max(1, hidden // heads)),
-        "rms_norm_eps": metadata.get_number("attention.layer_norm_rms_epsilon", is_real=True),
+        "rms_norm_eps": metadata.get_number("attention.layer_norm_rms_epsilon", other_epsilon, is_real=True),
         "max_position_embeddings": metadata.get_number("context_length"),
         "rope_theta": metadata.get_number("rope.freq_base", 10000.0),
-        "tie_word_embeddings": "output.weight" not in tensor_names,
-        "attention_bias": "attn_q.bias" in tensor_names or "attn_qkv.bias" in tensor_names,
-        "mlp_bias": "ffn_up.bias" in tensor_names,
+        "tie_word_embeddings": "output.weight" not in shapes,
+        "attention_bias": "attn_q.bias" in shapes or "attn_qkv.bias" in shapes,
+        "mlp_bias": "ffn_up.bias" in shapes,
         **architecture.constants,
     }
     for key, source in architecture.settings.items():
@@ -51,7 +50,7 @@ def build_config(
     for key in architecture.ignored_keys:
         metadata.get(key)
     if architecture.read_settings:
-        architecture.read_settings(metadata, config, tensor_names)
+        architecture.read_settings(metadata, config, shapes)
     metadata.check_all_read()
     return config
 

@@ -1,6 +1,6 @@
 """Read the settings in a GGUF header, and keep track of those that have not been read."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, cast
 
 from exo_cli.engine.core.models.config_fields import Config
@@ -9,7 +9,6 @@ SOFTMAX_GATING = {"expert_gating_func": 1}
 SIGMOID_GATING = {"expert_gating_func": 2}
 _INERT_KEYS = (
     "vocab_size",
-    "attention.layer_norm_epsilon",
     "expert_shared_feed_forward_length",
     "rope.scaling.finetuned",
     "rope.scaling.original_context_length",
@@ -31,13 +30,16 @@ class UnsupportedGgufError(ValueError):
 class GgufMetadata:
     """The keys of one architecture, without its name. Like llama.cpp, this treats the number zero as unset."""
 
-    def __init__(self, metadata: Mapping[str, object]) -> None:
+    def __init__(self, metadata: Mapping[str, object], per_layer_keys: Collection[str] = ()) -> None:
         self._prefix = f"{metadata['general.architecture']}."
         self._values = {
             key.removeprefix(self._prefix): value
             for key, value in metadata.items()
             if key.startswith((self._prefix, _ROTATED_WEIGHTS_PREFIX)) and (value != 0 or value is False)
         }
+        for key in per_layer_keys:
+            if isinstance(summary := self._values.get(key), tuple):
+                self._values[key] = summary[1] or None
         self._unread = {key: None for key, value in self._values.items() if value is not False}
 
     def get(self, key: str) -> object:
@@ -75,9 +77,15 @@ class GgufMetadata:
         shown = " for each layer" if isinstance(value, list | tuple) else f" = {value!a:.40}"
         return UnsupportedGgufError(f"setting {key!a:.80}{shown}")
 
+    def require_default_head_size(self, config: Config) -> None:
+        """Refuse heads that do not divide the hidden size among them, for a model that has no such setting."""
+        if config["head_dim"] * config["num_attention_heads"] != config["hidden_size"]:
+            raise self.refuse("attention.key_length")
+
     def check_all_read(self) -> None:
         for key, value in _FIXED_VALUES.items():
-            self.require(key, value)
+            if key in self._unread or self._values.get(key) is False:
+                self.require(key, value)
         if unread := [key for key in self._unread if key not in _INERT_KEYS]:
             raise self.refuse(unread[0])
 

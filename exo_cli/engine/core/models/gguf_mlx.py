@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.families import FAMILIES
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Rows, Target
 from exo_cli.engine.core.models.gguf_config import build_config
@@ -23,14 +24,14 @@ from exo_cli.engine.core.models.gguf_formats import (
 )
 from exo_cli.engine.core.models.gguf_header import EMBEDDING_PREFIXES, GROUP_SIZE, Header, Tensor
 from exo_cli.engine.core.models.gguf_metadata import UnsupportedGgufError
-from exo_cli.engine.core.models.gguf_tensors import OUTER_TENSORS
+from exo_cli.engine.core.models.gguf_tensors import LONGROPE_FACTORS, ROPE_FREQS, complete_tensors
 from exo_cli.engine.core.models.gguf_vocabulary import check_vocabulary
 from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout
 from exo_cli.engine.core.models.model_config import Config, normalize_config
 from exo_cli.engine.core.models.settings_support import find_unsupported_setting
 
-ROPE_FREQS = "rope_freqs.weight"
 _TENSOR_NAME = re.compile(r"(?:blk\.(\d{1,6})\.)?(.*?)(\.weight|\.bias|)", re.DOTALL)
+_ROPE_TENSORS = (ROPE_FREQS, *LONGROPE_FACTORS.values())
 _DTYPE_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "U32": 4, "U8": 1}
 _DEFAULT_QUANTIZATION = {"group_size": GROUP_SIZE, "bits": 4, "mode": "affine"}
 _NOTICEABLE_SHARE = 0.1
@@ -50,7 +51,7 @@ _STORED_FIELDS = (
 
 
 def _group_architectures() -> dict[str, list[GgufArchitecture]]:
-    entries = [entry for family in FAMILIES for entry in family.gguf]
+    entries = [replace(entry, tensors=complete_tensors(entry)) for family in FAMILIES for entry in family.gguf]
     groups: dict[str, list[GgufArchitecture]] = {}
     for entry in sorted(entries, key=lambda entry: (entry.name, entry.marker is None)):
         groups.setdefault(entry.name, []).append(entry)
@@ -122,10 +123,15 @@ class Weight:
 
 @dataclass(frozen=True, slots=True)
 class ConversionPlan:
-    """A model's config and weights. The config lacks what needs more than the headers: stop tokens and `rope_freqs`."""
+    """A model's config and weights. The config lacks the stop tokens, and the settings in `rope_tensors`.
+
+    `cuts` are as in `ModelCard`.
+    """
 
     config: Config
     weights: tuple[Weight, ...]
+    rope_tensors: tuple[Tensor, ...] = ()
+    cuts: tuple[int, ...] | None = None
 
 
 def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> ConversionPlan:
@@ -134,18 +140,18 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
     With `native`, the plan is for a CPU whose kernels take most matrices as they are stored.
     """
     metadata, tensors = headers[0].metadata, [tensor for header in headers for tensor in header.tensors]
-    names = {re.sub(r"^blk\.\d+\.", "", tensor.name) for tensor in tensors}
+    shapes = {re.sub(r"^blk\.\d+\.", "", tensor.name): tensor.shape for tensor in tensors}
     if (name := str(metadata.get("general.architecture"))) not in GGUF_ARCHITECTURES:
         raise UnsupportedGgufError(f"architecture {name!a:.80} (supported: {', '.join(GGUF_ARCHITECTURES)})")
-    stems = {None, *(name.partition(".")[0] for name in names)}
+    stems = {None, *(name.partition(".")[0] for name in shapes)}
+    shapes |= {tensor.name: tensor.shape for tensor in tensors}
     architecture = next(entry for entry in GGUF_ARCHITECTURES[name] if entry.marker in stems)
-    config = build_config(architecture, metadata, names) | {"vocab_size": check_vocabulary(metadata)}
+    config = build_config(architecture, metadata, shapes) | {"vocab_size": check_vocabulary(metadata)}
     if reason := find_unsupported_setting(normalize_config(config)):
         raise UnsupportedGgufError(f"model ({reason})")
-    if ROPE_FREQS in names and (not architecture.takes_rope_freqs or "rope_scaling" in config):
-        raise UnsupportedGgufError(f"tensor {ROPE_FREQS} with this architecture or RoPE scaling")
+    rope_tensors = _find_rope_tensors(architecture, config, tensors)
     # Some converters store the key and value projection of latent attention in both forms.
-    unused = (ROPE_FREQS, ".attn_kv_b.weight") if "attn_k_b" in stems else (ROPE_FREQS,)
+    unused = (*_ROPE_TENSORS, ".attn_kv_b.weight") if "attn_k_b" in stems else _ROPE_TENSORS
     used = (tensor for tensor in tensors if not tensor.name.endswith(unused))
     pairs = [pair for tensor in used for pair in _map_tensor(architecture, config, tensor)]
     weights = _assign_formats([(weight, _find_source(weight, target)) for weight, target in pairs])
@@ -156,7 +162,21 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
         )
     if len({weight.name for weight in weights}) < len(weights):
         raise UnsupportedGgufError("model that stores a weight twice")
-    return ConversionPlan(config | _describe_quantization(weights), weights)
+    cuts = tuple(architecture.list_cuts(config)) if architecture.list_cuts else None
+    return ConversionPlan(config | _describe_quantization(weights), weights, rope_tensors, cuts)
+
+
+def _find_rope_tensors(architecture: GgufArchitecture, config: Config, tensors: Sequence[Tensor]) -> tuple[Tensor, ...]:
+    """Return the tensors that hold RoPE's scaling factors, after checking that they suit the config."""
+    found = tuple(tensor for tensor in tensors if tensor.name in _ROPE_TENSORS)
+    head_dim = config.get("global_head_dim") or config.get("head_dim", 0)
+    n_frequencies = round(head_dim * config.get("partial_rotary_factor", 1)) // 2
+    for tensor in found:
+        if tensor.name not in architecture.rope_tensors or (tensor.name == ROPE_FREQS and "rope_scaling" in config):
+            raise UnsupportedGgufError(f"tensor {tensor.name} with this architecture or RoPE scaling")
+        if tensor.shape != (n_frequencies,) or tensor.type.name != "F32":
+            raise UnsupportedGgufError(f"{tensor.type.name} tensor {tensor.name} of shape {tensor.shape}")
+    return found
 
 
 def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) -> Iterator[tuple[Weight, Target]]:
@@ -164,19 +184,20 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
     match = _TENSOR_NAME.fullmatch(tensor.name)
     assert match is not None
     layer, stem, suffix = None if match[1] is None else int(match[1]), match[2], match[3]
-    if layer is not None and layer >= config["num_hidden_layers"]:  # Multi-token prediction.
+    if layer is not None and _is_unused(architecture, config, layer, stem):
         return
-    if stem not in architecture.tensors or (stem in OUTER_TENSORS) != (layer is None):
+    targets = _find_targets(architecture, config, stem, layer)
+    backbone = ARCHITECTURES[architecture.model_type].backbone_name
+    if not targets or targets[0].path.startswith((f"{backbone}.", "lm_head")) != (layer is None):
         raise UnsupportedGgufError(f"tensor {tensor.name!a:.80}")
     if tensor.type.name in UNDECODABLE_TYPES:
         raise UnsupportedGgufError(f"tensor type {tensor.type.name}")
-    targets = _find_targets(architecture, config, stem, layer)
     # The elements of a bias correspond to the rows of its weight.
     is_vector = len(tensor.shape) == 1 or suffix == ".bias"
     row_axis = len(tensor.shape) - (1 if is_vector else 2)
     weights = []
     for target in targets:
-        path = target.path if layer is None else f"model.layers.{layer}.{target.path}"
+        path = target.path if layer is None else f"{backbone}.layers.{layer}.{target.path}"
         name = architecture.prefix + path + ("" if target.is_parameter else suffix)
         weights.append(_plan_weight(name, layer, tensor, row_axis, target, config))
     is_quantized_vector = is_vector and tensor.type.block_size > 1
@@ -185,9 +206,16 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
     yield from zip(weights, targets, strict=True)
 
 
+def _is_unused(architecture: GgufArchitecture, config: Config, layer: int, stem: str) -> bool:
+    if layer >= config["num_hidden_layers"]:  # Multi-token prediction.
+        return True
+    return architecture.is_unused is not None and architecture.is_unused(config, layer, stem)
+
+
 def _find_targets(architecture: GgufArchitecture, config: Config, stem: str, layer: int | None) -> tuple[Target, ...]:
-    entry = architecture.tensors[stem]
-    if stem in architecture.attention_tensors and config["layer_types"][layer] == "full_attention":
+    entry = architecture.tensors.get(stem, ())
+    is_ambiguous = stem in architecture.attention_tensors and layer is not None
+    if is_ambiguous and config["layer_types"][layer] == "full_attention":
         entry = architecture.attention_tensors[stem]
     if isinstance(entry, str):
         return (Target(entry),)
@@ -199,8 +227,11 @@ def _plan_weight(name: str, layer: int | None, tensor: Tensor, row_axis: int, ta
     swapped_columns = target.swapped_columns(config) if target.swapped_columns else (1, 1)
     shape = list(tensor.shape)
     shape[row_axis] = sum(part.size for part in rows)
-    if target.new_axis is not None and shape[target.new_axis : target.new_axis + 1] != [1]:
-        shape.insert(target.new_axis, 1)
+    axis = target.new_axis
+    if axis is not None and not name.endswith(".bias") and shape[axis : axis + 1] != [1]:
+        shape.insert(axis, 1)
+    if target.is_flat:
+        shape = [math.prod(shape)]
     return Weight(name, layer, tuple(shape), tensor, row_axis, rows, swapped_columns, target.function)
 
 
@@ -303,6 +334,8 @@ def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     totals = {"storage_bytes": sizes.total(), "embedding_bytes": embedding_bytes}
     stored = {name: getattr(card, name) for name in _STORED_FIELDS}
     native_bytes = tuple(native_sizes[layer] for layer in (*range(len(layers)), None))
+    if plan.cuts is not None and len(plan.cuts) < len(layers) - 1:
+        stored |= {"cuts": plan.cuts} if plan.cuts else {"splittable": False}
     return estimate.model_copy(
         update={**stored, **totals, "layout": ModelLayout.from_layers(layers), "native_bytes": native_bytes}
     )

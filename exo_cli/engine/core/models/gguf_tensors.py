@@ -3,7 +3,25 @@
 from collections.abc import Callable
 
 from exo_cli.engine.core.models.config_fields import Config
-from exo_cli.engine.core.models.gguf_architectures import Rows, Settings, Target, Tensors
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Rows, Settings, Target, Tensors
+from exo_cli.engine.core.models.gguf_names import MODEL_TYPES_BY_TENSOR
+
+ROPE_FREQS = "rope_freqs.weight"
+LONGROPE_FACTORS = {"long_factor": "rope_factors_long.weight", "short_factor": "rope_factors_short.weight"}
+_QKV: Tensors = {f"attn_{name}": f"self_attn.{name}_proj" for name in "qkv"}
+
+
+def complete_tensors(architecture: GgufArchitecture) -> Tensors:
+    """Return the mapping of all tensors of an architecture, of which its record has only the exceptions."""
+    rows = MODEL_TYPES_BY_TENSOR.items()
+    mapping: Tensors = dict(pair for pair, model_types in rows if architecture.model_type in model_types.split())
+    mapping = {**mapping, **architecture.tensors}
+    if all(mapping.get(name) == path for name, path in _QKV.items()):
+        mapping = {**map_fused_qkv(), **mapping}
+    if architecture.has_offset_norms:
+        norms = {name: path for name, path in mapping.items() if isinstance(path, str) and path.endswith("norm")}
+        mapping = {**mapping, **{name: Target(path, function="decrement") for name, path in norms.items()}}
+    return mapping
 
 
 def _split(*parts: tuple[str, Callable[[Config], int]]) -> tuple[Target, ...]:
@@ -26,9 +44,14 @@ def map_fused_qkv(*, has_gate: bool = False) -> Tensors:
     return {"attn_qkv": _split(("self_attn.q_proj", queries), ("self_attn.k_proj", keys), ("self_attn.v_proj", keys))}
 
 
-def map_mlp(path: str, suffix: str = "") -> Tensors:
-    """Map the three matrices of a gated MLP, whose GGUF names end with `suffix`."""
-    return {f"ffn_{name}{suffix}": f"{path}.{name}_proj" for name in ("gate", "up", "down")}
+def _deinterleave(path: str, heads_key: str) -> Target:
+    """Return the target of a projection whose heads the converter reordered for interleaved RoPE."""
+
+    def select_rows(config: Config) -> list[Rows]:
+        n_heads, head_dim = config[heads_key], config["head_dim"]
+        return [Rows(0, n_heads * head_dim, (n_heads, head_dim // 2, 2))]
+
+    return Target(path, select_rows)
 
 
 def map_experts(path: str, router: str) -> Tensors:
@@ -38,7 +61,8 @@ def map_experts(path: str, router: str) -> Tensors:
         return int(config.get("moe_intermediate_size") or config["intermediate_size"])
 
     fused = _split((f"{path}.gate_proj", count_rows), (f"{path}.up_proj", count_rows))
-    return {**map_mlp(path, "_exps"), "ffn_gate_up_exps": fused, "ffn_gate_inp": Target(router, is_float=True)}
+    separate = {f"ffn_{name}_exps": f"{path}.{name}_proj" for name in ("gate", "up", "down")}
+    return {**separate, "ffn_gate_up_exps": fused, "ffn_gate_inp": Target(router, is_float=True)}
 
 
 def _value_head_grid(config: Config) -> tuple[int, int]:
@@ -72,31 +96,16 @@ def _second_scalar_rows(config: Config) -> list[Rows]:
 
 
 OUTER_TENSORS = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
-BLOCK: Tensors = {
-    **OUTER_TENSORS,
-    "attn_norm": "input_layernorm",
-    "attn_output": "self_attn.o_proj",
-    "ffn_norm": "post_attention_layernorm",
+INTERLEAVED_QK: Tensors = {
+    "attn_q": _deinterleave("self_attn.q_proj", "num_attention_heads"),
+    "attn_k": _deinterleave("self_attn.k_proj", "num_key_value_heads"),
 }
-QKV: Tensors = {f"attn_{name}": f"self_attn.{name}_proj" for name in "qkv"}
-ATTENTION: Tensors = {**BLOCK, **QKV, **map_fused_qkv()}
-DENSE: Tensors = {**ATTENTION, **map_mlp("mlp")}
-QK_NORMS: Tensors = {"attn_q_norm": "self_attn.q_norm", "attn_k_norm": "self_attn.k_norm"}
-MLP_NORM: Tensors = {"post_attention_norm": "post_attention_layernorm"}
+"""For a model that has no setting for interleaved RoPE."""
 EXPERTS = map_experts("mlp.switch_mlp", "mlp.gate")
-DENSE_THEN_EXPERTS: Tensors = {
-    **map_mlp("mlp"),
-    **EXPERTS,
-    **map_mlp("mlp.shared_experts", "_shexp"),
-    "exp_probs_b": Target("mlp.gate.e_score_correction_bias", is_parameter=True),
-}
+BIASED_EXPERTS: Tensors = {**EXPERTS, "exp_probs_b": Target("mlp.gate.e_score_correction_bias", is_parameter=True)}
 _IN_QKV = Target("linear_attn.in_proj_qkv", _qkv_rows)
 _IN_BETA = Target("linear_attn.in_proj_b", _scalar_rows)
 GATED_DELTA_NET: Tensors = {
-    **BLOCK,
-    **QKV,
-    **QK_NORMS,
-    **MLP_NORM,
     "attn_qkv": _IN_QKV,
     "attn_gate": Target("linear_attn.in_proj_z", _gate_rows),
     "attn_qkv_gate": (_IN_QKV, Target("linear_attn.in_proj_z", _gate_rows_after_qkv)),
@@ -106,7 +115,6 @@ GATED_DELTA_NET: Tensors = {
     "ssm_a": Target("linear_attn.A_log", _scalar_rows, is_parameter=True, function="log_negated"),
     "ssm_dt": Target("linear_attn.dt_bias", _scalar_rows, is_parameter=True),
     "ssm_conv1d": Target("linear_attn.conv1d", _qkv_rows, is_float=True, new_axis=2),
-    "ssm_norm": "linear_attn.norm",
     "ssm_out": Target("linear_attn.out_proj", swapped_columns=_value_head_grid),
 }
 

@@ -5,8 +5,9 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.models.gguf_metadata import UnsupportedGgufError
 
-BYTE_LEVEL, SENTENCEPIECE = "gpt2", "llama"
-_REQUIRED_KEYS = {BYTE_LEVEL: "merges", SENTENCEPIECE: "scores"}
+BYTE_LEVEL, SENTENCEPIECE, CHARACTER_LEVEL = "gpt2", "llama", "gemma4"
+"""The last is SentencePiece's BPE with a list of merges in place of scores."""
+_REQUIRED_KEYS = {BYTE_LEVEL: "merges", CHARACTER_LEVEL: "merges", SENTENCEPIECE: "scores"}
 
 
 class PreTokenizer(NamedTuple):
@@ -28,10 +29,14 @@ def _gpt4_pattern(digits: str, letters: str = r"\p{L}") -> tuple[str]:
     return (rf"{_CONTRACTION}|{_WORD_START}[{letters}]+|{digits}| ?[^\s{letters}\p{{N}}]+[\r\n]*|{_SPACES}",)
 
 
+def _cased_words_pattern(suffix: str, condition: str = "") -> str:
+    upper = rf"[\p{{Lu}}\p{{Lt}}\p{{Lm}}\p{{Lo}}\p{{M}}{condition}]"
+    lower = rf"[\p{{Ll}}\p{{Lm}}\p{{Lo}}\p{{M}}{condition}]"
+    return f"{_WORD_START}{upper}*{lower}+{suffix}|{_WORD_START}{upper}+{lower}*{suffix}"
+
+
 def _o200k_pattern(digits: str, suffix: str = "") -> tuple[str]:
-    upper, lower = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
-    words = f"{_WORD_START}{upper}*{lower}+{suffix}|{_WORD_START}{upper}+{lower}*{suffix}"
-    return (rf"{words}|{digits}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",)
+    return (rf"{_cased_words_pattern(suffix)}|{digits}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",)
 
 
 _DIGIT, _THREE_DIGITS = r"\p{N}", r"\p{N}{1,3}"
@@ -53,21 +58,24 @@ _DEEPSEEK_V3 = (
     r"[\u4e00-\u9fa5\u3040-\u30ff]+",
     r"[!-/:-@\[-`{-~][A-Za-z]+|[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+| ?[\p{P}\p{S}]+[\r\n]*|" + _SPACES,
 )
+_KIMI_WORDS = _cased_words_pattern(f"{_CONTRACTION}?", r"&&[^\p{Han}]")
+_KIMI_K2 = (rf"\p{{Han}}+|{_KIMI_WORDS}|{_THREE_DIGITS}| ?[^\s\p{{L}}\p{{N}}]+[\r\n]*|{_SPACES}",)
 PRE_TOKENIZERS = {
     "deepseek-coder": PreTokenizer((r"[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", _DEEPSEEK_CJK, _DIGIT)),
     "deepseek-llm": PreTokenizer(_DEEPSEEK_V2),
     "deepseek-v3": PreTokenizer(_DEEPSEEK_V3),
     "glm4": PreTokenizer(_gpt4_pattern(_THREE_DIGITS), ignores_merges=True),
     "gpt-2": PreTokenizer((_GPT2,)),
-    "gpt-4o": PreTokenizer(_o200k_pattern(_THREE_DIGITS, f"{_CONTRACTION}?")),
+    "kimi-k2": PreTokenizer(_KIMI_K2),
     "qwen35": PreTokenizer(_gpt4_pattern(_DIGIT, r"\p{L}\p{M}")),
-    "smollm": PreTokenizer((_DIGIT, _GPT2)),
+    **dict.fromkeys(("refact", "smollm"), PreTokenizer((_DIGIT, _GPT2))),
+    **dict.fromkeys(("gpt-4o", "minimax-m2"), PreTokenizer(_o200k_pattern(_THREE_DIGITS, f"{_CONTRACTION}?"))),
     **dict.fromkeys(
         ("falcon3", "llama-bpe", "llama-v3", "llama3"),
         PreTokenizer(_gpt4_pattern(_THREE_DIGITS), ignores_merges=True, adds_bos=True),
     ),
     **dict.fromkeys(("pixtral", "tekken"), PreTokenizer(_o200k_pattern(_DIGIT), ignores_merges=True, adds_bos=True)),
-    **dict.fromkeys(("chatglm-bpe", "smaug-bpe"), PreTokenizer(_gpt4_pattern(_THREE_DIGITS))),
+    **dict.fromkeys(("chatglm-bpe", "dbrx", "smaug-bpe"), PreTokenizer(_gpt4_pattern(_THREE_DIGITS))),
     **dict.fromkeys(("deepseek-r1-qwen", "qwen2"), PreTokenizer(_gpt4_pattern(_DIGIT))),
 }
 
@@ -78,6 +86,12 @@ def get_pre_tokenizer(metadata: Mapping[str, object]) -> PreTokenizer:
     if name not in PRE_TOKENIZERS:
         raise UnsupportedGgufError(f"pre-tokenizer {name!a:.80}")
     return PRE_TOKENIZERS[name]
+
+
+def absorbs_whitespace(metadata: Mapping[str, object], token: str) -> bool:
+    """Return whether a special token takes the whitespace after it. GGUF omits that, so llama.cpp goes by the name."""
+    name = str(metadata.get("general.name")).lower()
+    return ("phi-3" in name or "phi3" in name) and token not in ("<unk>", "<s>", "<|endoftext|>")
 
 
 def check_vocabulary(metadata: Mapping[str, object]) -> int:

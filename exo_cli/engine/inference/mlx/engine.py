@@ -3,6 +3,7 @@
 MLX is not imported until `connect` or `load`, because a runner may first wait hours for a download.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -170,9 +171,9 @@ class MlxEngine:
                 raise EngineError(
                     f"the mlx engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
                 )
-            resolved_params = params.model_copy(
-                update={"sampling": params.sampling.with_defaults(self._loaded.default_sampling)}
-            )
+            sampling = params.sampling.with_defaults(self._loaded.default_sampling)
+            logit_bias = (*params.logit_bias, *((token, -math.inf) for token in self._loaded.suppressed_tokens))
+            resolved_params = params.model_copy(update={"sampling": sampling, "logit_bias": logit_bias})
             if params.tokenizer_query is not None:
                 answer = answer_tokenizer_query(params, self._loaded.tokenizer, self._config.instance.context_tokens)
                 self._answers += ((task_id, output) for output in answer)

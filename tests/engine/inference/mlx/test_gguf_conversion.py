@@ -297,7 +297,7 @@ def test_llama3_tokenizer_stop_tokens_and_linear_rope(tmp_path):
 @pytest.mark.parametrize(
     ("architecture", "metadata", "feature"),
     [
-        ("phi3", {}, "architecture 'phi3'"),
+        ("phi2", {}, "architecture 'phi2'"),
         ("llama", {"tokenizer.ggml.model": "t5"}, "tokenizer 't5'"),
         ("llama", {"tokenizer.ggml.model": "llama"}, "without tokenizer.ggml.scores"),
         ("llama", {"tokenizer.ggml.pre": "falcon"}, "pre-tokenizer 'falcon'"),

@@ -1,12 +1,10 @@
 """DeepSeek, and Moonshot's Kimi, which builds on it."""
 
-from collections.abc import Collection
-
 from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.common import DENSE_LAYERS_FIRST, NO_ATTENTION_BIAS, add_default_rope_scaling
 from exo_cli.engine.core.models.families.record import Architecture, CacheLayout, ConfigRules, Family, SettingLimits
-from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Settings, Target, Tensors
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Settings, Shapes, Target, Tensors
 from exo_cli.engine.core.models.gguf_metadata import SIGMOID_GATING, SOFTMAX_GATING, GgufMetadata
 from exo_cli.engine.core.models.tool_syntax import (
     INDEX,
@@ -20,26 +18,10 @@ from exo_cli.engine.core.models.tool_syntax import (
     create_section_syntax,
 )
 
-_LATENT_TENSORS: Tensors = {
-    **tensors.BLOCK,
-    **tensors.DENSE_THEN_EXPERTS,
-    "attn_q": "self_attn.q_proj",
-    "attn_q_a": "self_attn.q_a_proj",
-    "attn_q_a_norm": "self_attn.q_a_layernorm",
-    "attn_q_b": "self_attn.q_b_proj",
-    "attn_kv_a_mqa": "self_attn.kv_a_proj_with_mqa",
-    "attn_kv_a_norm": "self_attn.kv_a_layernorm",
-}
 # Loading joins or splits these if the model holds them in the other form, which would requantize them.
 _JOINT_KV: Tensors = {"attn_kv_b": Target("self_attn.kv_b_proj", is_float=True)}
 _SPLIT_KV = {"attn_k_b": "self_attn.embed_q", "attn_v_b": "self_attn.unembed_out"}
 _FLOAT_SPLIT_KV: Tensors = {name: Target(path, is_float=True) for name, path in _SPLIT_KV.items()}
-_INDEXER_TENSORS = {
-    "indexer.attn_q_b": "self_attn.indexer.wq_b",
-    "indexer.attn_k": "self_attn.indexer.wk",
-    "indexer.k_norm": "self_attn.indexer.k_norm",
-    "indexer.proj": "self_attn.indexer.weights_proj",
-}
 _LATENT_SETTINGS: Settings = {
     **tensors.GROUPED_ROUTING,
     "kv_lora_rank": "attention.kv_lora_rank",
@@ -47,14 +29,14 @@ _LATENT_SETTINGS: Settings = {
 }
 
 
-def _read_v2_gguf(_metadata: GgufMetadata, config: Config, _tensor_names: Collection[str]) -> None:
+def _read_v2_gguf(_metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
     config["topk_method"] = "group_limited_greedy" if config["n_group"] > config["topk_group"] else "greedy"
 
 
 _V2_GGUF = GgufArchitecture(
     "deepseek2",
     "deepseek_v2",
-    {**_LATENT_TENSORS, **_JOINT_KV, **_FLOAT_SPLIT_KV},
+    {**tensors.EXPERTS, **_JOINT_KV, **_FLOAT_SPLIT_KV},
     {key: source for key, source in _LATENT_SETTINGS.items() if key != "norm_topk_prob"},
     required=SOFTMAX_GATING,
     read_settings=_read_v2_gguf,
@@ -63,15 +45,15 @@ _V2_GGUF = GgufArchitecture(
 _V3_GGUF = GgufArchitecture(
     "deepseek2",
     "deepseek_v3",
-    {**_LATENT_TENSORS, **_JOINT_KV, **_SPLIT_KV},
+    {**tensors.BIASED_EXPERTS, **_JOINT_KV, **_SPLIT_KV},
     _LATENT_SETTINGS,
     required=SIGMOID_GATING,
     marker="exp_probs_b",
 )
-_V32_GGUF = GgufArchitecture(
+V32_GGUF = GgufArchitecture(
     "deepseek32",
     "deepseek_v32",
-    {**_LATENT_TENSORS, **_SPLIT_KV, **_INDEXER_TENSORS},
+    {**tensors.BIASED_EXPERTS, **_JOINT_KV, **_SPLIT_KV},
     {
         **_LATENT_SETTINGS,
         "index_n_heads": "attention.indexer.head_count",
@@ -150,7 +132,7 @@ FAMILIES = (
         is_verified=True,
         limits=SettingLimits(rules=(DENSE_LAYERS_FIRST,)),
         layout=CacheLayout(mixer="sparse_latent"),
-        gguf=(_V32_GGUF,),
+        gguf=(V32_GGUF,),
         tool_formats={"deepseek_v32": create_invoke_syntax("function_calls", _DSML, marks_strings=True)},
     ),
     Family(

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.common import (
     DEFAULT_HEAD_DIM,
@@ -20,6 +21,8 @@ from exo_cli.engine.core.models.families.record import (
     OllamaVariant,
     SettingLimits,
 )
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes
+from exo_cli.engine.core.models.gguf_metadata import GgufMetadata, UnsupportedGgufError
 from exo_cli.engine.core.models.tool_syntax import (
     INDEX,
     NAME,
@@ -43,6 +46,26 @@ def _derive_minicpm3(fields: Config) -> None:
     # mlx-lm scales the logits only if the head is untied, so the head gets the embedding.
     fields["tie_word_embeddings"] = False
 
+
+def _read_phi3_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) -> None:
+    metadata.require_default_head_size(config)
+    config["sliding_window"] = metadata.get_number("attention.sliding_window", 0) or None
+    config["original_max_position_embeddings"] = metadata.get_original_context(config)
+    has_factors = [name in shapes for name in tensors.LONGROPE_FACTORS.values()]
+    if "rope_scaling" in config or any(has_factors) != all(has_factors):
+        raise UnsupportedGgufError("RoPE scaling other than LongRoPE")
+    if all(has_factors):
+        scale = metadata.get_number("rope.scaling.attn_factor", 1.0)
+        config["rope_scaling"] = {"type": "longrope", "attention_factor": scale}
+
+
+_PHI3_GGUF = GgufArchitecture(
+    "phi3",
+    "phi3",
+    read_settings=_read_phi3_gguf,
+    has_partial_rope=True,
+    rope_tensors=tuple(tensors.LONGROPE_FACTORS.values()),
+)
 
 FAMILIES = (
     Family(
@@ -92,7 +115,6 @@ FAMILIES = (
         is_verified=True,
         config=ConfigRules(implied={"rope_scaling": None}, needs_head_dim=True, derive=_derive_exaone4),
     ),
-    Family("granite", {"granite": Architecture("granite", is_baseline=True)}, is_verified=True),
     Family("helium", {"helium": Architecture("helium", is_baseline=True)}, is_verified=True),
     Family(
         "hunyuan_v1_dense",
@@ -149,6 +171,7 @@ FAMILIES = (
         {"phi3": Architecture("phi3", is_baseline=True)},
         is_verified=True,
         masked_window=MaskedWindow(),
+        gguf=(_PHI3_GGUF,),
         notes={"phi3": LONGROPE_NOTE},
     ),
     Family(

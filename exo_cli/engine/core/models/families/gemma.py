@@ -1,7 +1,5 @@
 """Google's Gemma."""
 
-from collections.abc import Collection
-
 from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config, read_size
 from exo_cli.engine.core.models.families.common import (
@@ -25,8 +23,8 @@ from exo_cli.engine.core.models.families.record import (
     SettingLimits,
     VisionFamily,
 )
-from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Target, Tensors
-from exo_cli.engine.core.models.gguf_metadata import GgufMetadata
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes, Target
+from exo_cli.engine.core.models.gguf_metadata import GgufMetadata, UnsupportedGgufError
 from exo_cli.engine.core.models.gguf_vocabulary import SENTENCEPIECE
 from exo_cli.engine.core.models.tool_syntax import create_brace_syntax
 
@@ -39,7 +37,8 @@ _GEMMA3_DEFAULTS = {
     "num_key_value_heads": 4,
     "vocab_size": 262208,
 }
-_GEMMA3_27B_LAYERS = 62
+_GEMMA2_27B_LAYERS, _GEMMA3_27B_LAYERS = 46, 62
+_GEMMA4_KV_TENSORS = ("attn_k", "attn_k_norm", "attn_v")
 
 
 def _read_gemma3_heads(fields: Fields, _shape: HeadShape, _is_sliding: bool) -> HeadShape:
@@ -48,39 +47,128 @@ def _read_gemma3_heads(fields: Fields, _shape: HeadShape, _is_sliding: bool) -> 
     return HeadShape(*(read_size(fields, key, default=_GEMMA3_DEFAULTS[key]) for key in keys))
 
 
-def _read_gemma3_gguf(metadata: GgufMetadata, config: Config, _tensor_names: Collection[str]) -> None:
-    # GGUF does not store the query scale. llama.cpp also recognizes the one exception by its depth.
-    if config["num_hidden_layers"] == _GEMMA3_27B_LAYERS:
-        config["query_pre_attn_scalar"] = config["hidden_size"] // config["num_attention_heads"]
-    else:
-        config["query_pre_attn_scalar"] = config["head_dim"]
+def _infer_query_scalar(config: Config, n_27b_layers: int) -> int:
+    """GGUF does not store the query scale. llama.cpp also recognizes the one exception by its depth."""
+    if config["num_hidden_layers"] == n_27b_layers:
+        return int(config["hidden_size"] // config["num_attention_heads"])
+    return int(config["head_dim"])
+
+
+def _read_gemma2_gguf(_metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
+    config["query_pre_attn_scalar"] = _infer_query_scalar(config, _GEMMA2_27B_LAYERS)
+
+
+def _read_gemma3_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
+    config["query_pre_attn_scalar"] = _infer_query_scalar(config, _GEMMA3_27B_LAYERS)
     window = metadata.get_number("attention.sliding_window", 0)
     config["sliding_window"] = window or None
     config["sliding_window_pattern"] = metadata.get_number("attention.sliding_window_pattern", 6) if window else 1
 
 
-def _decrement_norms(mapping: Tensors) -> Tensors:
-    """Gemma scales by one plus a norm's weight, and the converter stores that sum."""
-    return {
-        name: Target(path, function="decrement") if isinstance(path, str) and path.endswith("norm") else path
-        for name, path in mapping.items()
+def _read_gemma4_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) -> None:
+    is_sliding = metadata.get_flags("attention.sliding_window_pattern", [False] * config["num_hidden_layers"])
+    config["layer_types"] = ["sliding_attention" if flag else "full_attention" for flag in is_sliding]
+    config["global_head_dim"], config["head_dim"] = config["head_dim"], metadata.get_number("attention.key_length_swa")
+    metadata.require("attention.value_length_swa", config["head_dim"])
+    metadata.require("rope.dimension_count_swa", config["head_dim"])
+    config["final_logit_softcapping"] = metadata.get_number("final_logit_softcapping", 0.0) or None
+    config["rope_parameters"] = {
+        "full_attention": {"rope_type": "proportional", "rope_theta": config.pop("rope_theta")},
+        "sliding_attention": {"rope_type": "default", "rope_theta": metadata.get_number("rope.freq_base_swa", 10000.0)},
     }
+    config["enable_moe_block"] = "ffn_gate_inp.weight" in shapes
+    config["vocab_size_per_layer_input"] = shapes.get("per_layer_token_embd.weight", (0,))[0]
+    n_own_caches = len(is_sliding) - config["num_kv_shared_layers"]
+    if n_own_caches < 1 or {*is_sliding[:n_own_caches]} != {*is_sliding}:
+        raise metadata.refuse("attention.shared_kv_layers")
+    if tensors.ROPE_FREQS not in shapes:
+        raise UnsupportedGgufError(f"model without the tensor {tensors.ROPE_FREQS}")
+    _read_gemma4_mlp_width(metadata, config, shapes, n_own_caches)
+    _read_gemma4_kv_heads(metadata, config, shapes, is_sliding[:n_own_caches])
 
 
+def _count_rows(shapes: Shapes, layer: int, name: str) -> int:
+    return shapes.get(f"blk.{layer}.{name}.weight", (0,))[0]
+
+
+def _read_gemma4_mlp_width(metadata: GgufMetadata, config: Config, shapes: Shapes, n_own_caches: int) -> None:
+    """The layers that share a cache may have twice the width."""
+    widths = [_count_rows(shapes, layer, "ffn_up") for layer in range(config["num_hidden_layers"])]
+    is_doubled = widths[-1] != widths[0]
+    if {*widths[:n_own_caches]} != {widths[0]} or {*widths[n_own_caches:]} - {widths[0] * (2 if is_doubled else 1)}:
+        raise metadata.refuse("feed_forward_length")
+    config.update(intermediate_size=widths[0], use_double_wide_mlp=is_doubled)
+
+
+def _read_gemma4_kv_heads(metadata: GgufMetadata, config: Config, shapes: Shapes, is_sliding: list[bool]) -> None:
+    """Full attention may use its keys as values, and only then can it have another number of KV heads."""
+    if False in is_sliding:
+        layer = is_sliding.index(False)
+        config["attention_k_eq_v"] = not _count_rows(shapes, layer, "attn_v")
+        n_rows = _count_rows(shapes, layer, "attn_k")
+        config["num_global_key_value_heads"] = max(1, n_rows // config["global_head_dim"])
+    default = HeadShape(config["num_attention_heads"], config["num_key_value_heads"], config["head_dim"])
+    for layer, flag in enumerate(is_sliding):
+        heads = _read_gemma4_heads(config, default, flag)
+        if _count_rows(shapes, layer, "attn_k") != heads.n_kv_heads * heads.head_dim:
+            raise metadata.refuse("attention.head_count_kv")
+
+
+def _is_shared_kv(config: Config, layer: int, name: str) -> bool:
+    """The first checkpoints had these tensors also in the layers that attend to the cache of another."""
+    return name in _GEMMA4_KV_TENSORS and layer >= config["num_hidden_layers"] - config["num_kv_shared_layers"]
+
+
+def _list_gemma4_cuts(config: Config) -> range:
+    """A layer without a cache attends to the last one of its kind, which must be in the same stage."""
+    layer_types = config["layer_types"]
+    n_own_caches = len(layer_types) - config["num_kv_shared_layers"]
+    last_by_type = {kind: layer for layer, kind in enumerate(layer_types[:n_own_caches])}
+    last_cut = min((last_by_type[kind] for kind in layer_types[n_own_caches:]), default=len(layer_types) - 1)
+    return range(1, last_cut + 1)
+
+
+_GEMMA2_GGUF = GgufArchitecture(
+    "gemma2",
+    "gemma2",
+    settings={
+        "sliding_window": ("attention.sliding_window", 4096),
+        "attn_logit_softcapping": ("attn_logit_softcapping", 50.0),
+        "final_logit_softcapping": ("final_logit_softcapping", 30.0),
+    },
+    read_settings=_read_gemma2_gguf,
+    has_offset_norms=True,
+)
 _GEMMA3_GGUF = GgufArchitecture(
     "gemma3",
     "gemma3_text",
-    _decrement_norms(
-        {
-            **tensors.DENSE,
-            **tensors.QK_NORMS,
-            **tensors.MLP_NORM,
-            "ffn_norm": "pre_feedforward_layernorm",
-            "post_ffw_norm": "post_feedforward_layernorm",
-        }
-    ),
-    {"rope_local_base_freq": ("rope.freq_base_swa", 10000.0)},
+    settings={"rope_local_base_freq": ("rope.freq_base_swa", 10000.0)},
     read_settings=_read_gemma3_gguf,
+    has_offset_norms=True,
+)
+_GEMMA4_GGUF = GgufArchitecture(
+    "gemma4",
+    "gemma4_text",
+    {
+        **tensors.map_experts("experts.switch_glu", "router.proj"),
+        "ffn_gate_inp.scale": Target("router.scale", is_parameter=True),
+        "ffn_down_exps.scale": Target("router.per_expert_scale", is_parameter=True),
+        "layer_output_scale": Target("layer_scalar", is_parameter=True),
+        "attn_qkv": (),  # Its parts differ in size between layers.
+    },
+    {
+        "sliding_window": "attention.sliding_window",
+        "num_kv_shared_layers": ("attention.shared_kv_layers", 0),
+        "hidden_size_per_layer_input": ("embedding_length_per_layer_input", 0),
+        "num_experts": ("expert_count", 0),
+        "top_k_experts": ("expert_used_count", 0),
+        "moe_intermediate_size": ("expert_feed_forward_length", 0),
+    },
+    per_layer_keys=("feed_forward_length", "attention.head_count_kv"),
+    read_settings=_read_gemma4_gguf,
+    is_unused=_is_shared_kv,
+    list_cuts=_list_gemma4_cuts,
+    rope_tensors=(tensors.ROPE_FREQS,),
 )
 
 
@@ -125,6 +213,7 @@ FAMILIES = (
         limits=SettingLimits(hidden_act=None, fixed={**_FIXED, **TIED_HEAD, **_CAUSAL}),
         masked_window=MaskedWindow(is_even_layer_below_limit),
         layout=CacheLayout(can_quantize=False, is_fused=False),
+        gguf=(_GEMMA2_GGUF,),
     ),
     Family(
         "gemma3",
@@ -176,6 +265,7 @@ FAMILIES = (
             has_mlp_beside_experts=True,
             read_head_shape=_read_gemma4_heads,
         ),
+        gguf=(_GEMMA4_GGUF,),
         count_image_batch_tokens=_count_gemma4_image_tokens,
         ollama=OllamaVariant(
             ("gemma4",), "unsloth/gemma-4-E4B-it-GGUF", values={"tokenizer.ggml.model": SENTENCEPIECE}

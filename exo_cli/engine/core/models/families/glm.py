@@ -1,10 +1,11 @@
 """Zhipu's GLM."""
 
-from collections.abc import Collection
+from dataclasses import replace
 
 from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.common import DENSE_LAYERS_FIRST
+from exo_cli.engine.core.models.families.deepseek import V32_GGUF
 from exo_cli.engine.core.models.families.record import (
     Architecture,
     CacheLayout,
@@ -13,22 +14,45 @@ from exo_cli.engine.core.models.families.record import (
     OllamaVariant,
     SettingLimits,
 )
-from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Tensors
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes
 from exo_cli.engine.core.models.gguf_metadata import SIGMOID_GATING, GgufMetadata
 from exo_cli.engine.core.models.tool_syntax import create_key_value_syntax
 
 _MAX_LAYERS = 10_000
-_GLM4_TENSORS: Tensors = {
-    **tensors.ATTENTION,
-    "ffn_up": "mlp.gate_up_proj",
-    "ffn_down": "mlp.down_proj",
-    "post_attention_norm": "post_self_attn_layernorm",
-    "post_ffw_norm": "post_mlp_layernorm",
-}
+_SHARED_INDEXERS_CONTEXT = 1 << 20
 
 
-def _read_glm4_moe_gguf(_metadata: GgufMetadata, config: Config, tensor_names: Collection[str]) -> None:
-    config["use_qk_norm"] = "attn_q_norm.weight" in tensor_names
+def _read_glm4_moe_gguf(_metadata: GgufMetadata, config: Config, shapes: Shapes) -> None:
+    config["use_qk_norm"] = "attn_q_norm.weight" in shapes
+
+
+def _read_dsa_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
+    key = "attention.indexer.types"
+    # For a file of GLM-5.2 without this key, llama.cpp has a built-in list. It tells them by their context.
+    if config["max_position_embeddings"] >= _SHARED_INDEXERS_CONTEXT and not metadata.get(key):
+        raise metadata.refuse(key)
+    has_indexer = metadata.get_flags(key, [True] * config["num_hidden_layers"])
+    if not has_indexer[0]:
+        raise metadata.refuse(key)
+    config["indexer_types"] = ["full" if flag else "shared" for flag in has_indexer]
+
+
+def _is_shared_indexer(config: Config, layer: int, name: str) -> bool:
+    return name.startswith("indexer.") and config["indexer_types"][layer] == "shared"
+
+
+def _list_dsa_cuts(config: Config) -> list[int]:
+    return [layer for layer, kind in enumerate(config["indexer_types"]) if layer and kind == "full"]
+
+
+_DSA_GGUF = replace(
+    V32_GGUF,
+    name="glm-dsa",
+    model_type="glm_moe_dsa",
+    read_settings=_read_dsa_gguf,
+    is_unused=_is_shared_indexer,
+    list_cuts=_list_dsa_cuts,
+)
 
 
 def _derive_indexer_types(fields: Config) -> None:
@@ -51,7 +75,7 @@ FAMILIES = (
         {"glm4": Architecture("glm4", is_baseline=True)},
         is_verified=True,
         overflows_float16=True,
-        gguf=(GgufArchitecture("glm4", "glm4", _GLM4_TENSORS, has_partial_rope=True),),
+        gguf=(GgufArchitecture("glm4", "glm4", has_partial_rope=True),),
     ),
     Family(
         "glm4_moe",
@@ -62,7 +86,7 @@ FAMILIES = (
             GgufArchitecture(
                 "glm4moe",
                 "glm4_moe",
-                {**tensors.ATTENTION, **tensors.QK_NORMS, **tensors.MLP_NORM, **tensors.DENSE_THEN_EXPERTS},
+                tensors.BIASED_EXPERTS,
                 tensors.GROUPED_ROUTING,
                 required=SIGMOID_GATING,
                 ignored_keys=(tensors.MROPE_SECTIONS,),
@@ -91,6 +115,7 @@ FAMILIES = (
         ),
         limits=SettingLimits(rules=(DENSE_LAYERS_FIRST,)),
         layout=CacheLayout(mixer="sparse_latent"),
+        gguf=(_DSA_GGUF,),
     ),
     Family("glm5_next", vlm_reference="mlx-vlm"),
 )

@@ -21,8 +21,6 @@ _GPT_OSS_GGUF = GgufArchitecture(
     "gpt-oss",
     "gpt_oss",
     {
-        **tensors.ATTENTION,
-        **tensors.MLP_NORM,
         **tensors.map_experts("mlp.experts", "mlp.router"),
         "attn_sinks": Target("self_attn.sinks", is_parameter=True),
     },

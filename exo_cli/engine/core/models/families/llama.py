@@ -1,7 +1,5 @@
 """Meta's Llama, and the families that differ from it only in details."""
 
-from collections.abc import Collection
-
 from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.common import has_interval
@@ -14,7 +12,7 @@ from exo_cli.engine.core.models.families.record import (
     SettingLimits,
     VisionFamily,
 )
-from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata, flag_all_but_every
 from exo_cli.engine.core.models.tool_syntax import NAME, ToolSyntax
 
@@ -46,7 +44,7 @@ def _fill_llava_defaults(config: Config, fields: Config) -> None:
             fields.setdefault(key, value)
 
 
-def _read_smollm3_gguf(metadata: GgufMetadata, config: Config, _tensor_names: Collection[str]) -> None:
+def _read_smollm3_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
     has_rope = metadata.get_flags("attention.rope_pattern", flag_all_but_every(4, config["num_hidden_layers"]))
     config["no_rope_layers"] = [int(flag) for flag in has_rope]
 
@@ -110,10 +108,9 @@ FAMILIES = (
             GgufArchitecture(
                 "llama",
                 "llama",
-                tensors.DENSE,
                 constants=tensors.INTERLEAVED_ROPE,
                 ignored_keys=("attention.sliding_window",),
-                takes_rope_freqs=True,
+                rope_tensors=(tensors.ROPE_FREQS,),
             ),
         ),
         tool_formats={"llama": ToolSyntax("", "", header=f'{{"name": "{NAME}", "parameters":')},
@@ -134,7 +131,6 @@ FAMILIES = (
             GgufArchitecture(
                 "smollm3",
                 "smollm3",
-                tensors.DENSE,
                 constants=tensors.INTERLEAVED_ROPE,
                 read_settings=_read_smollm3_gguf,
             ),

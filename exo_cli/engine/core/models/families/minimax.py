@@ -1,7 +1,10 @@
 """MiniMax."""
 
+from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.record import Architecture, ConfigRules, Family, Rule, SettingLimits
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Target
+from exo_cli.engine.core.models.gguf_metadata import SIGMOID_GATING
 from exo_cli.engine.core.models.tool_syntax import KEY, NAME, ArgumentSyntax, ToolSyntax, create_invoke_syntax
 
 _TAG = "]<]minimax[>["
@@ -21,6 +24,18 @@ def _derive_rotary_dim(fields: Config) -> None:
         fields["rotary_dim"] = int(fields["head_dim"] * fields.get("partial_rotary_factor", 1))
 
 
+_M2_GGUF = GgufArchitecture(
+    "minimax-m2",
+    "minimax_m2",
+    {
+        **tensors.map_experts("block_sparse_moe.switch_mlp", "block_sparse_moe.gate"),
+        "exp_probs_b": Target("block_sparse_moe.e_score_correction_bias", is_parameter=True),
+    },
+    {**tensors.LOCAL_ROUTING, "intermediate_size": "expert_feed_forward_length"},
+    required=SIGMOID_GATING,
+    has_partial_rope=True,
+)
+
 FAMILIES = (
     Family(
         "minimax",
@@ -39,6 +54,7 @@ FAMILIES = (
         {"minimax_m2": Architecture("minimax", supports_tensor_parallel=True)},
         is_verified=True,
         config=ConfigRules(implied={"shared_intermediate_size": 0}, derive=_derive_rotary_dim),
+        gguf=(_M2_GGUF,),
         tool_formats={"minimax_m2": create_invoke_syntax("minimax:tool_call")},
     ),
     Family(

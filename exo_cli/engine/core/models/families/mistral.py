@@ -1,7 +1,5 @@
 """Mistral, Ministral and Mixtral."""
 
-from collections.abc import Collection
-
 from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.common import DEFAULT_HEAD_DIM
@@ -15,22 +13,12 @@ from exo_cli.engine.core.models.families.record import (
     SettingLimits,
     VisionFamily,
 )
-from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Rows, Target, Tensors
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata
 from exo_cli.engine.core.models.tool_syntax import NAME, ToolSyntax
 
 
-def _deinterleave(path: str, heads_key: str) -> Target:
-    """Return the target of a projection whose heads the converter reordered for interleaved RoPE."""
-
-    def select_rows(config: Config) -> list[Rows]:
-        n_heads, head_dim = config[heads_key], config["head_dim"]
-        return [Rows(0, n_heads * head_dim, (n_heads, head_dim // 2, 2))]
-
-    return Target(path, select_rows)
-
-
-def _read_ministral3_gguf(metadata: GgufMetadata, config: Config, _tensor_names: Collection[str]) -> None:
+def _read_ministral3_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
     config["rope_parameters"] = {
         "llama_4_scaling_beta": metadata.get_number("attention.temperature_scale", 0.0),
         "original_max_position_embeddings": metadata.get_original_context(config),
@@ -38,14 +26,6 @@ def _read_ministral3_gguf(metadata: GgufMetadata, config: Config, _tensor_names:
         "mscale_all_dim": metadata.get_number("rope.scaling.yarn_log_multiplier", 0.0),
     }
 
-
-_MINISTRAL3_TENSORS: Tensors = {
-    **tensors.BLOCK,
-    **tensors.QKV,
-    **tensors.map_mlp("mlp"),
-    "attn_q": _deinterleave("self_attn.q_proj", "num_attention_heads"),
-    "attn_k": _deinterleave("self_attn.k_proj", "num_key_value_heads"),
-}
 
 FAMILIES = (
     Family(
@@ -79,7 +59,7 @@ FAMILIES = (
         config=ConfigRules(needs_rope_parameters=True),
         masked_window=MaskedWindow(is_native_with_layer_types=True),
         layout=CacheLayout(window_period=1),
-        gguf=(GgufArchitecture("mistral3", "ministral3", _MINISTRAL3_TENSORS, read_settings=_read_ministral3_gguf),),
+        gguf=(GgufArchitecture("mistral3", "ministral3", tensors.INTERLEAVED_QK, read_settings=_read_ministral3_gguf),),
         ollama=OllamaVariant(
             ("mistral3",),
             "unsloth/Ministral-3-8B-Instruct-2512-GGUF",
@@ -102,7 +82,7 @@ FAMILIES = (
             GgufArchitecture(
                 "llama",
                 "mixtral",
-                {**tensors.ATTENTION, **tensors.map_experts("block_sparse_moe.switch_mlp", "block_sparse_moe.gate")},
+                tensors.map_experts("block_sparse_moe.switch_mlp", "block_sparse_moe.gate"),
                 tensors.LOCAL_ROUTING,
                 constants=tensors.INTERLEAVED_ROPE,
                 ignored_keys=("attention.sliding_window",),

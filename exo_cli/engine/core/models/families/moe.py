@@ -93,7 +93,6 @@ FAMILIES = (
         config=ConfigRules(needs_head_dim=True, derive=_derive_exaone_moe),
         layout=CacheLayout(window_period=1),
     ),
-    Family("granitemoe", {"granitemoe": Architecture("granitemoe", is_baseline=True)}, is_verified=True),
     Family("laguna", is_verified=True, limits=SettingLimits(fixed={**NO_ATTENTION_BIAS, "gating": (True, "per-head")})),
     Family(
         "longcat_flash",

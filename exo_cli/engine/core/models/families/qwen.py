@@ -1,6 +1,6 @@
 """Alibaba's Qwen."""
 
-from collections.abc import Collection
+from collections.abc import Callable
 from dataclasses import replace
 
 from exo_cli.engine.core.models import gguf_tensors as tensors
@@ -21,9 +21,10 @@ from exo_cli.engine.core.models.families.record import (
     SettingLimits,
     VisionFamily,
 )
-from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Settings, Target, Tensors
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Rows, Settings, Shapes, Target, Tensors
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata, flag_all_but_every
 
+_MAX_KEY_HEADS = 1024
 _VISION = VisionFamily(
     "<|image_pad|>", 1 << 30, ("<|vision_start|>", "<|vision_end|>"), has_variable_resolution=True, mrope="interleaved"
 )
@@ -47,12 +48,13 @@ _ROUTING: Settings = {
 _SHARED_ROUTING: Settings = {**_ROUTING, "shared_expert_intermediate_size": "expert_shared_feed_forward_length"}
 _EXPERTS_WITH_SHARED: Tensors = {
     **tensors.EXPERTS,
-    **tensors.map_mlp("mlp.shared_expert", "_shexp"),
     "ffn_gate_inp_shexp": Target("mlp.shared_expert_gate", is_float=True, new_axis=0),
 }
 
 
-def _read_qwen3_5_gguf(metadata: GgufMetadata, config: Config, _tensor_names: Collection[str]) -> None:
+def _read_qwen3_5_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
+    if config["linear_num_key_heads"] > _MAX_KEY_HEADS:
+        raise metadata.refuse("ssm.group_count")
     config["linear_value_head_dim"] = metadata.get_number("ssm.inner_size") // config["linear_num_value_heads"]
     default = flag_all_but_every(config["full_attention_interval"], config["num_hidden_layers"])
     is_recurrent = metadata.get_flags("attention.recurrent_layers", default)
@@ -62,7 +64,7 @@ def _read_qwen3_5_gguf(metadata: GgufMetadata, config: Config, _tensor_names: Co
 _QWEN3_5_GGUF = GgufArchitecture(
     "qwen35",
     "qwen3_5",
-    {**tensors.GATED_DELTA_NET, **tensors.map_mlp("mlp")},
+    tensors.GATED_DELTA_NET,
     {
         "linear_conv_kernel_dim": "ssm.conv_kernel",
         "linear_key_head_dim": "ssm.state_size",
@@ -85,6 +87,47 @@ _QWEN3_5_MOE_GGUF = replace(
     has_dense_mlp=False,
 )
 
+
+def _take_from_key_heads(list_sizes: Callable[[Config], list[int]], *parts: int) -> Callable[[Config], list[Rows]]:
+    """Select parts from a tensor that has, for each key head in turn, parts with these numbers of rows."""
+
+    def select_rows(config: Config) -> list[Rows]:
+        sizes, heads = list_sizes(config), range(config["linear_num_key_heads"])
+        return [Rows(head * sum(sizes) + sum(sizes[:part]), sizes[part]) for part in parts for head in heads]
+
+    return select_rows
+
+
+def _list_beta_alpha_sizes(config: Config) -> list[int]:
+    return [config["linear_num_value_heads"] // config["linear_num_key_heads"]] * 2
+
+
+def _list_qkvz_sizes(config: Config) -> list[int]:
+    n_value_rows = _list_beta_alpha_sizes(config)[0] * config["linear_value_head_dim"]
+    return [config["linear_key_head_dim"]] * 2 + [n_value_rows] * 2
+
+
+# Qwen3-Next computes the same as Qwen3.5, and its files divide the input projections as that model does.
+# Its value heads are in mlx-lm's order.
+_QWEN3_NEXT_GGUF = replace(
+    _QWEN3_5_MOE_GGUF,
+    name="qwen3next",
+    tensors={
+        **_EXPERTS_WITH_SHARED,
+        "ssm_in": (
+            Target("linear_attn.in_proj_qkv", _take_from_key_heads(_list_qkvz_sizes, 0, 1, 2)),
+            Target("linear_attn.in_proj_z", _take_from_key_heads(_list_qkvz_sizes, 3)),
+        ),
+        "ssm_ba": (
+            Target("linear_attn.in_proj_b", _take_from_key_heads(_list_beta_alpha_sizes, 0)),
+            Target("linear_attn.in_proj_a", _take_from_key_heads(_list_beta_alpha_sizes, 1)),
+        ),
+        "ssm_a": Target("linear_attn.A_log", is_parameter=True, function="log_negated"),
+        "ssm_dt": Target("linear_attn.dt_bias", is_parameter=True),
+        "ssm_conv1d": Target("linear_attn.conv1d", is_float=True, new_axis=2),
+    },
+)
+
 # `ple_storage` names files outside the checkpoint.
 _QWEN4_LIMITS = SettingLimits(fixed={"hidden_act": ("silu", "swish"), "ple_storage": ()})
 
@@ -104,7 +147,7 @@ FAMILIES = (
         config=ConfigRules(merge_outer=_merge_vl_config),
         masked_window=MaskedWindow(is_layer_above_limit, "use_sliding_window"),
         stock_rope_types=("default",),
-        gguf=(GgufArchitecture("qwen2", "qwen2", tensors.DENSE),),
+        gguf=(GgufArchitecture("qwen2", "qwen2"),),
     ),
     Family(
         "qwen2_moe",
@@ -119,9 +162,7 @@ FAMILIES = (
             }
         ),
         masked_window=MaskedWindow(is_even_layer_below_limit, "use_sliding_window"),
-        gguf=(
-            GgufArchitecture("qwen2moe", "qwen2_moe", {**tensors.ATTENTION, **_EXPERTS_WITH_SHARED}, _SHARED_ROUTING),
-        ),
+        gguf=(GgufArchitecture("qwen2moe", "qwen2_moe", _EXPERTS_WITH_SHARED, _SHARED_ROUTING),),
     ),
     Family(
         "qwen3",
@@ -134,7 +175,7 @@ FAMILIES = (
         limits=SettingLimits(fixed=NO_ATTENTION_BIAS),
         masked_window=MaskedWindow(is_layer_above_limit, "use_sliding_window"),
         stock_rope_types=("default",),
-        gguf=(GgufArchitecture("qwen3", "qwen3", {**tensors.DENSE, **tensors.QK_NORMS}),),
+        gguf=(GgufArchitecture("qwen3", "qwen3"),),
         embeddings={"qwen3": EmbeddingModel("qwen3_embedding", pooling_mode="lasttoken")},
     ),
     Family(
@@ -152,7 +193,7 @@ FAMILIES = (
             GgufArchitecture(
                 "qwen3moe",
                 "qwen3_moe",
-                {**tensors.ATTENTION, **tensors.QK_NORMS, **tensors.EXPERTS},
+                tensors.EXPERTS,
                 _ROUTING,
                 constants={"norm_topk_prob": True, "decoder_sparse_step": 1, "mlp_only_layers": []},
                 has_dense_mlp=False,
@@ -165,6 +206,7 @@ FAMILIES = (
         is_verified=True,
         config=ConfigRules(layer_interval_key="full_attention_interval"),
         layout=CacheLayout(mixer="gated_delta"),
+        gguf=(_QWEN3_NEXT_GGUF,),
         ollama=OllamaVariant(("qwen3next",), "unsloth/Qwen3-Next-80B-A3B-Instruct-GGUF", tensors=("ssm_dt",)),
     ),
     Family(

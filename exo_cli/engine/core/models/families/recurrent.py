@@ -2,6 +2,7 @@
 
 import math
 
+from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config, as_sequence
 from exo_cli.engine.core.models.families.common import DENSE_LAYERS_FIRST, NO_ATTENTION_BIAS, TIED_HEAD, has_interval
 from exo_cli.engine.core.models.families.record import (
@@ -14,6 +15,8 @@ from exo_cli.engine.core.models.families.record import (
     Rule,
     SettingLimits,
 )
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes, Target
+from exo_cli.engine.core.models.gguf_metadata import GgufMetadata, UnsupportedGgufError
 from exo_cli.engine.core.models.tool_syntax import KEY, NAME, ArgumentSyntax, ToolSyntax
 
 _NEMOTRON_BLOCKS = {
@@ -25,6 +28,8 @@ _NEMOTRON_BLOCKS = {
     "mlp": "-",
     "moe": "E",
 }
+_NEMOTRON_MARKERS = {"M": "ssm_in", "*": "attn_output", "E": "ffn_gate_inp"}
+"""By block: a GGUF tensor that only it has."""
 
 
 def _list_nemotron_blocks(fields: Fields) -> list[str]:
@@ -32,15 +37,56 @@ def _list_nemotron_blocks(fields: Fields) -> list[str]:
     return [_NEMOTRON_BLOCKS.get(str(block), str(block)) for block in as_sequence(blocks)]
 
 
+def _read_nemotron_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) -> None:
+    pattern = []
+    for layer in range(config["num_hidden_layers"]):
+        blocks = [block for block, name in _NEMOTRON_MARKERS.items() if f"blk.{layer}.{name}.weight" in shapes]
+        if len(blocks) != 1:
+            raise UnsupportedGgufError(f"layer {layer}, which has no known block, or several")
+        pattern += blocks
+    config["hybrid_override_pattern"] = pattern
+    config["layer_norm_epsilon"] = config["rms_norm_eps"]
+    config["mamba_head_dim"] = metadata.get_number("ssm.inner_size") // config["mamba_num_heads"]
+    config["use_conv_bias"] = "ssm_conv1d.bias" in shapes
+    config["mamba_proj_bias"] = config["use_bias"] = "ssm_in.bias" in shapes
+    config["moe_latent_size"] = metadata.get_number("moe_latent_size", 0) or None
+
+
+# Only the mixtures of experts: with transformers 5, the converter writes no valid file of a dense model to test with.
+_NEMOTRON_GGUF = GgufArchitecture(
+    "nemotron_h_moe",
+    "nemotron_h",
+    {
+        "ssm_a": Target("mixer.A_log", is_parameter=True, function="log_negated", is_flat=True),
+        "ssm_d": Target("mixer.D", is_parameter=True, is_flat=True),
+        "ssm_dt": Target("mixer.dt_bias", is_parameter=True),
+        "ssm_conv1d": Target("mixer.conv1d", is_float=True, new_axis=2),
+        "ssm_norm": Target("mixer.norm", is_float=True, is_flat=True),
+        "ffn_gate_inp": Target("mixer.gate", is_float=True),
+        "exp_probs_b": Target("mixer.gate.e_score_correction_bias", is_parameter=True),
+        "ffn_up_exps": "mixer.switch_mlp.fc1",
+        "ffn_down_exps": "mixer.switch_mlp.fc2",
+        "ffn_latent_down": "mixer.fc1_latent_proj",
+        "ffn_latent_up": "mixer.fc2_latent_proj",
+    },
+    {
+        **tensors.GROUPED_ROUTING,
+        "moe_shared_expert_intermediate_size": "expert_shared_feed_forward_length",
+        "conv_kernel": "ssm.conv_kernel",
+        "ssm_state_size": "ssm.state_size",
+        "n_groups": "ssm.group_count",
+        "mamba_num_heads": "ssm.time_step_rank",
+    },
+    per_layer_keys=("feed_forward_length", "attention.head_count_kv"),
+    read_settings=_read_nemotron_gguf,
+    has_partial_rope=True,  # The converter writes a size, although the attention has no RoPE.
+)
+
+
 def _derive_bailing(fields: Config) -> None:
     if "linear_head_dim" in fields:
         fields["architectures"] = ["BailingMoeV3ForCausalLM"]
         fields["head_dim"] = fields["linear_head_dim"]
-
-
-def _derive_granite(fields: Config) -> None:
-    older_names = {"linear_attention": "mamba", "full_attention": "attention"}
-    fields["layer_types"] = [older_names.get(kind, kind) for kind in fields.get("layer_types") or ()]
 
 
 def _derive_lfm2(fields: Config) -> None:
@@ -94,7 +140,6 @@ FAMILIES = (
         ),
     ),
     Family("falcon_mamba", is_verified=True),
-    Family("granitemoehybrid", is_verified=True, config=ConfigRules(derive=_derive_granite)),
     Family("jamba", is_verified=True),
     Family(
         "lfm2",
@@ -122,6 +167,7 @@ FAMILIES = (
         is_verified=True,
         limits=SettingLimits(fixed={"mamba_hidden_act": ("silu",), "mlp_hidden_act": ("relu2",), "use_bias": (False,)}),
         layout=CacheLayout(list_blocks=_list_nemotron_blocks),
+        gguf=(_NEMOTRON_GGUF,),
         notes={
             "nemotron_h": "Time steps are clamped to `time_step_limit`. transformers clamps them to `time_step_min`."
         },

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from exo_cli.engine.core.models.gguf_metadata import UnsupportedGgufError
-from exo_cli.engine.core.models.gguf_mlx import ROPE_FREQS, Weight, plan_conversion
+from exo_cli.engine.core.models.gguf_mlx import Weight, plan_conversion
 from exo_cli.engine.core.models.weight_files import is_needed_by, layers_by_file
 from exo_cli.engine.inference import EngineError, Progress
 from exo_cli.engine.inference.mlx.disk_cache.keys import inherit_legacy_identity
@@ -24,7 +24,6 @@ from exo_cli.engine.system.resources import usable_cpu_count
 
 _EXACT_VERSION = 2
 """The cache format of 0.2.0, whose saved prefixes remain valid. Format 1 decoded Q4_K incorrectly."""
-_LLAMA3_ORIGINAL_CONTEXT = 8192
 _TOKENIZER = "tokenizer.json"
 
 
@@ -124,8 +123,8 @@ class _Converter:
 
     def write_configs(self, folder: Path, *, has_index: bool) -> None:
         config = self.plan.config | self._vocabulary.build_model_config()
-        if scaling := self._read_rope_freqs():
-            config["rope_scaling"] = scaling
+        if self.plan.rope_tensors:
+            config |= self._read_rope_factors()
         documents = {CONFIG: config, "tokenizer_config.json": self._vocabulary.build_tokenizer_config()}
         if has_index:
             files = _group_by_file(self.weights)
@@ -152,41 +151,14 @@ class _Converter:
         self._done_bytes += size_bytes
         self._on_progress(self._done_bytes, self.total_bytes)
 
-    def _read_rope_freqs(self) -> dict[str, Any] | None:
+    def _read_rope_factors(self) -> dict[str, Any]:
         from exo_cli.engine.inference.mlx.gguf_import.reader import TensorReader
+        from exo_cli.engine.inference.mlx.gguf_import.rope_factors import read_rope_factors
         from exo_cli.engine.inference.mlx.gguf_import.weights import read_floats
 
-        tensors = (tensor for header in self.headers.values() for tensor in header.tensors)
-        if (tensor := next((tensor for tensor in tensors if tensor.name == ROPE_FREQS), None)) is None:
-            return None
-        if tensor.shape != (self.plan.config["head_dim"] // 2,) or tensor.type.name != "F32":
-            raise _unsupported_error(f"{tensor.type.name} tensor {ROPE_FREQS} of shape {tensor.shape}")
-        return _llama3_scaling(read_floats(TensorReader(self.headers, 1), tensor), self.plan.config["rope_theta"])
-
-
-def _llama3_scaling(divisors: Any, theta: float) -> dict[str, Any] | None:
-    """Recover Llama 3's RoPE scaling parameters from the per-frequency divisors that GGUF stores in their place.
-
-    Each divisor is `1 / ((1 - s) / factor + s)`, where s rises linearly from 0 to 1 as the number of rotations within
-    the original context goes from `low` to `high`.
-    """
-    import numpy as np
-
-    if np.all(divisors == 1):
-        return None
-    factor, low, high = float(divisors.max()), 1.0, 4.0
-    rotations = _LLAMA3_ORIGINAL_CONTEXT / (2 * np.pi * theta ** (np.arange(len(divisors)) / len(divisors)))
-    ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)
-    if len(np.unique(divisors[ramp])) > 1:
-        width, low = map(float, np.polyfit((factor / divisors[ramp] - 1) / (factor - 1), rotations[ramp], 1))
-        high = low + width
-    smooth = np.clip((rotations - low) / (high - low), 0, 1)
-    if not (factor > 1 and 0 < low < high and np.allclose(1 / ((1 - smooth) / factor + smooth), divisors, rtol=1e-4)):
-        raise _unsupported_error(f"tensor {ROPE_FREQS} with scaling other than Llama 3's")
-    return {
-        "rope_type": "llama3",
-        "factor": factor,
-        "low_freq_factor": low,
-        "high_freq_factor": high,
-        "original_max_position_embeddings": _LLAMA3_ORIGINAL_CONTEXT,
-    }
+        reader = TensorReader(self.headers, 1)
+        divisors = {tensor.name: read_floats(reader, tensor) for tensor in self.plan.rope_tensors}
+        try:
+            return read_rope_factors(self.plan.config, divisors)
+        except UnsupportedGgufError as error:
+            raise _unsupported_error(error) from error

@@ -4,15 +4,23 @@ from collections.abc import Mapping
 from typing import Any
 
 from exo_cli.engine.core.models.gguf_header import CONTROL, NORMAL, UNKNOWN, USER_DEFINED
-from exo_cli.engine.core.models.gguf_vocabulary import SENTENCEPIECE, get_pre_tokenizer
+from exo_cli.engine.core.models.gguf_vocabulary import (
+    BYTE_LEVEL,
+    CHARACTER_LEVEL,
+    SENTENCEPIECE,
+    absorbs_whitespace,
+    get_pre_tokenizer,
+)
 
-VOCABULARY_KEYS = tuple(f"tokenizer.ggml.{name}" for name in ("tokens", "token_type", "merges", "scores"))
+VOCABULARY_KEYS = tuple(
+    f"tokenizer.ggml.{name}" for name in ("tokens", "token_type", "merges", "scores", "suppress_tokens")
+)
 _SPACE = "\N{LOWER ONE EIGHTH BLOCK}"
 # Files often name only one of their stop tokens; llama.cpp recognizes the others by their text too.
 # GLM ends a tool call with <|observation|>, which only some converters name.
 _STOP_TOKENS = frozenset(
     {"<|eot_id|>", "<|eom_id|>", "<|end_of_text|>", "<|im_end|>", "<|endoftext|>", "<end_of_turn>", "<eos>"}
-    | {"<|return|>", "<|call|>", "<|observation|>"}
+    | {"<|return|>", "<|call|>", "<|observation|>", "<|end|>", "<turn|>", "<|tool_response>", "[EOT]", "[EOS]"}
 )
 
 
@@ -29,9 +37,16 @@ class Vocabulary:
     def build_model_config(self) -> dict[str, Any]:
         """Return the keys of config.json that name tokens."""
         declared = (self._get(f"{name}_token_id") for name in ("eos", "eot", "eom"))
-        by_text = (index for index, token in enumerate(self._tokens) if token in _STOP_TOKENS)
+        # In the Harmony format, <|end|> only ends one message of a response.
+        stop_tokens = _STOP_TOKENS - {"<|end|>"} if "<|return|>" in self._tokens else _STOP_TOKENS
+        by_text = (index for index, token in enumerate(self._tokens) if token in stop_tokens)
         stop_ids = [token_id for token_id in dict.fromkeys((*declared, *by_text)) if token_id is not None]
-        return {"eos_token_id": stop_ids, "bos_token_id": self._get("bos_token_id")}
+        config = {"eos_token_id": stop_ids, "bos_token_id": self._get("bos_token_id")}
+        if isinstance(suppressed := self._get("suppress_tokens"), list):
+            config["suppress_tokens"] = [
+                each for each in suppressed if type(each) is int and 0 <= each < len(self._tokens)
+            ]
+        return config
 
     def build_tokenizer_config(self) -> dict[str, Any]:
         """Return the contents of tokenizer_config.json."""
@@ -49,52 +64,63 @@ class Vocabulary:
 
     def build_tokenizer(self) -> Any:
         """Return a `tokenizers.Tokenizer`. That library raises plain Exception for an inconsistent vocabulary."""
-        from tokenizers import AddedToken, processors
+        from tokenizers import processors
 
-        is_sentencepiece = self._get("model") == SENTENCEPIECE
-        tokenizer = self._build_sentencepiece() if is_sentencepiece else self._build_byte_level()
-        tokenizer.add_tokens(
-            [
-                AddedToken(token, special=kind != USER_DEFINED, normalized=False)
-                for token, kind in zip(self._tokens, self._get("token_type", ()), strict=False)
-                if kind in (UNKNOWN, CONTROL, USER_DEFINED)
-            ]
-        )
-        adds_bos = self._get("add_bos_token", is_sentencepiece or get_pre_tokenizer(self._metadata).adds_bos)
-        if adds_bos and (bos := self._get("bos_token_id")) is not None:
+        model = self._get("model")
+        tokenizer = self._build_byte_level() if model == BYTE_LEVEL else self._build_sentencepiece()
+        tokenizer.add_tokens(self._list_added_tokens())
+        adds_bos = self._get("add_bos_token", model != BYTE_LEVEL or get_pre_tokenizer(self._metadata).adds_bos)
+        # As in llama.cpp: the first files of this kind wrongly declined the token.
+        if (adds_bos or model == CHARACTER_LEVEL) and (bos := self._get("bos_token_id")) is not None:
             special_tokens = [{"id": "bos", "ids": [bos], "tokens": [self._tokens[bos]]}]
             tokenizer.post_processor = processors.TemplateProcessing("bos $A", special_tokens=special_tokens)
         return tokenizer
 
+    def _list_added_tokens(self) -> list[Any]:
+        from tokenizers import AddedToken
+
+        added = []
+        for token, kind in zip(self._tokens, self._get("token_type", ()), strict=False):
+            if kind in (UNKNOWN, CONTROL, USER_DEFINED):
+                strips = absorbs_whitespace(self._metadata, token)
+                added.append(AddedToken(token, special=kind != USER_DEFINED, normalized=False, rstrip=strips))
+        return added
+
     def _index_tokens(self) -> dict[str, int]:
         return {token: token_id for token_id, token in enumerate(self._tokens)}
+
+    def _read_merges(self) -> list[tuple[str, str]]:
+        return [line.partition(" ")[::2] for line in self._get("merges")]
 
     def _build_byte_level(self) -> Any:
         from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 
         rules = get_pre_tokenizer(self._metadata)
-        merges = [line.partition(" ")[::2] for line in self._get("merges")]
-        tokenizer = Tokenizer(models.BPE(self._index_tokens(), merges, ignore_merges=rules.ignores_merges))
+        tokenizer = Tokenizer(models.BPE(self._index_tokens(), self._read_merges(), ignore_merges=rules.ignores_merges))
         splitters = [pre_tokenizers.Split(Regex(pattern), "isolated") for pattern in rules.patterns]
         byte_level = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
         tokenizer.pre_tokenizer = pre_tokenizers.Sequence([*splitters, byte_level])
         tokenizer.decoder = decoders.ByteLevel()
         return tokenizer
 
-    def _build_sentencepiece(self) -> Any:
+    def _rank_merges(self) -> list[tuple[str, str]]:
         """SentencePiece BPE joins the two neighbors that form the token with the best score, which ranks the merges."""
-        from tokenizers import Tokenizer, decoders, models, normalizers
-
         ids, scores, kinds = self._index_tokens(), self._get("scores"), dict(enumerate(self._get("token_type", ())))
         pieces = (token for token, token_id in ids.items() if kinds.get(token_id, NORMAL) == NORMAL)
-        merges = [
+        return [
             (piece[:cut], piece[cut:])
             for piece in sorted(pieces, key=lambda piece: -scores[ids[piece]])
             for cut in range(len(piece) - 1, 0, -1)
             if piece[:cut] in ids and piece[cut:] in ids
         ]
-        tokenizer = Tokenizer(models.BPE(ids, merges, byte_fallback=True))
-        has_prefix = bool(self._get("add_space_prefix", True))
+
+    def _build_sentencepiece(self) -> Any:
+        from tokenizers import Tokenizer, decoders, models, normalizers
+
+        has_scores = self._get("model") == SENTENCEPIECE
+        merges = self._rank_merges() if has_scores else self._read_merges()
+        tokenizer = Tokenizer(models.BPE(self._index_tokens(), merges, byte_fallback=True))
+        has_prefix = has_scores and bool(self._get("add_space_prefix", True))
         tokenizer.normalizer = normalizers.Sequence(
             [*[normalizers.Prepend(_SPACE)] * has_prefix, normalizers.Replace(" ", _SPACE)]
         )

@@ -180,13 +180,15 @@ def _dequantize_module(module: Any) -> Any:
 class ModelDirectory:
     """A model directory, its normalized config, and the sampling defaults from generation_config.json.
 
-    The directory of a GGUF file lacks any `gguf_weights`.
+    The directory of a GGUF file lacks any `gguf_weights`. Its header may list `suppressed_tokens`, which must never be
+    sampled.
     """
 
     path: Path
     config: dict[str, Any]
     sampling: Sampling
     gguf_weights: "NativeWeights | None" = None
+    suppressed_tokens: tuple[int, ...] = ()
 
     @property
     def is_native(self) -> bool:
@@ -234,6 +236,7 @@ def open_model_directory(
         config if eos_token_ids is None else {**config, "eos_token_id": eos_token_ids},
         gguf_sampling or parse_generation_config(generation_config),
         gguf_weights,
+        tuple(config.get("suppress_tokens", ())) if headers else (),
     )
 
 

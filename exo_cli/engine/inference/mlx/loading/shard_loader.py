@@ -71,6 +71,7 @@ class LeaderShard:
     supports_batching: bool | None
     profiler: RankProfiler | None
     legacy_prefixes: Iterable[tuple[list[int], PromptCache]]
+    suppressed_tokens: tuple[int, ...] = ()
 
 
 class ShardLoader:
@@ -250,7 +251,14 @@ class ShardLoader:
             forward_overhead_tokens=estimate_forward_overhead(budget.memory.layout, on_gpu=self._all_on_gpu),
         )
         return LeaderShard(
-            runner, self._tokenizer, limits, folder.sampling, self._supports_batching, profiler, legacy_prefixes
+            runner,
+            self._tokenizer,
+            limits,
+            folder.sampling,
+            self._supports_batching,
+            profiler,
+            legacy_prefixes,
+            folder.suppressed_tokens,
         )
 
     def _open_cache_files(self) -> CacheFiles | None:

@@ -1,0 +1,62 @@
+"""Recover RoPE settings from the tensors that GGUF stores in their place, which have a divisor for each frequency."""
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.gguf_metadata import UnsupportedGgufError
+from exo_cli.engine.core.models.gguf_tensors import LONGROPE_FACTORS, ROPE_FREQS
+from exo_cli.engine.inference.mlx.gguf_import.reader import Array
+
+_LLAMA3_ORIGINAL_CONTEXT = 8192
+_MIN_STOPPING_DIVISOR = 1e20
+
+
+def read_rope_factors(config: Config, divisors: Mapping[str, Array]) -> Config:
+    """Return the settings that replace those of a planned config, given the values of its RoPE tensors by name.
+
+    Raises:
+        UnsupportedGgufError: The values describe a scaling that has no such settings.
+    """
+    if ROPE_FREQS not in divisors:
+        factors = {key: divisors[name].tolist() for key, name in LONGROPE_FACTORS.items()}
+        return {"rope_scaling": config["rope_scaling"] | factors}
+    if by_layer_type := config.get("rope_parameters"):
+        share = {"partial_rotary_factor": _measure_rotating_share(divisors[ROPE_FREQS])}
+        return {"rope_parameters": by_layer_type | {"full_attention": by_layer_type["full_attention"] | share}}
+    if np.all(divisors[ROPE_FREQS] == 1):
+        return {}
+    return {"rope_scaling": _fit_llama3_scaling(divisors[ROPE_FREQS], config["rope_theta"])}
+
+
+def _measure_rotating_share(divisors: Array) -> float:
+    """Proportional RoPE rotates only the first frequencies. GGUF stops the others with a huge divisor."""
+    n_rotating = int(np.count_nonzero(divisors == 1))
+    if not (n_rotating and np.all(divisors[n_rotating:] > _MIN_STOPPING_DIVISOR)):
+        raise UnsupportedGgufError(f"tensor {ROPE_FREQS} with scaling other than proportional RoPE")
+    return n_rotating / len(divisors)
+
+
+def _fit_llama3_scaling(divisors: Array, theta: float) -> Config:
+    """Return the parameters of Llama 3's scaling.
+
+    Each divisor is `1 / ((1 - s) / factor + s)`, where s rises linearly from 0 to 1 as the number of rotations within
+    the original context goes from `low` to `high`.
+    """
+    factor, low, high = float(divisors.max()), 1.0, 4.0
+    rotations = _LLAMA3_ORIGINAL_CONTEXT / (2 * np.pi * theta ** (np.arange(len(divisors)) / len(divisors)))
+    ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)
+    if len(np.unique(divisors[ramp])) > 1:
+        width, low = map(float, np.polyfit((factor / divisors[ramp] - 1) / (factor - 1), rotations[ramp], 1))
+        high = low + width
+    smooth = np.clip((rotations - low) / (high - low), 0, 1)
+    if not (factor > 1 and 0 < low < high and np.allclose(1 / ((1 - smooth) / factor + smooth), divisors, rtol=1e-4)):
+        raise UnsupportedGgufError(f"tensor {ROPE_FREQS} with scaling other than Llama 3's")
+    return {
+        "rope_type": "llama3",
+        "factor": factor,
+        "low_freq_factor": low,
+        "high_freq_factor": high,
+        "original_max_position_embeddings": _LLAMA3_ORIGINAL_CONTEXT,
+    }
