@@ -1,7 +1,7 @@
 """Generate the man pages, the completion table, the JSON schemas and the architecture support table.
 
 `python -m exo_cli.manual write` updates the files, and `check` reports stale ones. Bundled plugins are included. Pages
-in sections 5 and 7 are handwritten, except the one converted from `docs/scripting.md`. The exit code page is checked
+in sections 5 and 7 are handwritten, except the one converted from the scripting guide. The exit code page is checked
 against `ExitCode`.
 """
 
@@ -86,7 +86,7 @@ REPO_ROOT = Path(__file__).parents[1]
 COMMAND_TABLE = "exo_cli/completion/command_table.py"
 EXIT_CODES_PAGE = "man/man7/exo-exit-codes.7"
 REGENERATE_COMMAND = "python -m exo_cli.manual write"
-SCRIPTING_GUIDE = REPO_ROOT / "docs/scripting.md"
+SCRIPTING_GUIDE = REPO_ROOT / "docs/guides/scripting.md"
 TOPIC_PAGES = sorted(REPO_ROOT.glob("man/man[57]/*"))
 TOPICS = sorted(page.stem.removeprefix("exo-") for page in TOPIC_PAGES)
 CompletionKind = str | tuple[str, ...] | list[str] | None
@@ -391,7 +391,7 @@ def render_generated_files() -> dict[str, str]:
         **schemas,
         **render_command_pages(),
         "man/man7/exo-scripting.7": scripting,
-        "docs/architectures.md": render_architecture_table(),
+        "docs/reference/architectures.md": render_architecture_table(),
     }
 
 

@@ -30,7 +30,7 @@ def test_links_lead_to_files_and_headings():
     assert broken == []
 
 
-@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/*.md")), ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/**/*.md")), ids=lambda page: page.stem)
 def test_inline_commands_and_their_options_exist(page):
     for command in re.findall(r"`exo ([a-z][^`|]*)`", page.read_text()):
         name, *words = shlex.split(command.partition(" -- ")[0])

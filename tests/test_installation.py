@@ -14,7 +14,7 @@ from tests.support.system_requirements import require_programs
 
 CHECKOUT = Path(__file__).parents[1]
 EXAMPLE = CHECKOUT / "examples" / "exo-where"
-PLUGIN_DOCS = (CHECKOUT / "docs" / "plugins.md").read_text()
+PLUGIN_DOCS = (CHECKOUT / "docs/guides/plugins.md").read_text()
 
 
 def install(project, directory, *install_args):

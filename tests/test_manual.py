@@ -133,7 +133,7 @@ def test_recordings_page_lists_every_upstream_event_type():
 
 def test_scripting_help_includes_all_documented_examples(exo):
     help_text = " ".join(exo("help", "scripting").out.split())
-    text = (CHECKOUT / "docs/scripting.md").read_text()
+    text = (CHECKOUT / "docs/guides/scripting.md").read_text()
     examples = [*re.findall(r"^```sh\n(.*?)^```", text, re.MULTILINE | re.DOTALL), *re.findall(r"`(exo [^`]+)`", text)]
     assert len(examples) > 40
     assert [example for example in examples if " ".join(example.split()) not in help_text] == []

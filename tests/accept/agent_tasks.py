@@ -1,4 +1,4 @@
-"""Real coding agents edit a file and run a command through `exo launch`, with the commands in docs/agents.md.
+"""Real coding agents edit a file and run a command through `exo launch`, with the commands in docs/guides/agents.md.
 
 The scripted engine supplies the answers. tests/support/coding_agents.py says what this needs.
 """

@@ -1,4 +1,4 @@
-"""Run the examples in docs/scripting.md in order on two nodes, and check the commands in its tables."""
+"""Run the examples in docs/guides/scripting.md in order on two nodes, and check the commands in its tables."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from exo_cli.completion.command_table import TABLE
 from tests.e2e.cluster import wait_until
 from tests.support.system_requirements import require_programs
 
-PAGE = (Path(__file__).parents[2] / "docs" / "scripting.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/guides/scripting.md").read_text()
 SCRIPT_TEMPLATE = "set -euo pipefail\ncd {}\n{}"
 
 

@@ -1,4 +1,4 @@
-"""Run the commands of docs/tutorial.md as written, with a real model on two machines that are network namespaces."""
+"""Run the commands of the tutorial as written, with a real model on two machines that are network namespaces."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.namespaces import create_lan
 
-PAGE = (Path(__file__).parents[2] / "docs" / "tutorial.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/getting-started/tutorial.md").read_text()
 STEP = re.compile(r"^(desk|laptop)\$ (.*)\n((?:(?!\w+\$ |```).*\n)*)", re.MULTILINE)
 JOIN_COMMAND = re.compile(r"^exo cluster join \S+", re.MULTILINE)
 

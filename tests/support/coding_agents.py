@@ -24,7 +24,7 @@ _COLUMNS, _ROWS = 140, 50
 
 
 def format_unattended_arguments(agent, prompt, file):
-    """Return what docs/agents.md puts after `--` for a run without a terminal."""
+    """Return what docs/guides/agents.md puts after `--` for a run without a terminal."""
     return {
         "claude": ("-p", prompt, "--allowedTools", "Edit,Bash"),
         "codex": ("exec", "--sandbox", "workspace-write", prompt),

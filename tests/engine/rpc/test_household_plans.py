@@ -158,7 +158,7 @@ def test_candidates_on_a_cpu_say_so():
 
 
 def test_manual_lists_every_criterion_in_order(pytestconfig):
-    page, position = (pytestconfig.rootpath / "docs/placement.md").read_text(), 0
+    page, position = (pytestconfig.rootpath / "docs/concepts/placement.md").read_text(), 0
     for criterion in score.CRITERIA:
         position = page.index(f"`{criterion.reason}`", position)
 

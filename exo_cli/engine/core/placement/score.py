@@ -1,6 +1,7 @@
 """The score: the ordered criteria that pick one of the candidates, whatever their engines and formats.
 
-Each criterion keeps the best of the candidates that the earlier ones kept. docs/placement.md lists them for users.
+Each criterion keeps the best of the candidates that the earlier ones kept. Users find them in
+docs/concepts/placement.md.
 """
 
 from collections.abc import Callable, Sequence
