@@ -35,7 +35,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp llama-server ready chat test test-models test-long test-arm check release-check size plans lock bench accept oracle docs sim soak clean
+.PHONY: help env llamacpp llama-server ready chat test test-models test-long test-arm check release-check size plans lock bench accept oracle docs site sim soak clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -55,7 +55,8 @@ help:
 	@echo "make sim      simulate a cluster with fault injection: make sim SEEDS=200"
 	@echo "make soak     kill and pause real nodes under load: make soak MINUTES=10"
 	@echo "make bench    run the benchmarks"
-	@echo "make docs     regenerate man pages and completions"
+	@echo "make docs     regenerate the reference, man pages and completions"
+	@echo "make site     build the manual as a searchable site in build/site"
 	@echo "make lock     regenerate requirements/; UPGRADE=1 upgrades the pins"
 	@echo "make clean    remove the environment, build output and caches"
 
@@ -135,10 +136,13 @@ bench: llamacpp llama-server
 docs: ready
 	@.venv/bin/python -m exo_cli.manual write
 
+site: ready
+	@.venv/bin/zensical build --strict --clean
+
 lock:
 	@sh tools/lock.sh
 
 clean:
 	rm -rf .venv .uv .uv-cache .env-lock build dist
-	rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf .cache .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find exo_cli tests bench tools -name __pycache__ -type d -prune -exec rm -rf {} + 2>/dev/null || true

@@ -1,4 +1,4 @@
-"""Generate the man pages, the completion table, the JSON schemas and the architecture support table.
+"""Generate the man pages, the completion table, the JSON schemas and the generated pages of docs/reference/.
 
 `python -m exo_cli.manual write` updates the files, and `check` reports stale ones. Bundled plugins are included. Pages
 in sections 5 and 7 are handwritten, except the one converted from the scripting guide. The exit code page is checked
@@ -25,6 +25,7 @@ from exo_cli.config.settings import iter_config_options as config_options
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.system.node_options import CPU_DTYPES
 from exo_cli.plugins.loader import load_bundled_plugins
+from exo_cli.reference_pages import render_reference_pages
 from exo_cli.schemas import generate, get_command_fields
 from exo_cli.support_table import render_architecture_table
 from exo_cli.ui.console import Format
@@ -309,7 +310,7 @@ def _render_section(title: str, entries: list[list[str]]) -> list[str]:
 
 def _render_examples(path: str) -> list[list[str]]:
     examples = COMMAND_EXAMPLES.get(path, {})
-    return [[".TP", f"{escape_roff(purpose)}:", escape_roff(line)] for purpose, line in examples.items()]
+    return [[".TP", f"{escape_roff(purpose)}:", f"\\fB{escape_roff(line)}\\fR"] for purpose, line in examples.items()]
 
 
 def _render_argument(argument: Any) -> list[str]:
@@ -386,10 +387,14 @@ def render_generated_files() -> dict[str, str]:
     schemas = {f"exo_cli/schemas/{name}": text for name, text in generate.render_schema_files().items()}
     header = f'.TH EXO\\-SCRIPTING 7 {_page_date()} "exo {__version__}" "exo Manual"'
     scripting = markdown_to_man(SCRIPTING_GUIDE.read_text(encoding="utf-8"), "exo-scripting", header)
+    setting_keys = [key for key, _ in config_options(_build_completion_node(*build_root_command()))]
+    command_pages = render_command_pages()
+    topic_pages = {f"man/{page.parent.name}/{page.name}": page.read_text(encoding="utf-8") for page in TOPIC_PAGES}
     return {
         COMMAND_TABLE: render_completion_table(),
         **schemas,
-        **render_command_pages(),
+        **command_pages,
+        **render_reference_pages(command_pages | topic_pages, setting_keys),
         "man/man7/exo-scripting.7": scripting,
         "docs/reference/architectures.md": render_architecture_table(),
     }
@@ -413,7 +418,7 @@ def main(argv: list[str]) -> int:
         sys.stderr.write("usage: python -m exo_cli.manual write|check\n")
         return 2
     expected = render_generated_files()
-    patterns = ("man/man1/*.1", "exo_cli/schemas/*.json")
+    patterns = ("man/man1/*.1", "exo_cli/schemas/*.json", "docs/reference/commands/*.md")
     present = {str(path.relative_to(REPO_ROOT)) for pattern in patterns for path in REPO_ROOT.glob(pattern)}
     stale = [
         path

@@ -51,7 +51,8 @@ def render_architecture_table() -> str:
     return "\n".join([*sections, _BY_RULE_SECTION, _render_vlm_references(), _render_verification()])
 
 
-def _render_table(header: list[str], rows: list[list[str]]) -> str:
+def render_table(header: list[str], rows: list[list[str]]) -> str:
+    """Render a Markdown table."""
     lines = [f"| {' | '.join(cells)} |\n" for cells in (header, *rows)]
     lines.insert(1, "|---" * len(header) + "|\n")
     return "".join(lines)
@@ -71,7 +72,7 @@ def _render_support() -> str:
     rows = [[", ".join(names), *support] for support, names in names_by_support.items()]
     others = "Other causal language models of mlx-lm and mlx-vlm"
     rows.append([others, _AFTER_CHECK, _AFTER_CHECK, "no"])
-    return _render_table(["`model_type`", "Batching", "Pipeline", "Tensor"], rows)
+    return render_table(["`model_type`", "Batching", "Pipeline", "Tensor"], rows)
 
 
 def _render_features() -> str:
@@ -81,7 +82,7 @@ def _render_features() -> str:
         "Embeddings": [name for family in FAMILIES for name in family.embeddings],
         "GGUF, by `general.architecture`": list(GGUF_ARCHITECTURES),
     }
-    return _render_table(["Feature", "Types"], [[name, ", ".join(sorted(types))] for name, types in features.items()])
+    return render_table(["Feature", "Types"], [[name, ", ".join(sorted(types))] for name, types in features.items()])
 
 
 def _render_vlm_references() -> str:
@@ -89,7 +90,7 @@ def _render_vlm_references() -> str:
     for reference, label in (("transformers", "transformers"), ("mlx-vlm", "mlx-vlm's own whole model only")):
         names = [name for family in FAMILIES if family.vlm_reference == reference for name in family.model_types]
         rows.append([", ".join(sorted(names)), label])
-    return _render_table(["`model_type`", "Verified against"], rows)
+    return render_table(["`model_type`", "Verified against"], rows)
 
 
 def _render_verification() -> str:
@@ -109,5 +110,5 @@ def _render_verification() -> str:
         "list them. A sliding window that mlx-lm ignores is applied as a mask, which saves no memory. Some checkpoints "
         "that were saved with `save_original_format=False` fail to load.",
     ]
-    exceptions = _render_table(["`model_type`", "Exception"], [list(row) for row in sorted(EXCEPTIONS.items())])
+    exceptions = render_table(["`model_type`", "Exception"], [list(row) for row in sorted(EXCEPTIONS.items())])
     return "\n\n".join([*(textwrap.fill(text, 120) for text in paragraphs), exceptions])

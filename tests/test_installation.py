@@ -1,5 +1,6 @@
 """Installed wheels: man pages, completion scripts and the example plugin."""
 
+import json
 import os
 import re
 import subprocess
@@ -60,7 +61,9 @@ def test_installed_example_plugin_adds_command(program, node, tmp_path):
     items = [{"node_id": "n-a", "model": "org/Qwen3-4B-4bit"}, {"node_id": "n-b\x1b", "model": None}]
     node(runners=reply_with({"revision": 1, "items": items}))
     site = {"PYTHONPATH": str(tmp_path / "site")}
-    assert program("where", "qwen3-4b", **site).out == "n-a\n"
+    assert program("where", "qwen3-4b", **site).out == "NODE  MODEL\nn-a   org/Qwen3-4B-4bit\n"
+    document = json.loads(program("where", "qwen3-4b", "-o", "json", **site).out)
+    assert document == {"kind": "LocationList", "schema": 1, "revision": 1, "items": items[:1]}
     assert re.search(r"^ +where +List the nodes that run a model$", program("--help", **site).out, re.MULTILINE)
     assert program("where", **site).code == 2
 

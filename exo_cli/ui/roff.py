@@ -1,9 +1,10 @@
-"""Escape text for man(7), and render man pages as plain text on systems without `man`.
+"""Escape text for man(7), and render man pages as plain text for systems without `man`, or as Markdown.
 
-The renderer supports only the roff requests that our own pages use.
+The renderers support only the roff requests that our own pages use.
 """
 
 import re
+from collections.abc import Iterator
 from textwrap import fill
 
 WIDTH = 100
@@ -15,14 +16,78 @@ _WORD = re.compile(r'"([^"]*)"|(\S+)')
 def roff_to_text(page: str) -> str:
     """Render a man page's roff source as plain text."""
     renderer = _TextRenderer()
-    for line in page.splitlines():
-        if line.startswith(".") and not line.startswith('.\\"'):
-            name, _, rest = line[1:].partition(" ")
-            renderer.handle_request(name, [quoted or word for quoted, word in _WORD.findall(rest)])
-        elif not line.startswith("."):
-            renderer.add_text(_unescape(line))
+    for request, args in _parse_lines(page):
+        if request:
+            renderer.handle_request(request, args)
+        else:
+            renderer.add_text(_unescape(args[0]))
     renderer.flush_paragraph()
     return "\n".join(renderer.lines).strip("\n") + "\n"
+
+
+def roff_to_markdown(page: str, heading: str = "##") -> str:
+    """Render a man page as Markdown, without its name and cross-references. `heading` marks its sections."""
+    blocks = []
+    for section in page.split("\n.SH ")[1:]:
+        title, _, body = section.partition("\n")
+        if title == "SYNOPSIS":
+            words = [_unescape(" ".join(args)) for _, args in _parse_lines(body)]
+            blocks.append(f"```text\n{' '.join(words)}\n```")
+        elif title == "DESCRIPTION":
+            blocks.append(_render_markdown_section(body, heading))
+        elif title not in {"NAME", "EXIT STATUS", "SEE ALSO"}:
+            blocks += [f"{heading} {_unescape(title).capitalize()}", _render_markdown_section(body, heading + "#")]
+    return "\n\n".join(blocks) + "\n"
+
+
+def _render_markdown_section(body: str, subheading: str) -> str:
+    """Render the paragraphs of a section. A tagged paragraph becomes a list item."""
+    text, is_verbatim, is_tag, indent = "", False, False, ""
+    for request, args in _parse_lines(body):
+        if request in {"nf", "fi"}:
+            is_verbatim = request == "nf"
+            text += "\n```text\n" if is_verbatim else "```\n\n"
+        elif request == "TP":
+            text += "- " if indent else "\n- "
+            is_tag, indent = True, "  "
+        elif request in {"PP", "SS"}:
+            text += f"\n{subheading} {_unescape(' '.join(args))}\n\n" if args else "\n"
+            indent = ""
+        elif is_verbatim:
+            text += _unescape(args[0]) + "\n"
+        elif is_tag:
+            text += _render_markdown_line(request, args).removesuffix(":") + ":\n"
+            is_tag = False
+        else:
+            text += indent + _render_markdown_line(request, args) + "\n"
+    return re.sub(r"\n{3,}", "\n\n", text).strip()
+
+
+def _render_markdown_line(request: str, args: list[str]) -> str:
+    """Render a text line or a font macro. Bold and italic text becomes code, and a man page's name a command."""
+    if request == "BR" and args[1:] == ["(1)"]:
+        return f"`{_unescape(args[0]).replace('-', ' ')}`"
+    if request == "BR":
+        line = rf"\fB{args[0]}\fR{''.join(args[1:])}"
+    elif request:
+        line = rf"\fB{' '.join(args)}\fR"
+    else:
+        line = args[0].replace(r"\fR \fI", " ").replace(r"\fR(1)", r"\fR")
+    text = ""
+    for index, piece in enumerate(re.split(r"\\f[BI](.*?)\\f[RP]", line)):
+        plain = _unescape(piece.replace(r"\~", " "))
+        text += f"`{plain}`" if index % 2 else re.sub(r"([*\[\]])", r"\\\1", plain).replace("<", "&lt;")
+    return text
+
+
+def _parse_lines(page: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield the request and arguments of each line but comments. A text line has no request, and is one argument."""
+    for line in page.splitlines():
+        if not line.startswith("."):
+            yield "", [line]
+        elif not line.startswith('.\\"'):
+            name, _, rest = line[1:].partition(" ")
+            yield name, [quoted or word for quoted, word in _WORD.findall(rest)]
 
 
 def _unescape(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Run the examples in docs/guides/scripting.md in order on two nodes, and check the commands in its tables."""
+"""Run the examples in docs/guides/scripting.md in order on two nodes."""
 
 import json
 import re
@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.completion.command_table import TABLE
 from tests.e2e.cluster import wait_until
 from tests.support.system_requirements import require_programs
 
@@ -91,17 +90,3 @@ def test_log_check_passes_and_watch_examples_report_changes(desk, run_example, s
         return not set(deleted).isdisjoint(events.out.split())
 
     wait_until(delete_and_check_event, "a deletion event")
-
-
-def test_commands_in_tables_exist():
-    rows = [line.rpartition(" | ")[2] for line in PAGE.splitlines() if line.startswith("| `")]
-    commands = [snippet for row in rows for snippet in re.findall(r"`(exo [^`]*)`", row)]
-    assert len(commands) > 25
-    for command in commands:
-        node, at_top = TABLE, True
-        for arg in shlex.split(command)[1:]:
-            if arg.startswith("-"):
-                assert arg in node["options"], command
-            elif arg in node["commands"]:
-                node, at_top = node["commands"][arg], False
-        assert not at_top, command
