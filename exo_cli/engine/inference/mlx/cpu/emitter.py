@@ -10,6 +10,7 @@ from exo_cli.engine.inference.mlx.cpu.jit import (
     INT,
     IR_TYPES,
     LONG,
+    SHORT,
     CompiledKernel,
     call_external,
     compile_kernel,
@@ -21,6 +22,8 @@ from exo_cli.engine.inference.mlx.cpu.jit import (
     prefetch,
 )
 from exo_cli.engine.inference.mlx.cpu.saturation import MAX_FLOAT16
+
+_QUIET_NAN_BITS = 0x7FC00000
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +105,12 @@ class Value:
     def convert(self, instruction: str, element: Any) -> "Value":
         """Convert each lane to `element` with an LLVM cast instruction, such as `sitofp`."""
         return self._wrap(getattr(self.builder, instruction)(self.ir, vector_type(element, self.lanes)))
+
+    def to_bfloat16(self) -> "Value":
+        """Round float32 lanes to the bits of the nearest bfloat16, with ties to even."""
+        is_nan = self._wrap(self.builder.fcmp_unordered("!=", self.ir, self.ir))
+        bits = self.view(INT, self.lanes).replace(is_nan, _QUIET_NAN_BITS)  # Rounding would carry all ones into zero.
+        return ((bits + 0x7FFF + (bits >> 16 & 1)) >> 16).convert("trunc", SHORT)
 
     def view(self, element: Any, lanes: int) -> "Value":
         """Reinterpret the bits as another vector type."""

@@ -13,7 +13,7 @@ import mlx.core as mx
 
 from exo_cli.engine.inference.mlx.cpu.dot_products import NO_LIMIT, InstructionSet, SumLimit
 from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
-from exo_cli.engine.inference.mlx.cpu.jit import BYTE, INT, SHORT, Array, CompiledKernel, WeightFormat
+from exo_cli.engine.inference.mlx.cpu.jit import BYTE, INT, Array, CompiledKernel, WeightFormat
 
 PANEL_ROWS, RUN_COLUMNS = 32, 32
 SCALE_WORD, SUM_WORD, OFFSET_WORD, HEADER_WORDS = range(4)
@@ -133,10 +133,7 @@ def compile_convert(input_format: InputFormat) -> CompiledKernel:
         with emitter.loop(emitter.integers[0] // columns) as index:
             values, block = (x + index * columns).load(columns), out + index * input_format.block_words
             if input_format.dtype == "bfloat16":
-                bits = values.view(INT, columns)
-                is_odd = bits >> 16 & 1
-                upper_half = (bits + 0x7FFF + is_odd) >> 16  # Rounds to the nearest, and ties to even.
-                block.store(upper_half.convert("trunc", SHORT))
+                block.store(values.to_bfloat16())
             else:
                 values = values.shuffle(order)
                 scale = input_format.sum_limit.select_scale(values)

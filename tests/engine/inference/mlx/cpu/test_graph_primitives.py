@@ -27,6 +27,11 @@ def replay(function, *arrays):
     return np.array(program.run([*arrays, 0], [], [], None)), program
 
 
+def test_nan_of_all_ones_survives_rounding_to_bfloat16():
+    ones = np.full(X.shape, -1, np.int32).view(np.float32)  # As erased flash memory reads.
+    assert np.isnan(replay(lambda x: x.astype(mx.bfloat16).astype(mx.float32), ones)[0]).all()
+
+
 def softmax(x):
     weights = np.exp(x - x.max(-1, keepdims=True))
     return weights / weights.sum(-1, keepdims=True)

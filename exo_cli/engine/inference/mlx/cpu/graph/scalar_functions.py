@@ -8,7 +8,7 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.inference.mlx.cpu.emitter import Pointer, Value, vector_type
-from exo_cli.engine.inference.mlx.cpu.jit import FLOAT, INT, IR_TYPES, LONG, SHORT, ir
+from exo_cli.engine.inference.mlx.cpu.jit import FLOAT, INT, IR_TYPES, LONG, ir
 
 FLOAT_TYPES = {mx.float32: "float32", mx.float16: "float16", mx.bfloat16: "bfloat16"}
 _SIGNED_TYPES = (mx.int8, mx.int16, mx.int32, mx.int64)
@@ -46,8 +46,7 @@ def _is_float(value: Value) -> bool:
 
 def _narrow(value: Value, dtype: mx.Dtype) -> Value:
     if dtype == mx.bfloat16:
-        bits = value.view(INT, value.lanes)
-        return ((bits + 0x7FFF + (bits >> 16 & 1)) >> 16).convert("trunc", SHORT)  # Ties round to even.
+        return value.to_bfloat16()
     if dtype in FLOAT_TYPES:
         return value.convert("fptrunc", IR_TYPES[FLOAT_TYPES[dtype]])
     return value.convert("trunc", ir.IntType(8 * dtype.size))
