@@ -107,7 +107,7 @@ class Failures(FrozenModel):
 
     @property
     def summary(self) -> str:
-        """How a terminal failure came about, as a phrase such as `failed 5 times in a row`."""
+        """How often the instance has failed, as a phrase such as `failed 5 times in a row`."""
         return "failed" if self.count == 1 else f"failed {self.count} times in a row"
 
 

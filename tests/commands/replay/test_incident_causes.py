@@ -305,11 +305,15 @@ def test_failure_has_the_remedy_of_its_cause(cause, kind, root_cause, advice):
     )
 
 
-def test_model_that_computes_nan_is_to_be_verified():
+@pytest.mark.parametrize(("commit", "remedy"), [("c" * 40, "exo models verify "), (None, "exo runners restart ")])
+def test_model_that_computes_nan_is_to_be_verified_or_restored(commit, remedy):
+    instance = place().instance
+    card = instance.model_card.model_copy(update={"commit": commit})
+    placed = events.InstanceCreated(instance=instance.model_copy(update={"model_card": card}))
     failure = report("i-old-1", "Failed", error_message=NON_FINITE_LOGITS, cause="engine_error")
-    [incident] = replay(*SERVING, *[failure, RESET, *STOP] * 4, failure)
-    assert incident["remedy"].startswith("exo models verify ")
-    assert incident["advice"].startswith("run this on laptop.local")
+    [incident] = replay(*(placed if step == place() else step for step in SERVING), failure)
+    assert incident["remedy"].startswith(remedy)
+    assert "the memory or the GPU of laptop.local" in incident["advice"]
 
 
 def heal_from(cause):

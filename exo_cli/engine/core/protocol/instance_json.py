@@ -255,8 +255,13 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
         if runner is not None
     ]
     if failures is not None:
-        return "loading", f"restarting after: {_describe_last_error(state, failures)}"
+        return "loading", _describe_restart(state, failures)
     return ("loading" if rank_statuses else "pending"), ", ".join(rank_statuses) or "waiting for runners"
+
+
+def _describe_restart(state: State, failures: Failures) -> str:
+    streak = f"; it has {failures.summary}" if failures.n_own > 1 else ""
+    return f"restarting after: {_describe_last_error(state, failures)}{streak}"
 
 
 def _describe_last_error(state: State, failures: Failures) -> str:

@@ -75,8 +75,8 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
     templates = _list_cures(state, instance, failure)
     if not templates and not is_retried:
         templates = (_LOGS, _RETRY) if failure.runner_id else (_RETRY,)
-    card = instance.model_card
-    values = {**failure._asdict(), "instance": instance.instance_id, "source": card.path, "model": card.model_id}
+    model, path = instance.model_card.model_id, instance.model_card.path
+    values = {**failure._asdict(), "instance": instance.instance_id, "source": path or model, "model": model}
     return [fill_hint(template, **values) for template in templates]
 
 
@@ -86,7 +86,7 @@ def _list_cures(state: State, instance: Instance, failure: Failure) -> tuple[str
     if failure.cause in _BY_CAUSE:
         return (_BY_CAUSE[failure.cause],)
     if failure.runner_id and NON_FINITE_LOGITS in (state.failures[instance.instance_id].last_error or ""):
-        return (_RESTORE,) if instance.model_card.path else (_VERIFY, _RETRY)
+        return (_VERIFY, _RETRY) if instance.model_card.commit else (_RESTORE,)  # Only the hub publishes checksums.
     runner = state.runners.get(failure.runner_id)
     if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.is_permanent:
         return _BY_EXIT_CODE.get(runner.status.exit_code, ())

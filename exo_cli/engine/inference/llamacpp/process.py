@@ -94,6 +94,8 @@ class ServerProcess:
             on_exit(self.loss_error())
 
     def loss_error(self) -> GroupLostError:
+        if self._process.returncode == 0:  # It handles SIGTERM and SIGINT, and has no other reason to end.
+            return GroupLostError(f"{self._name} exited cleanly, as if it {describe_exit_code(-signal.SIGTERM)}")
         cause = find_crash_cause(list(self.log))
         return GroupLostError(f"{self.describe_exit()}: {cause}" if cause else self.describe_exit())
 
