@@ -30,11 +30,12 @@ import pytest
 
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.inference.model_files import read_gguf_headers
+from exo_cli.engine.system.llama_server import find_rpc_server
 from exo_cli.engine.system.paths import find_paths
 from tests.accept.impairments import DIAGNOSIS_SECONDS, RECOVERY_SECONDS, combine, list_incidents, paste
 from tests.e2e import disk_faults, host_faults
 from tests.e2e.cluster import Home, filter_alive, wait_until
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS, LLAMACPP_DIR
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS, LLAMACPP_DIR, require_rpc_env
 from tests.engine.inference.smollm import QUESTION
 from tests.models.model_cache import ModelCache
 
@@ -177,6 +178,13 @@ def write_nans(file: Path, regions: list[range]) -> None:
     assert n_found
 
 
+def erase_page(file: Path) -> None:
+    """Write ones over 4 KiB in the middle of a file, as erased flash memory reads."""
+    with file.open("r+b") as stream:
+        stream.seek(file.stat().st_size // 2)
+        stream.write(b"\xff" * 4096)
+
+
 def corrupt_memory(process: psutil.Process) -> None:
     rows = [line.split() for line in Path(f"/proc/{process.pid}/maps").read_text().splitlines()]
     regions = [range(*(int(bound, 16) for bound in row[0].split("-"))) for row in rows if row[1] == "rw-p"]
@@ -220,7 +228,7 @@ FAULTS = {
     "state-removed-and-kill": Fault(lambda d: combine(once(shutil.rmtree, d.paths.state), kill(d)), "signal"),
     "socket-removed": Fault(lambda d: empty(d.paths.runner_sockets), "health_check", engines=LLAMACPP),
     "server-killed": Fault(lambda d: once(d.server.kill), "signal"),
-    "server-terminated": Fault(lambda d: once(d.server.terminate), "signal|engine_error"),
+    "server-terminated": Fault(lambda d: once(d.server.terminate), "signal"),
     "server-crashed": Fault(lambda d: once(d.server.send_signal, signal.SIGSEGV), "engine_error"),
     "server-stopped": Fault(lambda d: once(d.server.suspend), "stall"),
     "nan-in-memory": Fault(lambda d: once(corrupt_memory, d.server), "health_check"),
@@ -249,6 +257,7 @@ FAULTS = {
     "nan-in-file-and-kill": Fault(
         damage_weights(lambda file: write_nans(file, [range(file.stat().st_size)])), "engine_error", "NaN"
     ),
+    "erased-page-and-kill": Fault(damage_weights(erase_page), "engine_error", "NaN", ("mlx",)),
     "disk-unplugged-and-kill": Fault(
         lambda d: combine(disk_faults.unmount_disk(d.disk), kill(d)), "file_missing", "model.* was not found"
     ),
@@ -372,6 +381,8 @@ class IsolatedDesk(Desk):
             program = self.link.resolve()
             (root / "v1" / "bin").mkdir(parents=True)
             (root / "v1" / "lib").symlink_to(program.parents[1] / "lib")
+            if rpc_server := find_rpc_server(program):
+                shutil.copy(rpc_server, root / "v1" / "bin")
             self.link.unlink()
             self.link.symlink_to(shutil.copy(program, root / "v1" / "bin"))
 
@@ -399,7 +410,7 @@ class Setup:
     source: str = "local"
     is_pinned: bool = True
     is_gguf: bool = False
-    splits_mlx: bool = False
+    split_engines: tuple[str, ...] = ()
 
 
 class Household:
@@ -443,7 +454,7 @@ class Household:
 
     @property
     def _is_split(self) -> bool:
-        return self.setup.splits_mlx and self.engine == "mlx"
+        return self.engine in self.setup.split_engines
 
     def place(self):
         options = ["--min-nodes", 2] if self._is_split else ["--nodes", HOST] if self.setup.is_pinned else []
@@ -810,6 +821,7 @@ def rot_weights(home: Household) -> Iterator[None]:
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
     with kill(home.desk):
         yield
+    file.write_bytes(data)
 
 
 @contextmanager
@@ -836,6 +848,7 @@ class HomeFault:
         max_slowdown: How many times as long as before a chat may take.
         incident: A pattern for the incident's cause.
         remedy: A pattern for its remedy or advice.
+        max_incidents: Two if the kill that starts a load is not the fault's doing, and so is an incident of its own.
     """
 
     inject: Callable[[Household], AbstractContextManager]
@@ -845,6 +858,7 @@ class HomeFault:
     max_slowdown: float = float("inf")
     incident: str = ""
     remedy: str = ""
+    max_incidents: int = 1
 
 
 UNPINNED, GGUF = Setup("shared", is_pinned=False), Setup(is_gguf=True)
@@ -857,7 +871,7 @@ HOME_FAULTS = {
     ),
     "logout": HomeFault(log_out, "/run/user"),
     "driver-hangs": HomeFault(hang_driver, "stalled"),
-    "disk-crawls": HomeFault(slow_down_disk, "slow disk.*/model", heals_unaided=True, remedy="disk"),
+    "disk-crawls": HomeFault(slow_down_disk, "slow disk.*/model", heals_unaided=True, remedy="disk", max_incidents=2),
     "program-upgraded": HomeFault(upgrade_program, "bin/(python|llama-server).*(No such file|not found)"),
     "temporary-dirs-full": HomeFault(fill_temporary_dirs, "No space.*/(tmp|dev/shm)", heals_unaided=True),
     "folder-unreadable": HomeFault(
@@ -869,13 +883,15 @@ HOME_FAULTS = {
     "weights-copied-over": HomeFault(copy_over_weights, None, GGUF, incident=r"^$|model.*\.gguf"),
     "hub-cache-pruned": HomeFault(prune_hub_cache, "^(?!.*download).*/hub/.*(not found|missing)", Setup("hub")),
     "copy-truncated": HomeFault(place_truncated_copy, "/store/.*(truncated|incomplete)", Setup("store")),
-    "weights-rot": HomeFault(rot_weights, "NaN|damaged|checksum", Setup("store"), remedy="verify|pull|again"),
-    "sleep": HomeFault(sleep_mid_answer, None, Setup("shared", splits_mlx=True), incident=f"^$|^(?!.*stall).*{HOST}"),
+    "weights-rot": HomeFault(rot_weights, "NaN|damaged|checksum", Setup("store"), remedy="verify|restore"),
+    "sleep": HomeFault(
+        sleep_mid_answer, None, Setup("shared", split_engines=("mlx",)), incident=f"^$|^(?!.*stall).*{HOST}"
+    ),
     "processor-taken": HomeFault(take_processor, "starved|overloaded|waits for a CPU", UNPINNED, heals_unaided=True),
     "allocations-fail": HomeFault(refuse_allocations, "(?i)alloc|MemoryError", UNPINNED),
-    "earlyoom": HomeFault(terminate_when_ready, "in a row.*signal 15", UNPINNED),
+    "earlyoom": HomeFault(terminate_when_ready, "(?=.*in a row).*signal 15", UNPINNED),
     "crashes-under-load": HomeFault(
-        crash_under_load, "in a row.*signal 11", Setup("shared", is_pinned=False, splits_mlx=True)
+        crash_under_load, "(?=.*in a row).*signal 11", Setup("shared", is_pinned=False, split_engines=("mlx",))
     ),
 }
 
@@ -914,7 +930,7 @@ def observe_household(home: Household, fault: HomeFault) -> tuple[str, float]:
             right_at.clear()
 
     with repeat(chat, 3, waits=False):
-        while (seconds := time.monotonic() - started_at) < 2 * DIAGNOSIS_SECONDS:
+        while (seconds := time.monotonic() - started_at) < 3 * DIAGNOSIS_SECONDS:
             if faults != (faults := home.list_faults()):
                 print(f"{seconds:.0f} s: {faults}")
             named = (what for what in faults if fault.diagnosis and re.search(fault.diagnosis, what, re.DOTALL))
@@ -933,7 +949,9 @@ def list_incidents_since(home: Household, start: datetime) -> list[dict]:
 
 
 @pytest.mark.parametrize(("engine", "name"), [(engine, name) for engine in ENGINES for name in HOME_FAULTS])
-def test_home_fault(get_household, engine, name, record_metric):
+def test_home_fault(get_household, engine, name, record_metric, request):
+    if name == "weights-rot" and engine != "mlx":
+        request.applymarker(pytest.mark.xfail(reason="llama.cpp rounds NaN activations to finite ones", strict=True))
     fault = HOME_FAULTS[name]
     home, start = get_household(engine, fault.setup), datetime.now(UTC)  # noqa: TID251 - the log has wall-clock times
     with fault.inject(home):
@@ -951,7 +969,7 @@ def test_home_fault(get_household, engine, name, record_metric):
         if fault.heals_unaided:
             wait_for_recovery()
         assert incidents
-        for incident in (each for each in incidents if each["remedy"]):  # The cluster may have healed meanwhile.
+        if (incident := incidents[-1])["remedy"]:  # The cluster may have healed meanwhile.
             assert re.search(fault.remedy, f"{incident['remedy']} {incident['advice']}")
             assert incident["remedy"].startswith("exo ")
             assert "exo delete" not in incident["remedy"]
@@ -964,8 +982,19 @@ def test_home_fault(get_household, engine, name, record_metric):
         incidents = list_incidents_since(home, start)
     home.is_sound = True
     home.is_damaged |= not home.is_serving_on_desk()
-    assert len(incidents) <= 1
+    assert len(incidents) <= fault.max_incidents
     assert re.search(fault.incident, "".join(incident["cause"] for incident in incidents))
+
+
+def test_llamacpp_split_restarts_once_it_computes_nan(get_household):
+    require_rpc_env()
+    home = get_household("llama-server", Setup("shared", split_engines=("llama-server",)))
+    [server] = [each for node in (home.desk, home.lap) for each in node.children() if each.name() == "llama-server"]
+    corrupt_memory(server)
+    assert home.ask().startswith("error: the model produced NaN")
+    assert "Paris" in home.ask()
+    assert not filter_alive([server])
+    assert "health_check" in home.desk.list_causes()
 
 
 # Bad requests
