@@ -10,7 +10,7 @@
 #   CPUS="dotprod i8mm neon"     which CPUs "make test-arm" emulates (default: the first two)
 #   SEEDS=200                    how many seeds "make sim" runs
 #   MINUTES=10                   how long "make soak" lasts
-#   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b, 3b or all (default)
+#   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b, 3b, granite-moe, granite-2b or all (default)
 #   SAMPLE=1                     limit "make test-models" to the cases that CI runs
 #   MODEL_CACHE=DIR              where "make test-models" keeps its downloads and GGUF files (default: build/test-models)
 #   EXO=/path/to/exo             the executable that "make test-models" tests (default: .venv/bin/exo)

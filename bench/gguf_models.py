@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from http.client import HTTPResponse
+from itertools import product
 from pathlib import Path
 
 from bench.architectures import LLAMACPP, build_llamacpp, parse_peer
@@ -35,6 +36,7 @@ from tests.models.nodes import Node
 from tests.support.ports import free_port
 
 SIZES, PRESETS, PARTS = ("1.7b", "3b"), ("Q4_K_M", "Q3_K_M", "IQ4_XS"), ("speed", "start", "kl")
+GRANITE_SIZES = ("granite-moe", "granite-2b")
 ROUNDS, PROMPT_TOKENS, DECODE_TOKENS, KL_TOKENS, KL_CANDIDATES = 3, 512, 64, 64, 20
 TARGETS = {"prefill": 1.5, "decode": 1.2, "start": 1.5, "kl": 1.0, "weights": 1.05}
 KL_PROMPT = "Write an essay on the history of the printing press."
@@ -189,7 +191,8 @@ def run(
     is_timed = bool({"speed", "start"} & {*parts})
     if peers is None:
         peers = {LLAMACPP: build_llamacpp("llama-server")} if is_timed else {}
-    defaults = (cache.gguf(size, preset, is_shortened=False) for size in SIZES for preset in PRESETS)
+    variants = [*product(SIZES, PRESETS), *product(GRANITE_SIZES, ["Q4_K_M"])]
+    defaults = (cache.gguf(size, preset, is_shortened=False) for size, preset in variants)
     with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
         # With both engines, so that the default has a choice.
         node = stack.enter_context(Node(EXO, Path(home), {"PYTHONPATH": str(LLAMACPP_DIR)}))
@@ -205,7 +208,7 @@ def run(
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.gguf_models", description=__doc__)
-    parser.add_argument("files", nargs="*", type=Path, help="GGUF files (default: make six of SmolLM2 and SmolLM3)")
+    parser.add_argument("files", nargs="*", type=Path, help="GGUF files (default: make eight of SmolLM and Granite)")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=ROUNDS, metavar="N")
     parser.add_argument("--models", type=Path, default=Path("build/test-models"), metavar="DIR", help="the model cache")

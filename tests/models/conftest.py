@@ -15,8 +15,9 @@ from tests.models.nodes import Node
 
 
 def pytest_addoption(parser):
+    sizes = ("135m", "1.7b", "3b", "granite-moe", "granite-2b")
     group = parser.getgroup("real models")
-    group.addoption("--models", choices=["135m", "1.7b", "3b", "all"], default="all", help="model size to test")
+    group.addoption("--models", choices=[*sizes, "all"], default="all", help="model to test")
     group.addoption("--model-cache", default="build/test-models", help="folder for downloads and generated GGUF files")
     group.addoption("--exo", default=str(Path(sys.executable).with_name("exo")), help="exo executable to test")
 

@@ -1,4 +1,4 @@
-"""Conversion of SmolLM and Granite MoE checkpoints to F16 GGUF, the input of llama-quantize, and of BERT ones."""
+"""Conversion of SmolLM and Granite checkpoints to F16 GGUF, the input of llama-quantize, and of BERT ones."""
 
 import json
 import re
@@ -9,7 +9,7 @@ import numpy as np
 
 from tests.support.gguf_files import create_gguf, write_gguf
 
-_PRE_TOKENIZERS = {"llama": "smollm", "smollm3": "smaug-bpe", "granitemoe": "refact"}
+_PRE_TOKENIZERS = {"llama": "smollm", "smollm3": "smaug-bpe", "granite": "refact", "granitemoe": "refact"}
 
 
 def write_f16_gguf(checkpoint, target):
@@ -41,6 +41,7 @@ def _add_hyperparameters(writer, config):
     if config["model_type"] == "granitemoe":
         writer.add_expert_count(config["num_local_experts"])
         writer.add_expert_used_count(config["num_experts_per_tok"])
+    if config["model_type"] in ("granite", "granitemoe"):
         writer.add_attention_scale(config["attention_multiplier"])
         writer.add_embedding_scale(config["embedding_multiplier"])
         writer.add_residual_scale(config["residual_multiplier"])

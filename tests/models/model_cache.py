@@ -18,6 +18,7 @@ REPOS = {
     "1.7b": "HuggingFaceTB/SmolLM2-1.7B-Instruct",
     "3b": "HuggingFaceTB/SmolLM3-3B",
     "granite-moe": "ibm-granite/granite-3.1-1b-a400m-instruct",
+    "granite-2b": "ibm-granite/granite-3.3-2b-instruct",
 }
 
 
