@@ -1,11 +1,13 @@
-"""Benchmark `exo serve` on a `llama-server` against the same program used directly.
+"""Benchmark `exo serve` on a `llama-server` against the same program at its own defaults.
 
-The baseline gets the arguments that exo passed to its own server, and a TCP port. Both receive the same completion
-requests in interleaved rounds. `BENCH_GGUF` names another model, and `BENCH_ROUNDS` sets the number of rounds.
+The baseline gets only the file, the context, exo's thread count and a port. Both sides receive the same completion
+requests in interleaved rounds, and sample with their own defaults. `BENCH_GGUF` names a model in place of the two
+Granite files, and `BENCH_ROUNDS` sets the number of rounds.
 """
 
 import json
 import os
+import random
 import re
 import statistics
 import subprocess
@@ -17,25 +19,29 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+import psutil
+
+from bench.gguf_models import GRANITE_SIZES
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import EXO
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from tests.e2e.cluster import filter_by_argument, wait_until
 from tests.engine.inference.llamacpp_env import find_program
-from tests.engine.inference.smollm import gguf_file
+from tests.models.model_cache import ModelCache
 from tests.models.nodes import Node
 from tests.support.ports import free_port
 
 TARGET, CONTEXT_TOKENS = 0.95, 4096
 _EOS = re.compile("end|eo[mst]|</s>|return|call|turn")
-WORKLOADS = {"prefill": (1, 300, 1), "decode": (1, 0, 48), "4 streams": (4, 0, 24)}
-"""Concurrent requests, padding words per prompt and tokens per response."""
+_WORDS = ("red", "old", "big", "ship", "bird", "town", "road", "sees", "finds", "near", "under", "and", "the", "a")
+WORKLOADS = {"prefill": (1, 1200, 1), "decode": (1, 0, 48), "4 streams": (4, 0, 24)}
+"""Concurrent requests, random words per prompt and tokens per response."""
 
 
 def complete(url: str, options: dict[str, object], prompt: str, max_tokens: int) -> None:
-    """Stream exactly `max_tokens` tokens, with every sampler set, since the two servers have different defaults."""
+    """Stream exactly `max_tokens` tokens."""
     body = {**options, "prompt": prompt, "max_tokens": max_tokens, "stream": True}
-    body |= {"temperature": 0, "top_k": 40, "top_p": 1, "min_p": 0, "stream_options": {"include_usage": True}}
+    body["stream_options"] = {"include_usage": True}
     headers = {"Content-Type": "application/json"}
     request = urllib.request.Request(f"{url}/v1/completions", json.dumps(body).encode(), headers)
     with urllib.request.urlopen(request, timeout=900) as response:
@@ -46,7 +52,8 @@ def complete(url: str, options: dict[str, object], prompt: str, max_tokens: int)
 def time_round(url: str, options: dict[str, object], workload: str, round_index: int) -> float:
     """Return the seconds for one round. Prompts start differently to miss the cache."""
     count, words, max_tokens = WORKLOADS[workload]
-    prompts = [f"{round_index}.{index} {workload}: {'word ' * words}Once upon a time" for index in range(count)]
+    text = " ".join(random.Random(round_index).choices(_WORDS, k=words))  # Lookup finds little to copy in this.
+    prompts = [f"{round_index}.{index} {workload}: {text} Once upon a time" for index in range(count)]
     start = time.perf_counter()
     with ThreadPoolExecutor(count) as pool:
         list(pool.map(lambda prompt: complete(url, options, prompt, max_tokens), prompts))
@@ -55,7 +62,7 @@ def time_round(url: str, options: dict[str, object], workload: str, round_index:
 
 @contextmanager
 def start_baseline(command: Sequence[str], environment: dict[str, str]) -> Iterator[str]:
-    """Run exo's server command on a TCP port, and yield its URL."""
+    """Run a server's command on a TCP port, and yield its URL."""
     port, host_index = free_port(), command.index("--host")
     command = [*command[:host_index], *command[host_index + 2 :], "--host", "127.0.0.1", "--port", str(port)]
     url = f"http://127.0.0.1:{port}"
@@ -74,32 +81,49 @@ def start_baseline(command: Sequence[str], environment: dict[str, str]) -> Itera
             process.kill()
 
 
-def run() -> list[Measurement]:
-    """Measure each workload's speed through exo, relative to the baseline."""
-    program = find_program("llama-server")
-    assert program, "needs make llama-server, or llama-server on PATH"
-    model, n_rounds = Path(os.environ.get("BENCH_GGUF") or gguf_file()), int(os.environ.get("BENCH_ROUNDS", "5"))
-    rows = list[Measurement]()
+def count_cpu_seconds(processes: Sequence[psutil.Process]) -> float:
+    return sum(times.user + times.system for times in (process.cpu_times() for process in processes))
+
+
+def measure(model: Path, program: Path, n_rounds: int) -> Iterator[Measurement]:
+    """Measure each workload's speed through exo relative to the baseline, and the CPU time of both."""
     with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
         node = stack.enter_context(Node(EXO, Path(home), {}, options=("--llama-server", program)))
-        name = node.exo("place", model.absolute(), "--engine", "llamacpp", "--context", CONTEXT_TOKENS)["model"]
-        special_ids = TokenizerMetadata(model).special_token_ids
+        place = ("place", model, "--engine", "llamacpp", "--context", CONTEXT_TOKENS, "--timeout", "10m")
+        name, special_ids = node.exo(*place)["model"], TokenizerMetadata(model).special_token_ids
         options = {"model": name, "logit_bias": {special_ids[text]: -100 for text in filter(_EOS.search, special_ids)}}
         [server] = filter_by_argument(node.process.children(recursive=True), "--kv-unified")
-        urls = [
-            stack.enter_context(node.serve()),
-            stack.enter_context(start_baseline(server.cmdline(), server.environ())),
-        ]
+        threads = server.cmdline()[server.cmdline().index("--threads") + 1]
+        command = [str(program), "--model", str(model), "--ctx-size", str(CONTEXT_TOKENS), "--threads", threads]
+        exo_url = stack.enter_context(node.serve())
+        baseline_url = stack.enter_context(start_baseline([*command, "--log-disable", "--host", ""], server.environ()))
+        children = psutil.Process().children()
+        own = [node.process, *node.process.children(recursive=True), *filter_by_argument(children, "serve")]
+        groups = {
+            "exo's server": [server],
+            "rest of exo": [process for process in own if process != server],
+            "baseline": filter_by_argument(children, "--log-disable"),
+        }
         for workload, (count, words, max_tokens) in WORKLOADS.items():
-            timings = {url: list[float]() for url in urls}
-            for round_index in range(n_rounds + 1):
-                for url in urls if round_index % 2 else reversed(urls):
+            timings = {url: list[float]() for url in (exo_url, baseline_url)}
+            for url in timings:
+                complete(url, options, f"Warm up for {workload}.", 2)
+            before = {label: count_cpu_seconds(processes) for label, processes in groups.items()}
+            for round_index in range(n_rounds):
+                for url in timings if round_index % 2 else reversed(timings):
                     timings[url].append(time_round(url, options, workload, round_index))
-            exo, baseline = (timings[url][1:] for url in urls)
-            rate = count * (words + max_tokens) / statistics.median(baseline)
+            (exo, baseline), n_tokens = timings.values(), count * (words + max_tokens)
             ratio, spread = median_ratio(baseline, exo), relative_spread(baseline)
-            rows += [
-                Measurement(f"{workload}, llama-server tokens/s", rate, unit="1/s"),
-                Measurement(f"{workload}, exo serve / llama-server", ratio, TARGET, spread=spread),
-            ]
-    return rows
+            yield Measurement(f"{model.stem}, {workload}, exo serve / llama-server", ratio, TARGET, spread=spread)
+            yield Measurement("  llama-server", n_tokens / statistics.median(baseline), unit="tok/s")
+            for label, processes in groups.items():
+                seconds = count_cpu_seconds(processes) - before[label]
+                yield Measurement(f"  CPU time per token, {label}", 1000 * seconds / n_rounds / n_tokens, unit="ms")
+
+
+def run() -> Iterator[Measurement]:
+    program = find_program("llama-server")
+    assert program, "needs make llama-server, or llama-server on PATH"
+    cache, file = ModelCache(Path("build/test-models").resolve()), os.environ.get("BENCH_GGUF")
+    for model in [Path(file).absolute()] if file else (cache.gguf(size, "Q4_K_M") for size in GRANITE_SIZES):
+        yield from measure(model, program, int(os.environ.get("BENCH_ROUNDS", "3")))

@@ -6,14 +6,16 @@ import signal
 import pytest
 
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
+from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import TokenizerQuery
+from exo_cli.engine.inference.llamacpp.settings import default_plan
 from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, Step
 from exo_cli.engine.store.inventory import read_gguf
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_cache_model, write_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
-from tests.engine.runner.child_harness import RunnerProcess
+from tests.engine.runner.child_harness import RunnerProcess, make_instance
 from tests.support.agent_traffic import (
     MAX_PREFILL_RATIO,
     TEMPLATE,
@@ -41,13 +43,17 @@ def start(request, tmp_path_factory):
     tokenizer = {"tokenizer.chat_template": TEMPLATE, "tokenizer.ggml.add_bos_token": False}
     model = write_cache_model(folder / "m.gguf", kind, context=CONTEXT, tokenizer=tokenizer)
     card, headers = read_gguf(model, "tiny")
+    fields = {"layers": card.n_layers, "context": CONTEXT, "model_card": card}
     if engine != "mlx":
-        card = with_gguf_layout(card, headers)
+        fields["model_card"] = with_gguf_layout(card, headers)
+        [shard] = (instance := make_instance("llamacpp", **fields)).shards
+        plan = default_plan(instance, shard, has_gpu=False).model_copy(update={"batch_tokens": FULL_CPU_BATCH_TOKENS})
+        fields["shards"] = (shard.model_copy(update={"offload": plan}),)
 
     def start_runner(*options):
         runner = RunnerProcess(*options, cache=folder / "cache", env=BACKEND_ENVS.get(engine, dict)())
         name = "mlx" if engine == "mlx" else "llamacpp"
-        runner.make_ready(name, model=model, layers=card.n_layers, context=CONTEXT, model_card=card)
+        runner.make_ready(name, model=model, **fields)
         runner.send(LimitCache(spare_bytes=(SPARE_BYTES,)))
         return runner
 

@@ -136,7 +136,7 @@ class InstanceOptions(EngineOptions):
             "--prefill-batch",
             "Prompt tokens that llama.cpp computes at once. Larger batches need more memory.",
             metavar="N",
-            default_help="96 on a CPU, 512 to 2048 on a GPU",
+            default_help="512 on a CPU with enough memory, 512 to 2048 on a GPU",
             minimum=32,
             maximum=8192,
             since_protocol=6,

@@ -34,8 +34,8 @@ HOST_MARGIN_BYTES, GPU_LIBRARY_BYTES = 64 << 20, 512 << 20
 TUNNEL_BYTES = 48 << 20
 """RAM of each rank of a split for its cipher, the blocks in transit and the helper of its private network."""
 PROJECTOR_WORKSPACE_BYTES = 512 << 20
-CPU_BATCH_TOKENS = 96
-"""Bounds cancellation latency and decode stalls on a CPU. Smaller batches slow down prefill."""
+CPU_BATCH_TOKENS, FULL_CPU_BATCH_TOKENS = 96, 512
+"""The batch on a CPU while memory is short or another client waits, and otherwise: the default of llama.cpp."""
 EXPERT_BATCH_TOKENS = (2048, 1024)
 """The batches to try if experts stay in RAM beside a card. Prefill copies them to the card once per batch."""
 MAX_SLOTS = 8
@@ -86,6 +86,7 @@ class Settings(NamedTuple):
     has_prompt_cache: bool = True
     n_checkpoints: int = _N_CHECKPOINTS
     gpu_batch_tokens: int = engine_profile("llamacpp").gpu_batch_tokens
+    cpu_batch_tokens: int = CPU_BATCH_TOKENS
 
 
 SETTINGS = (
@@ -177,7 +178,7 @@ class _Planner:
     def _size_model(self, card: ModelCard, *, on_gpu: bool) -> GgufMemory:
         # The tokens of an image may attend to each other, so they must fit in one batch.
         is_large = on_gpu or self._card.projector_bytes or (self._stage and self._stage.group_has_gpu)
-        batch_tokens = self._settings.gpu_batch_tokens if is_large else CPU_BATCH_TOKENS
+        batch_tokens = self._settings.gpu_batch_tokens if is_large else self._settings.cpu_batch_tokens
         count_image_tokens = find_family(self._card.family).count_image_batch_tokens
         # llama.cpp scales an image down to the batch, which is better than losing a layer, a cache or a second slot.
         if self._card.projector_bytes and count_image_tokens and self._settings.n_slots > 2:

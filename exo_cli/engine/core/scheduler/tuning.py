@@ -100,7 +100,7 @@ def _list_threads(state: State, instance: Instance) -> Iterator[object]:
 
 
 def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
-    """A CPU keeps its small default, since a large batch delays cancellation and other streams by seconds."""
+    """A CPU keeps its default, since a larger batch gains little, and delays cancellation and other clients."""
     if (offload := instance.shards[0].offload) is None:
         return
     if instance.batch_tokens:

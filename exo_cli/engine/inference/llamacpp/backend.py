@@ -22,6 +22,7 @@ ChunkCallback = Callable[[Chunk], bool]
 """Receives a chunk and returns True to stop the stream."""
 Payload = dict[str, Any]
 """A request to llama.cpp. Its `prompt` is a list of texts and token IDs, with markers for any `images`.
+If it has been tokenized, the result is in `prompt_tokens`.
 
 A `grammar` is in llguidance's Lark syntax. If the prompt ends with the start of its text, that is `grammar_prefix`.
 """

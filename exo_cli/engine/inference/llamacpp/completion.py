@@ -3,7 +3,7 @@
 The server cannot change a request while it runs, but a request that ends or is cancelled leaves its KV cache in its
 slot. So one loop sends the prompt and the output so far again whenever:
 
-- the prefill reaches a position at which the slot is saved, or pauses for another client;
+- the prefill reaches a position at which the slot is saved, ends a chunk, or pauses for another client;
 - the output has used the KV cache that was reserved for it;
 - a token changes the presence and frequency penalties, which llama.cpp would also apply to the prompt's tokens;
 - a token breaks a grammar that the server does not enforce;
@@ -33,6 +33,7 @@ from exo_cli.engine.inference.llamacpp.backend import (
 from exo_cli.engine.inference.llamacpp.guidance import Guide
 from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
 from exo_cli.engine.inference.llamacpp.slots import SlotLease
+from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS
 
 _DRAFT_COUNTS = ("draft_n", "draft_n_accepted")
 _UNDRAFTED_TOKENS = 2
@@ -65,14 +66,14 @@ class Completion:
             self._guide = Guide(
                 backend.vocabulary, self._payload.pop("grammar"), self._payload.pop("grammar_prefix", "")
             )
-        self._tokens = backend.tokenize(payload)
+        self._tokens = list(self._payload.pop("prompt_tokens", None) or backend.tokenize(payload))
         self._prompt_length = len(self._tokens)
         self._room = backend.settings.context_tokens - self._prompt_length
         self._max_tokens = self._room if payload["n_predict"] < 0 else min(self._room, payload["n_predict"])
         self._token_counts = Counter[int]()
         self._draft_counts, self._stream_draft_counts = Counter[str](), Counter[str]()
         self._n_tokens = self._n_requests = self._n_retries = self._n_repeats = 0
-        self._n_tokens_before_stream = self._n_requested = self._sent_length = self._held_length = 0
+        self._n_tokens_before_stream = self._n_requested = self._sent_length = self._held_length = self._chunk_end = 0
         self._has_output = self._is_finished = self._must_pause = self._must_resample = self._must_verify = False
 
     def run(self, generated: Sequence[GeneratedToken] = ()) -> None:
@@ -118,16 +119,15 @@ class Completion:
         return not self._is_finished
 
     def _stream(self) -> None:
-        """Prefill up to the next stop, or else generate."""
+        """Prefill up to the next stop or the end of a chunk, or else generate."""
         self._gate.enter(self._prefill)
-        if (stop := self._lease.find_stop()) is not None:
-            self._sent_length = stop
-            prompt = self._backend.spell_prompt(self._payload, self._tokens[:stop])
-            request = {"prompt": prompt, "n_predict": 1, "temperature": 0, "stream": True, "return_progress": True}
-            images = {"images": self._payload.get("images")}
-            self._backend.stream(request | images | self._lease.request_fields, self._forward_progress)
-            if not self._is_finished and not self._must_pause:
-                self._lease.reach_stop(stop)
+        stop, chunk_end = self._lease.find_stop(), self._find_chunk_end()
+        if self._must_pause:
+            return
+        if (end := min(filter(None, (stop, chunk_end)), default=None)) is not None:
+            self._prefill_to(end)
+            if end == stop and not self._is_finished and not self._must_pause:
+                self._lease.reach_stop(end)
             return
         self._n_tokens_before_stream = self._n_tokens
         self._backend.stream(self._build_request(), self._forward_chunk)
@@ -135,6 +135,23 @@ class Completion:
         self._stream_draft_counts.clear()
         if not self._must_pause:
             self._n_requests += 1
+
+    def _find_chunk_end(self) -> int | None:
+        """Return where the next chunk of a prompt ends, unless the rest fits in one. Note if it must pause first."""
+        if not self._prefill.is_chunked or self._prefill.is_done:
+            return None
+        position = max(self._lease.claim.position, self._chunk_end)
+        self._must_pause = self._gate.record_progress(self._prefill, position, len(self._tokens))
+        end = position + self._gate.count_chunk_tokens(self._prefill)
+        return end if end < len(self._tokens) else None
+
+    def _prefill_to(self, end: int) -> None:
+        self._sent_length = end
+        prompt = self._backend.spell_prompt(self._payload, self._tokens[:end])
+        request = {"prompt": prompt, "n_predict": 1, "temperature": 0, "stream": True, "return_progress": True}
+        images = {"images": self._payload.get("images")}
+        self._backend.stream(request | images | self._lease.request_fields, self._forward_progress)
+        self._chunk_end = end
 
     def _build_request(self) -> Payload:
         request = self._payload | self._lease.request_fields | {"n_predict": self._n_requested}
@@ -169,7 +186,11 @@ class Completion:
             total = int(progress["total"]) + len(self._tokens) - self._sent_length
             report = {"total": total - self._n_tokens, "cache": self._lease.cached_tokens, "processed": processed}
             self._is_finished = self._on_chunk({} if self._has_output else {"prompt_progress": report})
-            self._must_pause = self._gate.record_progress(self._prefill, processed, self._sent_length)
+            if self._prefill.is_chunked and processed < self._chunk_end - MIN_PREFIX_TOKENS:
+                # The server has lost the earlier chunks, and might do so every time.
+                self._prefill.is_chunked = self._prefill.may_pause = False
+            if not self._prefill.is_chunked:
+                self._must_pause = self._gate.record_progress(self._prefill, processed, self._sent_length)
         return self._is_finished or self._must_pause
 
     def _forward_chunk(self, chunk: Chunk) -> bool:

@@ -252,6 +252,8 @@ class LlamaCppEngine:
         )
         self._running[task_id], self._poll_seconds = request, _POLL_SECONDS_RANGE[0]
         prefill = Prefill(params.client_id, backend.settings.logical_batch_tokens, cancelled, not params.benchmark)
+        is_divisible = slots.allows_chunks and not params.benchmark and not params.images
+        prefill.is_chunked = is_divisible and backend.settings.has_slow_batches
         threading.Thread(
             target=self._run_request, args=(backend, slots, task_id, request, prefill), daemon=True
         ).start()

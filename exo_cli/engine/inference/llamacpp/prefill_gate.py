@@ -2,6 +2,9 @@
 
 The server fills each batch with the prompt of its first slot that has one, and adds one token per stream. It has no
 setting against that. A cancelled request leaves its KV cache behind, though, so sending it again continues the prefill.
+
+On a CPU, a batch takes seconds, and a cancellation would take several. There, a prompt is sent in chunks instead: as
+ever longer prefixes, each of which adds one batch. The chunks shrink while another client has work.
 """
 
 import math
@@ -11,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from exo_cli.engine.core.fair_share import DECODE_SECONDS_PER_PREFILL_SECOND, ClientId
+from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS
 from exo_cli.engine.inference import Cancelled
 
 _MIN_SLICE_SECONDS, _MIN_SLICE_BATCHES = 0.5, 2
@@ -23,7 +27,10 @@ _POLL_SECONDS = 0.01
 
 @dataclass(eq=False, slots=True)
 class Prefill:
-    """A request's progress. Its slice is the `n_batches` since `slice_start` in which other clients had work."""
+    """A request's progress. Its slice is the `n_batches` since `slice_start` in which other clients had work.
+
+    If it `is_chunked`, it reports its progress between requests, while the server has none of its batches.
+    """
 
     client: ClientId
     batch_tokens: int
@@ -34,6 +41,7 @@ class Prefill:
     slice_start: float | None = None
     n_batches: int = 0
     batch_seconds: float = 0.0
+    is_chunked: bool = False
 
 
 class PrefillGate:
@@ -60,6 +68,11 @@ class PrefillGate:
         with self._lock:
             self._open.discard(prefill)
 
+    def count_chunk_tokens(self, prefill: Prefill) -> int:
+        """Return how many tokens a chunked prefill may add next."""
+        with self._lock:
+            return CPU_BATCH_TOKENS if self._list_others(prefill) else prefill.batch_tokens
+
     def record_progress(self, prefill: Prefill, processed: int, total: int) -> bool:
         """Return whether the prefill should pause."""
         if prefill.is_done:
@@ -75,16 +88,17 @@ class PrefillGate:
         prefill.n_batches += 1
         prefill.batch_seconds = (now - prefill.slice_start) / prefill.n_batches
         is_due = prefill.n_batches >= _MIN_SLICE_BATCHES and now - prefill.slice_start >= _MIN_SLICE_SECONDS
-        is_midway = processed < total - (_CANCEL_BATCHES + 1) * prefill.batch_tokens
+        is_midway = prefill.is_chunked or processed < total - (_CANCEL_BATCHES + 1) * prefill.batch_tokens
         return prefill.may_pause and is_due and is_midway
 
     def pause(self, prefill: Prefill) -> None:
-        """Block until it is this prefill's turn again. The server is still running its last batch."""
-        slice_seconds = (prefill.n_batches + _CANCEL_BATCHES) * prefill.batch_seconds
+        """Block until it is this prefill's turn again. After a cancellation, the server runs one more batch."""
+        n_unreported, n_running = (0, 0) if prefill.is_chunked else (_CANCEL_BATCHES, 1)
+        slice_seconds = (prefill.n_batches + n_unreported) * prefill.batch_seconds
         prefill.slice_start = None
         with self._lock:
             self._paused.append(prefill)
-            slice_end = max(self._clock() + prefill.batch_seconds, self._decode_until)
+            slice_end = max(self._clock() + n_running * prefill.batch_seconds, self._decode_until)
             self._decode_until = slice_end + DECODE_SECONDS_PER_PREFILL_SECOND * slice_seconds
             self._wait_seconds = _MAX_WAIT_SLICES * slice_seconds
             self._prompts_until = slice_end + self._wait_seconds

@@ -121,6 +121,7 @@ class Request:
         self._resumed_tokens = 0
         self._spell_continuation = tokenizer_metadata.spell_continuation
         self.segment: list[GeneratedToken] = []
+        self._tokenized: list[int] = []
         self._segment_prompt: list[int | str] = []
         self._unreported: list[GeneratedToken] = []
         self._expected = deque[GeneratedToken]()
@@ -229,7 +230,8 @@ class Request:
             parts = self._metadata.split_prompt(text.replace(BREAK, ZERO_WIDTH_SPACE) if self._images else text)
             return backend.tokenize({"prompt": parts, "images": self._images}, add_special_tokens=False)
 
-        params, tokens = self._rendered_params, backend.tokenize({"prompt": self._prompt, "images": self._images})
+        params = self._rendered_params
+        tokens = self._tokenized = backend.tokenize({"prompt": as_single_prompt(self._prompt), "images": self._images})
         self._prompt_tokens = len(tokens)
         boundaries = find_turn_boundaries(params, self._metadata, encode, len(tokens))
         starts_turn = not params.raw and params.messages[-1].role == "user"
@@ -265,6 +267,8 @@ class Request:
             "return_progress": True,
             "timings_per_token": True,
         }
+        if self._tokenized and prompt == self._prompt:
+            payload["prompt_tokens"] = self._tokenized
         if self._images:
             payload["images"] = self._images
         if self._params.benchmark:

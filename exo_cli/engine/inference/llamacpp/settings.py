@@ -105,6 +105,11 @@ class ServerSettings:
         return max(self.plan.batch_tokens, _GPU_LOGICAL_BATCH_TOKENS)
 
     @property
+    def has_slow_batches(self) -> bool:
+        """Whether a batch takes too long for other clients to wait for several."""
+        return self.gpu_layers == {} and self.plan.batch_tokens > CPU_BATCH_TOKENS
+
+    @property
     def n_server_checkpoints(self) -> int:
         """With room for saved states, the server needs only the checkpoint that takes back a rejected token."""
         if self.has_checkpoints and self.plan.prompt_cache_bytes:

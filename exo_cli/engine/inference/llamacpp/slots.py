@@ -32,6 +32,15 @@ class SlotPool:
         return self._files is not None
 
     @property
+    def allows_chunks(self) -> bool:
+        """Whether any prefix of a prompt is safe to send.
+
+        One that ends before what its slot holds would discard the rest, so that must be known. One that ends just
+        there makes some servers abort.
+        """
+        return self.chooses_slots and not self._table.shape.aborts_on_repeat
+
+    @property
     def saved_bytes(self) -> int:
         return self._table.saved_bytes
 

@@ -161,11 +161,23 @@ def test_limits_cap_a_device_and_the_node():
     assert "--max-memory" in plan_real_model(state_of(limited), "qwen3-30b-a3b").reason
 
 
+def test_cpu_gets_the_full_batch_only_with_memory_to_spare():
+    def plan(max_memory_bytes=None):
+        machine = make_machine("a", 64, max_memory_bytes=max_memory_bytes)
+        return place(machine, "qwen3-8b", context_tokens=2048).shards[0]
+
+    roomy = plan()
+    small = place(make_machine("a", 64), "qwen3-8b", context_tokens=2048, batch_tokens=96).shards[0]
+    tight = plan(small.memory_bytes * 4 // 3 + MIB)
+    assert (roomy.offload.batch_tokens, tight.offload.batch_tokens) == (512, 96)
+    assert tight.offload.n_slots == roomy.offload.n_slots
+
+
 def test_card_too_small_for_the_output_head_stays_unused():
     instance = place(
         make_machine("a", 64, make_card_device(12, max_memory_bytes=DEVICE_MARGIN_BYTES + MIB)), "qwen3-8b"
     )
-    assert (instance.shards[0].devices, instance.shards[0].offload.batch_tokens) == ((), 96)
+    assert (instance.shards[0].devices, instance.shards[0].offload.batch_tokens) == ((), 512)
 
 
 @pytest.mark.parametrize("machine", ["12+64", "mac"])

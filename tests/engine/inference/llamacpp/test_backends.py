@@ -130,10 +130,11 @@ def test_plan_without_devices_touches_no_gpu_and_keeps_experts_mapped(tmp_path):
 
 @pytest.mark.accept
 @both_backends
-def test_prefill_pauses_for_another_clients_stream_and_keeps_its_result(backend, tmp_path):
+@pytest.mark.parametrize("batch_tokens", [64, 512], ids=["cancelled", "chunked"])
+def test_prefill_pauses_for_another_clients_stream_and_keeps_its_result(backend, batch_tokens, tmp_path):
     context, n_batches, results = 16384, 180, []
     model = write_model(tmp_path / "m.gguf", layers=4, context=context, is_ascii=True)
-    plan = OffloadPlan(cache_tokens=2 * context, n_slots=4, batch_tokens=64, prompt_cache_bytes=64 << 20)
+    plan = OffloadPlan(cache_tokens=2 * context, n_slots=4, batch_tokens=batch_tokens, prompt_cache_bytes=64 << 20)
     text = "".join(random.Random(0).choices("cdefgh", k=64 * n_batches))
     stream = ChatParams(messages=(ChatMessage(role="user", content="x"),), logit_bias=((ord("x"), 100),))
     for is_shared in (False, True):

@@ -2,8 +2,10 @@
 
 from contextlib import ExitStack
 
+import pytest
+
 from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
-from tests.engine.inference.llamacpp.fake_server import FakeBackend, make_choice
+from tests.engine.inference.llamacpp.fake_server import FakeBackend, make_choice, make_progress
 
 A, B = ("a", "1"), ("b", "1")
 BATCH_TOKENS, PROMPT_TOKENS = 100, 5000
@@ -92,3 +94,58 @@ def test_paused_request_can_be_cancelled():
         server.open_other(stack, B, is_stream=True)
         server.prefill()
     assert (server.n_requests, server.chunks[-1]) == (1, {})
+
+
+class ChunkServer(FakeServer):
+    """Prefills `BATCH_TOKENS` per second of whatever prefix it is sent, and records what each request adds."""
+
+    def __init__(self, **options):
+        super().__init__(**options)
+        self.sizes, self.on_request = [], lambda: None
+
+    def stream(self, payload, on_chunk):
+        cached, total = self.cache if self.keeps_cache else 0, len(payload["prompt"])
+        assert not on_chunk(make_progress(total, cached, cached)), "a chunk needs no cancellation"
+        self.sizes.append(total - cached)
+        self.cache, self.now = total, self.now + (total - cached) / BATCH_TOKENS
+        self.on_request()
+        if not on_chunk(make_progress(total, cached, total)):
+            on_chunk(END)
+
+    def prefill(self):
+        prefill = Prefill(A, 512, lambda: self.is_cancelled, is_chunked=True)
+        payload = {"prompt": [1] * PROMPT_TOKENS, "n_predict": 1, "seed": 0}
+        self.complete(payload, lambda chunk: self.chunks.append(chunk) or self.is_cancelled, prefill)
+        return PROMPT_TOKENS / BATCH_TOKENS / self.now
+
+
+def test_chunks_shrink_only_while_another_client_has_work():
+    server = ChunkServer()
+    with ExitStack() as stack:
+        events = {2: lambda: server.open_other(stack, B, is_stream=False), 3: stack.close}
+        server.on_request = lambda: events.get(len(server.sizes), lambda: None)()
+        assert server.prefill() == pytest.approx(1)
+    assert server.sizes == [512, 512, 96, *[512] * 7, 296]
+    reports = [chunk["prompt_progress"] for chunk in server.chunks[:-1]]
+    assert {(report["cache"], report["total"]) for report in reports} == {(0, PROMPT_TOKENS)}
+
+
+def test_stream_gets_a_third_of_the_time_between_chunks():
+    server = ChunkServer()
+    with ExitStack() as stack:
+        server.open_other(stack, B, is_stream=True)
+        assert 0.65 < server.prefill() < 0.72
+    assert max(server.sizes) == 96
+
+
+def test_cancellation_ends_a_prefill_with_its_chunk():
+    server = ChunkServer()
+    server.on_request = lambda: setattr(server, "is_cancelled", True)
+    server.prefill()
+    assert server.sizes == [512]
+
+
+def test_server_that_loses_a_chunk_gets_the_whole_prompt():
+    server = ChunkServer(keeps_cache=False)
+    server.prefill()
+    assert server.sizes == [512, 1024, PROMPT_TOKENS]

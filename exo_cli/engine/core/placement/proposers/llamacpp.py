@@ -13,7 +13,7 @@ from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.disk import downloaded_fraction, storable_layers
 from exo_cli.engine.core.placement.gguf_drafts import find_draft_head
 from exo_cli.engine.core.placement.gguf_memory import count_weight_bytes
-from exo_cli.engine.core.placement.offload import SETTINGS, Settings
+from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS, SETTINGS, Settings
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan
 from exo_cli.engine.core.placement.proposers.contract import Layout
 from exo_cli.engine.core.placement.proposers.rpc_builds import group_by_build, reject_rpc_nodes
@@ -91,10 +91,18 @@ class LlamaCppProposer:
         """Return the plan with the most useful settings that fit and move no weights off the GPUs."""
         if plan.missing_bytes or plan.mapped_bytes:
             return plan
-        layout, best, too_large = Layout(plan.node_ids, [shard.layers for shard in plan.shards]), plan, list[Settings]()
+        best, settings = self._select_settings(plan, may_move_layers=may_move_layers)
+        if any(shard.devices for shard in best.shards) or not self._card.supports("completion"):
+            return best
+        layout = Layout(best.node_ids, [shard.layers for shard in best.shards])
+        return self._stages.improve(best, layout, settings._replace(cpu_batch_tokens=FULL_CPU_BATCH_TOKENS)) or best
+
+    def _select_settings(self, plan: Plan, *, may_move_layers: bool) -> tuple[Plan, Settings]:
+        layout, too_large = Layout(plan.node_ids, [shard.layers for shard in plan.shards]), list[Settings]()
+        best = plan, SETTINGS[-1]
         for settings in SETTINGS[:-1]:
             if roomier := self._stages.improve(plan, layout, settings):
-                best = roomier
+                best = roomier, settings
                 break
             too_large.append(settings)
         if not may_move_layers or len(plan.shards) == 1:
@@ -103,5 +111,5 @@ class LlamaCppProposer:
             layers = self._stages.divide(plan.node_ids, plan.context_tokens, settings)
             if not layers or not (roomier := self._stages.improve(plan, Layout(plan.node_ids, layers), settings)):
                 break
-            best = roomier
+            best = roomier, settings
         return best
