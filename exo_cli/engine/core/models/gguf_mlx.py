@@ -141,19 +141,31 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
     """
     metadata, tensors = headers[0].metadata, [tensor for header in headers for tensor in header.tensors]
     shapes = {re.sub(r"^blk\.\d+\.", "", tensor.name): tensor.shape for tensor in tensors}
-    if (name := str(metadata.get("general.architecture"))) not in GGUF_ARCHITECTURES:
-        raise UnsupportedGgufError(f"architecture {name!a:.80} (supported: {', '.join(GGUF_ARCHITECTURES)})")
-    stems = {None, *(name.partition(".")[0] for name in shapes)}
+    architecture = _select_architecture(str(metadata.get("general.architecture")), shapes)
     shapes |= {tensor.name: tensor.shape for tensor in tensors}
-    architecture = next(entry for entry in GGUF_ARCHITECTURES[name] if entry.marker in stems)
     config = build_config(architecture, metadata, shapes) | {"vocab_size": check_vocabulary(metadata)}
     if reason := find_unsupported_setting(normalize_config(config)):
         raise UnsupportedGgufError(f"model ({reason})")
     rope_tensors = _find_rope_tensors(architecture, config, tensors)
     # Some converters store the key and value projection of latent attention in both forms.
-    unused = (*_ROPE_TENSORS, ".attn_kv_b.weight") if "attn_k_b" in stems else _ROPE_TENSORS
-    used = (tensor for tensor in tensors if not tensor.name.endswith(unused))
-    pairs = [pair for tensor in used for pair in _map_tensor(architecture, config, tensor)]
+    unused = (*_ROPE_TENSORS, ".attn_kv_b.weight") if "attn_k_b.weight" in shapes else _ROPE_TENSORS
+    used = [tensor for tensor in tensors if not tensor.name.endswith(unused)]
+    weights = _plan_weights(architecture, config, used, native=native)
+    cuts = tuple(architecture.list_cuts(config)) if architecture.list_cuts else None
+    return ConversionPlan(config | _describe_quantization(weights), weights, rope_tensors, cuts)
+
+
+def _select_architecture(name: str, tensor_names: Iterable[str]) -> GgufArchitecture:
+    if name not in GGUF_ARCHITECTURES:
+        raise UnsupportedGgufError(f"architecture {name!a:.80} (supported: {', '.join(GGUF_ARCHITECTURES)})")
+    stems = {None, *(tensor_name.partition(".")[0] for tensor_name in tensor_names)}
+    return next(entry for entry in GGUF_ARCHITECTURES[name] if entry.marker in stems)
+
+
+def _plan_weights(
+    architecture: GgufArchitecture, config: Config, tensors: Sequence[Tensor], *, native: bool
+) -> tuple[Weight, ...]:
+    pairs = [pair for tensor in tensors for pair in _map_tensor(architecture, config, tensor)]
     weights = _assign_formats([(weight, _find_source(weight, target)) for weight, target in pairs])
     if native:
         weights = tuple(
@@ -162,8 +174,7 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
         )
     if len({weight.name for weight in weights}) < len(weights):
         raise UnsupportedGgufError("model that stores a weight twice")
-    cuts = tuple(architecture.list_cuts(config)) if architecture.list_cuts else None
-    return ConversionPlan(config | _describe_quantization(weights), weights, rope_tensors, cuts)
+    return weights
 
 
 def _find_rope_tensors(architecture: GgufArchitecture, config: Config, tensors: Sequence[Tensor]) -> tuple[Tensor, ...]:
@@ -184,7 +195,7 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
     match = _TENSOR_NAME.fullmatch(tensor.name)
     assert match is not None
     layer, stem, suffix = None if match[1] is None else int(match[1]), match[2], match[3]
-    if layer is not None and _is_unused(architecture, config, layer, stem):
+    if _is_unused(architecture, config, layer, stem):
         return
     targets = _find_targets(architecture, config, stem, layer)
     backbone = ARCHITECTURES[architecture.model_type].backbone_name
@@ -206,7 +217,9 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
     yield from zip(weights, targets, strict=True)
 
 
-def _is_unused(architecture: GgufArchitecture, config: Config, layer: int, stem: str) -> bool:
+def _is_unused(architecture: GgufArchitecture, config: Config, layer: int | None, stem: str) -> bool:
+    if layer is None:
+        return False
     if layer >= config["num_hidden_layers"]:  # Multi-token prediction.
         return True
     return architecture.is_unused is not None and architecture.is_unused(config, layer, stem)
