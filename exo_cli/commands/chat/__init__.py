@@ -8,13 +8,14 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from exo_cli.api import AnswerFormat, EndpointOption, Host, chat_options, normalize_model_name, parse_keep_alive
 from exo_cli.commands.chat.images import find_image_paths, read_image
-from exo_cli.commands.chat.last_chat import resume_last_chat, save_last_chat
+from exo_cli.commands.chat.last_chat import find_last_chat, get_question_path, resume_last_chat, save_last_chat
 from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
@@ -187,8 +188,10 @@ def chat(
         host.console.info(f"warning: sending {name!a} as the prompt; to chat with that model: exo chat -m {name}")
     full_prompt = _build_prompt(host, text, file or [], read_stdin and is_stdin_free)
     conversation.pending_images = [read_image(name, "--image") for name in image or ()]
+    saved_path = get_question_path(host)
     if resume:
-        resume_last_chat(host, conversation, typed_options)
+        saved_path = find_last_chat(host)
+        resume_last_chat(host, conversation, saved_path, typed_options)
     if full_prompt is None or interactive:
         from exo_cli.commands.chat.repl import Repl, run_session
 
@@ -198,13 +201,13 @@ def chat(
     conversation.add_prompt(full_prompt)
     _run_single_prompt(host, conversation, start, text or "")
     if history:
-        _save_exchange(host, conversation, typed_options)
+        _save_exchange(host, conversation, saved_path, typed_options)
 
 
-def _save_exchange(host: Host, conversation: Conversation, typed_options: set[str]) -> None:
+def _save_exchange(host: Host, conversation: Conversation, path: Path, typed_options: set[str]) -> None:
     """Save a one-shot exchange that the user has seen. A script's is saved only on request."""
     if host.console.on_terminal or "history" in typed_options:
-        save_last_chat(host, conversation)
+        save_last_chat(host, conversation, path)
     elif "resume" in typed_options:
         host.console.info("this exchange was not saved: output to a pipe or file needs --history")
 

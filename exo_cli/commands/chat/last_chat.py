@@ -1,9 +1,11 @@
 """Keep the last conversation at a terminal in the state directory, for `--continue` and /resume.
 
-It is private data, so there is only one file: owner-only, bounded in size, and replaced by the next conversation.
+A quick question must not replace a long session, so each has a file. Saving a session deletes the question's, which is
+therefore the newer one whenever it exists. Both are private data: owner-only, and bounded in size.
 """
 
 import json
+import os
 import time
 from collections.abc import Collection
 from pathlib import Path
@@ -34,8 +36,21 @@ _CONFLICTING_OPTIONS = {"think": "reasoning_effort", "reasoning_effort": "think"
 _RECAP_COLUMNS = 79
 
 
-def _last_chat_path(host: Host) -> Path:
+def get_session_path(host: Host) -> Path:
+    """Return the file of the last interactive session."""
     return host.paths.state / "last-chat.json"
+
+
+def get_question_path(host: Host) -> Path:
+    """Return the file of the last single question and its follow-ups."""
+    return host.paths.state / "last-question.json"
+
+
+def find_last_chat(host: Host, *, prefers_session: bool = False) -> Path:
+    """Return the file of the latest conversation, or of the latest session if there is one and it is preferred."""
+    session, question = get_session_path(host), get_question_path(host)
+    paths = (session, question) if prefers_session else (question, session)
+    return next(filter(os.path.exists, paths), session)
 
 
 def collect_settings(conversation: Conversation) -> JsonObject:
@@ -55,7 +70,7 @@ def build_snapshot(conversation: Conversation) -> JsonObject:
     return snapshot
 
 
-def save_last_chat(host: Host, conversation: Conversation) -> None:
+def save_last_chat(host: Host, conversation: Conversation, path: Path) -> None:
     """Save the messages, model and settings. A failure is only a warning."""
     content = json.dumps(build_snapshot(conversation), ensure_ascii=False).encode(errors="backslashreplace")
     if len(content) > MAX_REQUEST_BYTES:
@@ -63,14 +78,16 @@ def save_last_chat(host: Host, conversation: Conversation) -> None:
         return
     try:
         ensure_dir(host.paths.state)
-        with open_atomic(_last_chat_path(host), replace=True) as file:
+        with open_atomic(path, replace=True) as file:
             file.write(content)
+        if path == get_session_path(host):
+            get_question_path(host).unlink(missing_ok=True)
     except (OSError, ExoError) as error:
         host.console.info(f"warning: not saved for --continue: {error}")
 
 
-def resume_last_chat(host: Host, conversation: Conversation, typed_options: Collection[str]) -> None:
-    """Load the last conversation into `conversation`, and say which it is.
+def resume_last_chat(host: Host, conversation: Conversation, path: Path, typed_options: Collection[str]) -> None:
+    """Load the conversation in `path` into `conversation`, and say which it is.
 
     Its model, system prompt and settings override those from the config, but not `typed_options`.
 
@@ -78,7 +95,6 @@ def resume_last_chat(host: Host, conversation: Conversation, typed_options: Coll
         NotFoundError: no conversation is saved.
         BadDataError: the file is damaged.
     """
-    path = _last_chat_path(host)
     try:
         age_seconds = time.time() - path.stat().st_mtime  # noqa: TID251 - the CLI is the shell
     except OSError:

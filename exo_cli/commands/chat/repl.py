@@ -13,7 +13,14 @@ from typing import NamedTuple
 from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError, normalize_model_name
 from exo_cli.commands.chat.images import read_image
 from exo_cli.commands.chat.interrupts import InterruptGate
-from exo_cli.commands.chat.last_chat import build_snapshot, collect_settings, resume_last_chat, save_last_chat
+from exo_cli.commands.chat.last_chat import (
+    build_snapshot,
+    collect_settings,
+    find_last_chat,
+    get_session_path,
+    resume_last_chat,
+    save_last_chat,
+)
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
     PROMPT_TOO_LONG,
@@ -182,7 +189,7 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
         conversation.messages.append({"role": "assistant", "content": text})
         conversation.unanswered_prompt = None
         if repl.save_history:
-            save_last_chat(host, conversation)
+            save_last_chat(host, conversation, get_session_path(host))
         return True
     return False
 
@@ -209,7 +216,7 @@ def _run_slash_command(repl: Repl, name: str, argument: str) -> None:
     # A setting that follows the last response belongs to that conversation too.
     is_same_conversation = exchanges and exchanges == _list_exchanges(repl.conversation)
     if repl.save_history and is_same_conversation and build_snapshot(repl.conversation) != before:
-        save_last_chat(repl.host, repl.conversation)
+        save_last_chat(repl.host, repl.conversation, get_session_path(repl.host))
     for line in (output or "").splitlines():
         repl.host.console.info(line)
 
@@ -304,7 +311,8 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
 
 
 def _resume_conversation(repl: Repl, _argument: str) -> None:
-    resume_last_chat(repl.host, repl.conversation, repl.typed_options)
+    path = find_last_chat(repl.host, prefers_session=True)
+    resume_last_chat(repl.host, repl.conversation, path, repl.typed_options)
     repl.own_files.clear()
 
 
@@ -443,7 +451,7 @@ SLASH_COMMANDS = {
     "/image": SlashCommand("FILE", "attach an image to the next prompt", _attach_image),
     "/save": SlashCommand("FILE", "save the conversation", _save_conversation),
     "/load": SlashCommand("FILE", "load a conversation", _load_conversation),
-    "/resume": SlashCommand("", "return to the last conversation", _resume_conversation),
+    "/resume": SlashCommand("", "return to the last session", _resume_conversation),
     "/set": SlashCommand("...", "change a setting of this session", partial(_list_subcommands, "/set")),
     "/set system": SlashCommand("TEXT", "set the system prompt", _show_or_set_system_prompt),
     "/set parameter": SlashCommand("NAME VALUE", "set a sampling parameter", _set_parameter),

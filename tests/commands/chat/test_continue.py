@@ -39,7 +39,7 @@ def get_contents(request):
 def test_a_question_is_continued_with_its_model_and_settings(chat, home, monkeypatch):
     chat("-m", "eyes", lines=["older"])
     chat("-m", "text", "--temperature=0", "--seed=1", "--stop=x", "--format=json", "--reasoning-effort=low", "Miso")
-    assert (home / "state/last-chat.json").stat().st_mode & 0o777 == 0o600
+    assert (home / "state/last-question.json").stat().st_mode & 0o777 == 0o600
     monkeypatch.setenv("EXO_CHAT_TEMPERATURE", "1")
     monkeypatch.setenv("EXO_CHAT_MODEL", "eyes")
     err, request = chat("-c", "--seed=2", "--no-think", "who?")
@@ -48,6 +48,16 @@ def test_a_question_is_continued_with_its_model_and_settings(chat, home, monkeyp
     assert ("json_schema" in request, "reasoning_effort" in request) == (True, False)
     assert ("  model: text\n" in err, "  user: Miso\n" in err, "temperature=0" in err) == (True, True, True)
     assert max(map(len, err.splitlines())) < 80
+
+
+def test_questions_do_not_replace_the_last_session(chat):
+    chat(lines=["long"])
+    chat("-c", "longer")
+    chat("first")
+    chat("second")
+    assert get_contents(chat("-c", "why?")[1]) == ["second", "Hello.", "why?"]
+    assert get_contents(chat(lines=["/resume", "more"])[1])[::2] == ["long", "longer", "more"]
+    assert get_contents(chat("-c", "last")[1])[::2] == ["long", "longer", "more", "last"]
 
 
 def test_only_a_typed_system_prompt_replaces_the_saved_one(chat, monkeypatch):
@@ -80,7 +90,7 @@ def test_scripts_and_no_history_leave_no_text_behind(chat, exo, home, monkeypatc
 
 def test_a_damaged_setting_is_ignored(chat, home):
     chat("hi")
-    file = home / "state/last-chat.json"
+    file = home / "state/last-question.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"settings": {"stop": 1, "tools": [], "top_k": 2}}))
     err, request = chat("-c", "more")
     assert (err.count("ignoring the setting"), request["sampling"], request["stop"]) == (2, {"top_k": 2}, [])
