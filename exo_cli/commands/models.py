@@ -230,7 +230,7 @@ def list_models(
         _print_models(host, sort, prefix, cache=cache)
         return
     reply = host.call(rpc.cluster_models(), deadline_seconds=60)
-    reply["items"] = [item for item in _select_models(reply["items"], sort, prefix) if cache or not _is_cached(item)]
+    reply["items"] = _hide_cached(host, _select_models(reply["items"], sort, prefix), cache=cache)
     host.show_list(views.NODE_MODEL, reply, "no models")
     for name in reply.get("silent") or ():
         host.console.info(f"no response from {name}")
@@ -258,13 +258,18 @@ def _is_cached(item: rpc.ModelCopy) -> bool:
     return item.get("source") == "cache"
 
 
+def _hide_cached(host: Host, items: list[_CopyT], *, cache: bool) -> list[_CopyT]:
+    """Drop the cached conversions, except on request or from JSON, where `source` tells them apart."""
+    return items if cache or host.json_output else [item for item in items if not _is_cached(item)]
+
+
 def _print_models(host: Host, order: str | None, prefix: str | None = None, *, cache: bool = False) -> None:
     reply = call_model_rpc(host, rpc.models())
     items = _select_models(reply["items"], order, prefix)
-    reply["items"] = [item for item in items if cache or not _is_cached(item)]
+    reply["items"] = _hide_cached(host, items, cache=cache)
     host.show_list(views.MODEL, reply, "no models")
-    if not cache and host.console.on_terminal and (cached := list(filter(_is_cached, items))):
-        size = format_bytes(sum(item.get("on_disk_bytes") or 0 for item in cached))
+    if host.console.on_terminal and len(reply["items"]) < len(items):
+        size = format_bytes(sum(item.get("on_disk_bytes") or 0 for item in items if _is_cached(item)))
         host.console.info(f"cached conversions of GGUF files take {size}: exo models list --cache")
     for item in reply["items"]:
         _print_warning(host, item)

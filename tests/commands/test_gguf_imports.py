@@ -75,6 +75,8 @@ def test_cached_conversions_are_listed_and_removable(exo):
     folder = write_stub_model(find_paths().converted / "org--x-0123456789abcdef")
     assert folder.name not in exo("models").out
     assert folder.name in exo("models", "list", "--cache").out
+    assert folder.name in exo("models", "-o", "json").out
+    assert folder.name in exo("ls", "-o", "jsonl").out
     item = show_model(exo, folder.name)
     assert (item["keeper"], item["here_bytes"]) == ("cache", sum(file.stat().st_size for file in folder.iterdir()))
     assert exo("models", "rm", folder.name).code == 0
