@@ -56,3 +56,26 @@ def test_create_says_how_to_restore_the_preset_that_it_replaces(exo, home, tmp_p
     assert exo("create", "cat", "-f", str(file)).code == 0
     assert exo(*shlex.split(hint)[2:]).code == 0
     assert exo("show", "cat", "-o", "json").out == original
+
+
+def test_repeated_rm_of_a_preset_keeps_the_model_of_the_same_name(exo, home):
+    folder = write_stub_model(home / "models/org--tiny")
+    assert exo("cp", "org/tiny", "tiny").code == 0
+    assert [exo("rm", "tiny:latest").code for _ in range(2)] == [0, 3]
+    assert folder.exists()
+
+
+def test_stopping_a_preset_that_is_not_loaded_keeps_its_base_model(exo, node):
+    def list_instances(params):
+        matches = ["i-base"] if params.get("model") == "/base.gguf" else []
+        return reply_with({"items": [], "matches": matches})(params)
+
+    preset = {"model": "tuned", "source": "preset", "path": "/base.gguf", "adapter": "/lora"}
+    node(models=reply_with({"items": [preset]}), instances=list_instances)
+    assert exo("stop", "tuned").err == "tuned is not loaded\n"
+
+
+def test_a_default_table_format_does_not_turn_a_modelfile_into_json(exo, home, monkeypatch):
+    write_stub_model(home / "models/org--tiny")
+    monkeypatch.setenv("EXO_OUTPUT", "wide")
+    assert exo("show", "org/tiny", "--modelfile").out == "FROM org/tiny\n"

@@ -121,7 +121,7 @@ def _show(call: Call) -> None:
     parts = [flag for flag in own if flag != "--verbose" and call.arguments.is_on(flag)]
     if len(parts) > 1:
         raise UsageError(f"{parts[0]} cannot be used with {parts[1]}", f"exo show {quote(model)} --modelfile")
-    has_format = call.host.output or any(word.startswith(("-o", "--output", "--fields")) for word in options)
+    has_format = call.host.json_output or any(word.startswith(("-o", "--output", "--fields")) for word in options)
     if parts and not has_format:
         console = call.host.console
         if isinstance(console.out, io.TextIOWrapper) and not console.on_terminal:
@@ -150,9 +150,10 @@ def _find_instances(host: Host, name: str) -> list[str]:
 
 def _find_instances_of_files(host: Host, name: str) -> list[str]:
     """Return the instances of a stored model, whether they were placed by its name or by its path."""
-    stored = _find_stored(host, name)
-    names = dict.fromkeys(filter(None, (name, stored and stored["model"], stored and stored.get("path"))))
-    return list(dict.fromkeys(each for other in names for each in _find_instances(host, other)))
+    names, stored = [name], _find_stored(host, name)
+    if stored and stored.get("source") != "preset":  # A preset's path is that of its base model.
+        names += filter(None, (stored["model"], stored.get("path")))
+    return list(dict.fromkeys(each for other in dict.fromkeys(names) for each in _find_instances(host, other)))
 
 
 def _find_stored(host: Host, name: str) -> rpc.Model | None:
@@ -183,8 +184,10 @@ def _stop(call: Call, name: str) -> None:
 
 
 def _remove(call: Call, name: str) -> None:
-    if ":" in name and "/" not in name and (stored := _find_stored(call.host, name)):
-        name = stored["model"]  # A tag is as exact as a full name.
+    if "/" not in name:
+        name = name.removesuffix(":latest")
+        if ":" in name and (stored := _find_stored(call.host, name)):
+            name = stored["model"]  # Any other tag is as exact as a full name.
     try:
         call.run("models", "rm", *call.arguments.options, "--", name)
     except ConflictError:

@@ -209,7 +209,10 @@ class LocalModelHandlers:
         return await resolve_removed_name(self._node, name)
 
     async def _find_own_name(self, path: str) -> str:
-        """Return the name of the model that exo stores at a path. Raises ExoError for any other path."""
+        """Return the name of the model that exo stores at a path. Raises ExoError for any other path.
+
+        A name deletes all copies, so the path of one among several is refused too.
+        """
         store = self._node.store
         cached = [
             each for each in await trio.to_thread.run_sync(store.conversions.entries) if each.folder == Path(path)
@@ -217,6 +220,10 @@ class LocalModelHandlers:
         [stored] = cached or await trio.to_thread.run_sync(store.models, str(Path(path)))
         if not (cached or stored.location.is_writable):
             raise NotFoundError(f"exo did not store {path}, and does not delete it", f"ls -l {quote(path)}")
+        folders = store.own_folders(stored.name) if not cached else []
+        if others := [each for each in folders if each.exists() and not stored.folder.is_relative_to(each)]:
+            hint = Hint(f"exo models rm {quote(stored.name)}", "deletes all of its copies")
+            raise UsageError(f"{stored.name} is also stored in {others[0]}", hint, code="ambiguous")
         return stored.name
 
     def _instances_using(self, name: str) -> list[str]:

@@ -109,6 +109,26 @@ async def test_remove_rejects_model_placed_on_this_node(tmp_path, folder):
         await make_handlers(tmp_path).remove_model({"model": "org/tiny"}, None)
 
 
+async def test_remove_rejects_model_placed_by_its_path(tmp_path, folder):
+    instance = make_instance("i", card=make_card("other").model_copy(update={"path": str(folder)}))
+    for name in ("org/tiny", str(folder)):
+        with pytest.raises(ConflictError, match="org/tiny is placed on this node"):
+            await make_handlers(tmp_path, instance).remove_model({"model": name}, None)
+    assert (folder / WEIGHTS_FILE).exists()
+
+
+async def test_remove_by_path_deletes_no_other_copy(tmp_path, folder):
+    second, foreign = write_stub_model(tmp_path / "disk/org--tiny"), write_stub_model(tmp_path / ".lmstudio/models/a/b")
+    store = ModelStore(tmp_path / "models", {"HOME": str(tmp_path), "EXO_MODELS_DIRS": str(second.parent)})
+    handlers = LocalModelHandlers(SimpleNamespace(node_id="a", state=make_state(), store=store))
+    with pytest.raises(UsageError, match=f"also stored in {folder}"):
+        await handlers.remove_model({"model": str(second)}, None)
+    with pytest.raises(NotFoundError, match="does not delete it"):
+        await handlers.remove_model({"model": str(foreign)}, None)
+    await make_handlers(tmp_path).remove_model({"model": str(folder)}, None)
+    assert (folder.exists(), second.exists(), foreign.exists()) == (False, True, True)
+
+
 @pytest.mark.parametrize("kind", ["import", "copy", "replica", "added", "edited", "link", "lm studio"])
 async def test_remove_download_keeps_what_the_hub_cannot_restore(tmp_path, folder, kind):
     name = "org/tiny"
