@@ -119,6 +119,8 @@ def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[
     """
     modelfile, implied, ignored = Modelfile(""), JsonObject(), list[str]()
     for name, values in parameters.items():
+        if values is None:
+            continue
         if (key := find_parameter(name)) is None or key == "draft":
             ignored.append(name)
             continue

@@ -6,6 +6,7 @@ import pytest
 
 from exo_cli.api import NotFoundError, UsageError
 from exo_serve.apis.ollama_models import parse_keep_alive
+from exo_serve.auth import AccessPolicy
 from tests.serve.client import MESSAGES
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat, reply_with_events
 
@@ -154,6 +155,23 @@ async def test_create_converts_parameters_and_names_what_it_ignores(fake, api):
 @pytest.mark.parametrize("fields", [{"parameters": {"top_p": 7}}, {"files": {"a": "b"}}, {"quantize": "q4_0"}])
 async def test_invalid_create_changes_nothing(fake, api, fields):
     assert (await api.request("POST", "/api/create", {"model": "mine", "from": "smollm2", **fields})).status == 400
+    assert list_changes(fake) == []
+
+
+async def test_null_parameter_is_unset(fake, api):
+    await api.request("POST", "/api/create", {"model": "mine", "from": "smollm2", "parameters": {"stop": None}})
+    assert list_changes(fake) == [("add_preset", {"name": "mine", "from": "smollm2", "replace": True})]
+
+
+@pytest.mark.parametrize(
+    ("keys", "headers", "status"),
+    [((), {"origin": "https://example.com"}, 403), ((), {"host": "example.com"}, 403), (("secret",), {}, 401)],
+)
+async def test_pages_and_clients_without_the_key_cannot_change_presets(fake, context, api, keys, headers, status):
+    context.access_policy = AccessPolicy(keys)
+    body = {"model": "mine", "from": "smollm2", "source": "smollm2", "destination": "mine"}
+    for method, path in (("POST", "/api/create"), ("POST", "/api/copy"), ("DELETE", "/api/delete")):
+        assert (await api.request(method, path, body, **headers)).status == status
     assert list_changes(fake) == []
 
 
