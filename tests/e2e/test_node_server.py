@@ -31,6 +31,17 @@ def get_tags(url, key=None):
 
 
 @pytest.mark.long
+def test_node_runs_its_server(new_home, script):
+    home = new_home()
+    home.start("--serve", 0, engine=script("echo"))
+    server = wait_for_server(home)
+    assert get_tags(server["url"])[0] == 200
+    process = psutil.Process(server["pid"])
+    home.stop()
+    assert not is_alive(process)
+
+
+@pytest.mark.accept
 def test_server_outlives_a_taken_port_and_a_kill_but_not_its_node(new_home, script):
     home = new_home()
     with socket.create_server(("127.0.0.1", 0)) as other:

@@ -20,6 +20,7 @@ from exo_cli.engine.core.replay import history
 from exo_cli.engine.core.state import State
 from exo_cli.engine.replay.compare import compare_logs, explain_across_logs
 from exo_cli.engine.replay.source import SkipPolicy
+from exo_cli.ui.replay import format_alignment
 from tests.support.builders import make_download, make_instance, make_node_facts, make_record, make_status
 
 NAMES = "abc"
@@ -102,6 +103,13 @@ def test_lagging_logs_do_not_diverge(write_home):
         ("a", -1, 0), ("b", -1, 0), ("c", 3, 4),
     ]  # fmt: skip
     assert item["authoritative_log"].endswith("/a")
+
+
+def test_unrelated_logs_have_no_record_in_common(write_home):
+    records = make_records(EVENTS)
+    others = [record.model_copy(update={"term": record.term + 1}) for record in records]
+    item, _ = run_compare(write_home("a", records), write_home("b", others))
+    assert next(format_alignment(item)).startswith("logs have no record in common;")
 
 
 def test_higher_term_wins_at_divergence(write_home):
