@@ -114,11 +114,13 @@ def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
 def _list_expert_caches(_state: State, instance: Instance) -> Iterator[object]:
     """The cache takes the place of the experts on a card that holds only some."""
     shard, *others = instance.shards
-    if others or shard.offload is None or len(shard.devices) != 1:
+    layout = instance.model_card.gguf_layout
+    if others or layout is None or shard.offload is None or len(shard.devices) != 1:
         return
+    n_expert_layers = sum(layer.expert_bytes > 0 for layer in layout.layers)
     if shard.offload.expert_cache_bytes:
         yield None
-    elif not instance.expert_cache and 0 < len(shard.offload.cpu_expert_layers) < len(shard.layers):
+    elif not instance.expert_cache and 0 < len(shard.offload.cpu_expert_layers) < n_expert_layers:
         yield True
 
 

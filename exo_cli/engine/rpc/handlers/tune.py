@@ -88,37 +88,37 @@ class _TuningSession:
 
     async def run(self) -> list[rpc.TuningTrial]:
         original = TunableOptions.of(self._original)
-        profile, best_row = await self._measure(original, "original")
+        leader = await self._measure(original, "original")
         for key in TUNED_KEYS:
-            if winner := await self._tune_option(key, profile):
-                profile, best_row = winner
+            leader = await self._tune_option(key, leader)
         best = TunableOptions.of(self._best)
-        best_row["is_chosen"] = True
+        leader.row["is_chosen"] = True
         instance = await self._load(best, is_trial=False)
         if best != original:
             await self._save({key: value for key, value in best if value != getattr(original, key)})
         return [{**row, "instance_id": instance.instance_id} for row in self._rows]
 
-    async def _tune_option(self, key: str, profile: Profile) -> _Trial | None:
-        """Try the values of one option against the best options, which have `profile`. Return a confirmed winner."""
-        best, leaders = TunableOptions.of(self._best), list[tuple[Profile, TunableOptions]]()
+    async def _tune_option(self, key: str, leader: _Trial) -> _Trial:
+        """Try the values of one option against `leader`, the trial of the best options. Return the next leader."""
+        best, challengers = TunableOptions.of(self._best), list[tuple[Profile, TunableOptions]]()
         for value in list_trial_values(self._node.state, self._best, key):
             options = copy_with(best, {key: value})
-            if (trial := await self._try(options, profile)) and trial.profile.has_better_median(profile):
-                leaders.append((trial.profile, options))
-        if not leaders:
-            return None
-        leader, options = min(leaders, key=lambda leader: leader[0].median_seconds)
-        wins = [leader.is_clearly_faster(profile)]
+            if (trial := await self._try(options, leader.profile)) and trial.profile.has_better_median(leader.profile):
+                challengers.append((trial.profile, options))
+        if not challengers:
+            return leader
+        profile, options = min(challengers, key=lambda challenger: challenger[0].median_seconds)
+        wins = [profile.is_clearly_faster(leader.profile)]
         while wins.count(False) < _N_WINS:
-            rival = await self._measure(best, "repeated")  # Other load may have slowed its earlier runs.
-            if (trial := await self._try(options, rival.profile)) is None:
-                return None
-            wins.append(trial.profile.is_clearly_faster(rival.profile))
+            # Other load may have slowed the leader's earlier runs.
+            leader = leader._replace(profile=(await self._measure(best, "repeated")).profile)
+            if (trial := await self._try(options, leader.profile)) is None:
+                break
+            wins.append(trial.profile.is_clearly_faster(leader.profile))
             if wins.count(True) == _N_WINS:
                 self._best = self._find_instance()
                 return trial
-        return None
+        return leader
 
     async def _try(self, options: TunableOptions, rival: Profile) -> _Trial | None:
         """Measure options and judge them against a rival. Return None if they do not fit, load or run."""
