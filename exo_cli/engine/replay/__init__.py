@@ -13,7 +13,7 @@ from exo_cli.engine.core.errors import ExitCode, NotFoundError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.fold import LogFold
-from exo_cli.engine.core.replay.reports import Replay, Result, StateDifference
+from exo_cli.engine.core.replay.reports import Replay, Result
 from exo_cli.engine.core.replay.upstream import diff_upstream_state
 from exo_cli.engine.core.state import load
 from exo_cli.engine.replay.abandoned import make_lookup_error
@@ -54,7 +54,8 @@ def replay(
     """
     query = query or ReplayQuery()
     at = query.resolve_indexes(path, at)
-    use_sidecar = query.can_use_sidecar(at) and not (check or skip_bad or skip_unknown)
+    must_read_in_order = check or skip_bad or skip_unknown
+    use_sidecar = query.can_use_sidecar(at) and not must_read_in_order
     with LogSource(path) as source:
         if use_sidecar and cache is not None and (sidecar := open_or_build_sidecar(source, cache)) is not None:
             with closing(sidecar):
@@ -62,7 +63,7 @@ def replay(
                     return _replay_from_sidecar(source, sidecar, path, at, query, strict=strict)
                 except (sqlite3.Error, zstandard.ZstdError, ValueError):
                     sidecar.discard()  # corrupt sidecar: fall back to reading the log
-        final_state_only = query.needs_final_state_only(at) and not (check or skip_bad or skip_unknown)
+        final_state_only = query.needs_final_state_only(at) and not must_read_in_order
         if final_state_only and (fold := fold_in_parallel(source)) is not None:
             query.attach(fold, at)
             return _build_result(fold, query.build_report(fold.result(), path), check=False, strict=strict)
@@ -75,23 +76,32 @@ def replay(
         fold_source(fold, source, SkipPolicy(skip_bad, skip_unknown), strict=strict)
     if isinstance(at, str) and not fold.timed:
         raise make_no_timestamps_error()
-    if stop_index is not None and fold.state.index != stop_index:
-        raise _make_missing_record_error(path, fold, stop_index)
-    if query.stop_index is not None and fold.state.index > query.stop_index:
-        raise _make_missing_record_error(path, fold, query.stop_index)
+    _require_stop_records(path, fold, at=stop_index, last=query.stop_index)
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
-    if source.remote is not None and fold.state.index == source.remote.index:
-        result["item"]["upstream_differences"] = differences = _diff_remote_state(fold, source.remote)
-        result["exit_code"] = ExitCode.DIFFERS if differences else result["exit_code"]
+    if source.remote is not None:
+        _add_upstream_differences(result, fold, source.remote)
     return result
 
 
-def _diff_remote_state(fold: LogFold, remote: UpstreamClient) -> list[StateDifference]:
-    """Return the differences between the replayed state and the state an upstream server reports."""
+def _require_stop_records(path: str, fold: LogFold, *, at: int | None, last: int | None = None) -> None:
+    """Raise NotFoundError unless the replay stopped exactly at `at`, and not after `last`."""
+    if at is not None and fold.state.index != at:
+        raise _make_missing_record_error(path, fold, at)
+    if last is not None and fold.state.index > last:
+        raise _make_missing_record_error(path, fold, last)
+
+
+def _add_upstream_differences(result: Result[Replay], fold: LogFold, remote: UpstreamClient) -> None:
+    """Compare the replayed state with the one that an upstream server reports, if both are at the same record."""
+    if fold.state.index != remote.index:
+        return
     try:
-        return diff_upstream_state(fold.state, remote.state)
+        differences = diff_upstream_state(fold.state, remote.state)
     except ValueError as error:
         raise remote.make_bad_response_error("/state", str(error)) from None
+    result["item"]["upstream_differences"] = differences
+    if differences:
+        result["exit_code"] = ExitCode.DIFFERS
 
 
 def _replay_from_sidecar(
@@ -107,8 +117,7 @@ def _replay_from_sidecar(
     fold.resume(load(checkpoint.state), checkpoint.metadata, checkpoint.incidents)
     query.load_history(sidecar, fold)
     fold_native_log(fold, source, SkipPolicy(), locate_checkpoint(source, checkpoint))
-    if stop_index is not None and fold.state.index != stop_index:
-        raise _make_missing_record_error(path, fold, stop_index)
+    _require_stop_records(path, fold, at=stop_index)
     item = fold.result()
     if query.explain is not None:
         item["findings"], item["notes"] = sidecar.get("findings"), sidecar.get("notes")

@@ -53,20 +53,15 @@ def explain_causes(
             all_rows = explain_matching_runners(fold.state, instance_id, fold.last_at, upstream=not fold.timed)
             rows = [row for row in all_rows if row["runner_id"] in instance.runner_ids]
             verdicts += [row for row in rows if row["runner_id"] in matches[instance_id]]
-            problem = next(_iter_problems(fold, instance, rows), None)
-            status, cause = ("ready", "every runner is serving") if problem is None else ("not ready", problem)
+            status, cause = _explain_placed(fold, instance, rows)
             causes.append(_make_cause(instance_id, tracker.instances[instance_id], status, cause, names, incidents))
-    outages = (outage for incident in tracker.incidents for outage in incident.outages)
-    unplaced_ids = {outage.instance_ids[-1] for outage in outages if outage.status in {"pending", "unplaced"}}
-    deleted_ids = [key for key in tracker.deleted_instances if key in matches and (key in unplaced_ids or not causes)]
+    deleted_ids = [instance_id for instance_id in tracker.deleted_instances if instance_id in matches]
+    if causes:
+        unplaced_ids = _find_unplaced_instances(fold)
+        deleted_ids = [instance_id for instance_id in deleted_ids if instance_id in unplaced_ids]
     for instance_id in reversed(deleted_ids[-MAX_DELETED_LISTED:]):
         info = tracker.deleted_instances[instance_id]
-        status, cause = "deleted", _describe_deletion(instance_id, info, incidents)
-        pending = fold.state.pending_placements.get(info.placement_id)
-        if pending is not None and pending.instance.instance_id == instance_id:
-            status, cause = "pending", describe_pending(fold.state, pending)
-        elif replacements := placement_instances(fold.state, info.placement_id):
-            cause += f"; replaced by {replacements[0].instance_id} on {', '.join(replacements[0].node_ids)}"
+        status, cause = _explain_deleted(fold, instance_id, info, incidents)
         causes.append(_make_cause(instance_id, info, status, cause, names, incidents))
     if not causes and not node:
         node_ids = [node_id for node_id in names.hosts if names.matches(query, ("node", node_id))]
@@ -95,6 +90,33 @@ def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[s
                 by_prefix.setdefault(instance_id, []).append(runner_id)
     is_host = any(names.matches(query, ("node", node_id)) for node_id in names.hosts)
     return exact if exact or is_host else by_prefix
+
+
+def _find_unplaced_instances(fold: LogFold) -> set[str]:
+    """Return the IDs of the instances that a fault removed and that nothing has replaced."""
+    outages = (outage for incident in fold.incidents.incidents for outage in incident.outages)
+    return {outage.instance_ids[-1] for outage in outages if outage.status in {"pending", "unplaced"}}
+
+
+def _explain_placed(fold: LogFold, instance: Instance, verdicts: Sequence[Reason]) -> tuple[str, str]:
+    """Return the status of a placed instance, and its cause."""
+    problem = next(_iter_problems(fold, instance, verdicts), None)
+    if problem is None:
+        return "ready", "every runner is serving"
+    return "not ready", problem
+
+
+def _explain_deleted(
+    fold: LogFold, instance_id: str, info: InstanceInfo, incidents: Sequence[Incident]
+) -> tuple[str, str]:
+    """Return the status of a deleted instance, and its cause."""
+    pending = fold.state.pending_placements.get(info.placement_id)
+    if pending is not None and pending.instance.instance_id == instance_id:
+        return "pending", describe_pending(fold.state, pending)
+    cause = _describe_deletion(instance_id, info, incidents)
+    if replacements := placement_instances(fold.state, info.placement_id):
+        cause += f"; replaced by {replacements[0].instance_id} on {', '.join(replacements[0].node_ids)}"
+    return "deleted", cause
 
 
 def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Reason]) -> Iterator[str]:

@@ -51,21 +51,7 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         raise UsageError("the same log was given more than once", "exo replay --help")
     if any(map(is_pipe, paths)):
         raise UsageError("cannot compare a pipe: each log must be read twice", "exo replay --help")
-    with ExitStack() as stack:
-        sources = [stack.enter_context(LogSource(path)) for path in paths]
-        if len({source.is_upstream for source in sources}) > 1:
-            raise UsageError("cannot compare native logs with upstream exo logs", "exo replay --help")
-        current_logs = [LogSummary(path) for path in paths]
-        abandoned_dirs = [directory for source in sources for directory in list_abandoned_logs(source)]
-        sources += [stack.enter_context(LogSource(str(directory))) for directory in abandoned_dirs]
-        diff = LogDiff([*current_logs, *(LogSummary(str(directory), is_current=False) for directory in abandoned_dirs)])
-        unreported = UnreportedFailures([failure for path in paths for failure in _iter_journal_failures(path)])
-        logs = [
-            _iter_upstream_records(source) if source.is_upstream else _iter_native_records(summary, source, skip_policy)
-            for summary, source in zip(diff.logs, sources, strict=True)
-        ]
-        for row in align_by_index(logs):
-            unreported.observe(row, diff.observe(row))
+    diff, unreported = _diff_logs(paths, skip_policy)
     authoritative = diff.authoritative_log
     result = replay(authoritative.path, check=check, **skip_policy._asdict())
     history = result["item"]
@@ -87,8 +73,10 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         code = result["exit_code"]
     elif diff.first_difference:
         code = ExitCode.DIFFERS
+    elif check and (findings or result["exit_code"] == ExitCode.FAILED):
+        code = ExitCode.FAILED
     else:
-        code = ExitCode.FAILED if check and (findings or result["exit_code"]) else ExitCode.OK
+        code = ExitCode.OK
     return {"revision": authoritative.last_index, "item": item, "exit_code": code}
 
 
@@ -107,6 +95,26 @@ def explain_across_logs(
     unreported = (finding for finding in comparison["findings"] if finding["kind"] == UNREPORTED)
     history["findings"] += [finding for finding in unreported if finding_mentions(finding, history["id"])]
     return result, authoritative_path
+
+
+def _diff_logs(paths: Sequence[str], skip_policy: SkipPolicy) -> tuple[LogDiff, UnreportedFailures]:
+    """Read the current and abandoned logs side by side, and look in them for the failures that the journals record."""
+    with ExitStack() as stack:
+        sources = [stack.enter_context(LogSource(path)) for path in paths]
+        if len({source.is_upstream for source in sources}) > 1:
+            raise UsageError("cannot compare native logs with upstream exo logs", "exo replay --help")
+        current_logs = [LogSummary(path) for path in paths]
+        abandoned_dirs = [directory for source in sources for directory in list_abandoned_logs(source)]
+        sources += [stack.enter_context(LogSource(str(directory))) for directory in abandoned_dirs]
+        diff = LogDiff([*current_logs, *(LogSummary(str(directory), is_current=False) for directory in abandoned_dirs)])
+        unreported = UnreportedFailures([failure for path in paths for failure in _iter_journal_failures(path)])
+        logs = [
+            _iter_upstream_records(source) if source.is_upstream else _iter_native_records(summary, source, skip_policy)
+            for summary, source in zip(diff.logs, sources, strict=True)
+        ]
+        for row in align_by_index(logs):
+            unreported.observe(row, diff.observe(row))
+    return diff, unreported
 
 
 def _iter_native_records(summary: LogSummary, source: LogSource, skip_policy: SkipPolicy) -> Iterator[ComparableRecord]:

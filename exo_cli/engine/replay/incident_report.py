@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterator
 from copy import deepcopy
 from datetime import UTC, datetime
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from exo_cli.engine.core.desired_state import describe_pending_reason
 from exo_cli.engine.core.hints import split_hint
@@ -95,34 +95,31 @@ def incident_mentions(incident: reports.Incident, entity_id: str) -> bool:
 
 def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> reports.Incident:
     pattern = measure_pattern(incident)
-    start, end, outages = pattern.first, incident.end, incident.outages
-    exposed = {key: model_id for fault in incident.faults for key, model_id in fault.exposed.items()}
-    models = [incident.model_id, *(outage.model_id for outage in outages), *exposed.values()]
-    model_ids = list(dict.fromkeys(filter(None, models)))
-    is_abandoned = bool(outages) and all(item.status in {"deleted", "superseded"} for item in outages)
-    is_abandoned = (is_abandoned and incident.condition is None) or (incident.is_retired and end == incident.cleared)
-    has_recovered = end not in {None, start} and not is_abandoned
-    is_timed = end is not None and has_recovered and not end.has_clock_step_since(start)
-    is_loop = _name_kind(incident) == "runner_crashed" and pattern.count >= CRASH_LOOP_FAILURES
+    start, end = pattern.first, incident.end
+    status = _name_status(incident, start)
+    model_ids, instance_ids = _list_affected(incident)
+    kind = _name_kind(incident)
+    if kind == "runner_crashed" and pattern.count >= CRASH_LOOP_FAILURES:
+        kind = "crash_loop"
     is_recurring = pattern.count >= CRASH_LOOP_FAILURES or bool(incident.occurrences)
     remedy = choose_remedy(incident, fold, names, is_recurring=is_recurring) if fold.timed else None
     command, advice = split_hint(remedy or "")
     item: reports.Incident = {
-        "kind": "crash_loop" if is_loop else _name_kind(incident),
+        "kind": kind,
         "root_cause": incident.root_cause,
-        "status": "ongoing" if end is None else "recovered" if has_recovered else "ended",
+        "status": status,
         "at": format_rfc3339(start.at),
         "since_index": start.index,
         "until_index": None if end is None else end.index,
         "until_at": None if end is None else format_rfc3339(end.at),
-        "recovery_seconds": end.seconds_since(start) if end is not None and is_timed else None,
+        "recovery_seconds": _measure_seconds(start, end) if status == "recovered" else None,
         "host": names.format_host(incident.node_id) or None,
         "node_id": incident.node_id or None,
         "peer": names.format_host(incident.peer_id) or None,
         "peer_id": incident.peer_id or None,
         "models": [shorten_model_name(model_id) for model_id in model_ids],
         "model_ids": model_ids,
-        "instance_ids": list(dict.fromkeys([*(key for outage in outages for key in outage.instance_ids), *exposed])),
+        "instance_ids": instance_ids,
         "runner_id": incident.runner_id or None,
         "task_ids": incident.task_ids,
         "migrated": incident.n_migrated,
@@ -135,7 +132,38 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
         "remedy": command or None,
         "advice": " ".join(names.substitute(advice).split()) or None,
     }
-    return {**item, "failure_cause": incident.failure_cause.value} if incident.failure_cause else item
+    if incident.failure_cause:
+        item["failure_cause"] = incident.failure_cause.value
+    return item
+
+
+def _name_status(incident: Incident, start: Position) -> Literal["ongoing", "recovered", "ended"]:
+    """Return "ended" for an incident that had no duration, or whose models or machine were given up."""
+    if incident.end is None:
+        return "ongoing"
+    if incident.end == start:
+        return "ended"
+    if incident.is_retired and incident.end == incident.cleared:
+        return "ended"
+    is_abandoned = all(outage.status in {"deleted", "superseded"} for outage in incident.outages)
+    if incident.outages and is_abandoned and incident.condition is None:
+        return "ended"
+    return "recovered"
+
+
+def _list_affected(incident: Incident) -> tuple[list[str], list[str]]:
+    """Return the IDs of the models and of the instances that an incident took down or exposed to a fault."""
+    model_ids = [incident.model_id]
+    instance_ids: list[str] = []
+    for outage in incident.outages:
+        model_ids.append(outage.model_id)
+        instance_ids += outage.instance_ids
+    exposed: dict[str, str] = {}
+    for fault in incident.faults:
+        exposed.update(fault.exposed)
+    model_ids += exposed.values()
+    instance_ids += exposed.keys()
+    return list(dict.fromkeys(filter(None, model_ids))), list(dict.fromkeys(instance_ids))
 
 
 def _name_kind(fault: Incident) -> str:
@@ -173,31 +201,16 @@ def _describe_consequences(incident: Incident, names: Names) -> list[reports.Con
 
 
 def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
+    """Yield the clauses that say what an incident did to models, requests and nodes, and how it ended."""
     if incident.note:
         yield incident.note
     yield from dict.fromkeys(_describe_outage(outage, fold) for outage in incident.outages)
-    down = {outage.model_id for outage in incident.outages}
-    exposed = (model_id for fault in incident.faults if fault.condition for model_id in fault.exposed.values())
-    if models := ", ".join(dict.fromkeys(model_id for model_id in exposed if model_id not in down)):
-        yield f"it {'affects' if incident.end is None else 'affected'} {models}"
-    if n_requests := len(incident.task_ids):
-        requests = f"{'at least ' if n_requests == MAX_REQUESTS else ''}{format_count(n_requests, 'request')}"
-        migrated = f", {incident.n_migrated} migrated after {format_elapsed(incident.pause_seconds)}"
-        yield f"{requests} interrupted{migrated if incident.n_migrated else ''}"
-    faults = sorted(incident.faults, key=lambda fault: fault.detected.index)
-    absences = {fault.node_id: fault for fault in faults if fault.kind in ABSENCE_KINDS}
-    is_repeated = (
-        sum(fault.kind in ABSENCE_KINDS for fault in faults) > len(absences) and incident.kind != "version_mismatch"
-    )
-    for node_id, fault in absences.items():
-        if fault.is_retired:
-            yield f"{node_id} was retired"
-        elif fault.cleared is None:
-            yield f"{node_id} has not rejoined"
-        else:
-            yield f"{node_id} rejoined {'each time' if is_repeated else _format_delay(incident.start, fault.cleared)}"
-    if awaited := ", ".join(node_id for node_id in incident.awaited_ids if node_id not in absences):
-        yield f"whether it has ended is unknown while {awaited} is away"
+    if models := ", ".join(_list_impaired_models(incident)):
+        verb = "affects" if incident.end is None else "affected"
+        yield f"it {verb} {models}"
+    if incident.task_ids:
+        yield _describe_interruptions(incident)
+    yield from _describe_absences(incident)
     if incident.is_retired and incident.condition is not None:
         yield "it ended when its machine was retired"
     if incident.end is not None and incident.end.has_clock_step_since(incident.start):
@@ -208,8 +221,54 @@ def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
         yield "the model's files are incomplete" if incident.cleared is None else "a later attempt succeeded"
 
 
+def _list_impaired_models(incident: Incident) -> list[str]:
+    """Return the models that were exposed to a condition but stayed up."""
+    down = {outage.model_id for outage in incident.outages}
+    exposed: list[str] = []
+    for fault in incident.faults:
+        if fault.condition:
+            exposed += fault.exposed.values()
+    return [model_id for model_id in dict.fromkeys(exposed) if model_id not in down]
+
+
+def _describe_interruptions(incident: Incident) -> str:
+    n_requests = len(incident.task_ids)
+    text = f"{format_count(n_requests, 'request')} interrupted"
+    if n_requests == MAX_REQUESTS:
+        text = f"at least {text}"
+    if incident.n_migrated:
+        text += f", {incident.n_migrated} migrated after {format_elapsed(incident.pause_seconds)}"
+    return text
+
+
+def _describe_absences(incident: Incident) -> Iterator[str]:
+    """Yield what became of each node that went away, and name any other absent node that hides the incident's end."""
+    faults = sorted(incident.faults, key=lambda fault: fault.detected.index)
+    absences = [fault for fault in faults if fault.kind in ABSENCE_KINDS]
+    last_absences = {fault.node_id: fault for fault in absences}
+    is_repeated = len(absences) > len(last_absences) and incident.kind != "version_mismatch"
+    for node_id, fault in last_absences.items():
+        if fault.is_retired:
+            yield f"{node_id} was retired"
+        elif fault.cleared is None:
+            yield f"{node_id} has not rejoined"
+        elif is_repeated:
+            yield f"{node_id} rejoined each time"
+        else:
+            yield f"{node_id} rejoined {_format_delay(incident.start, fault.cleared)}"
+    if awaited := ", ".join(node_id for node_id in incident.awaited_ids if node_id not in last_absences):
+        yield f"whether it has ended is unknown while {awaited} is away"
+
+
+def _measure_seconds(start: Position, end: Position | None) -> float | None:
+    """Return the time between two records, or None if either has no time or the clock was set back."""
+    if end is None or end.has_clock_step_since(start):
+        return None
+    return end.seconds_since(start)
+
+
 def _format_delay(start: Position, end: Position) -> str:
-    seconds = None if end.has_clock_step_since(start) else end.seconds_since(start)
+    seconds = _measure_seconds(start, end)
     return f"at record {end.index}" if seconds is None else f"after {format_elapsed(seconds)}"
 
 

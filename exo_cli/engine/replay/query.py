@@ -290,22 +290,30 @@ def _build_request_report(analyzer: RequestAnalyzer, names: Names, path: str) ->
     return analyzer.build_report(names.format_host)
 
 
-def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: Sequence[str], first: int) -> History:
-    query, names = history.id_prefix, Names.of_fold(fold)
+def _select_entities(history: EntityHistory, names: Names, path: str) -> list[EntityKey]:
+    """Return the entities that the query means, which share one ID. A full ID beats a name, and a name beats a prefix.
+
+    Raises:
+        NotFoundError, UsageError: no ID matches, or several do.
+    """
+    query = history.id_prefix
     named = [entity for entity in history.entities if names.matches(query, entity)]
-    entities = [entity for entity in named if entity[1] == query] or named or list(history.entities)
-    entity_ids = dict.fromkeys(entity_id for _, entity_id in entities)
+    exact = [(entity_type, entity_id) for entity_type, entity_id in named if entity_id == query]
+    entities = exact or named or list(history.entities)
+    entity_ids = list(dict.fromkeys(entity_id for _, entity_id in entities))
     if not entity_ids:
-        raise make_lookup_error(
-            f"no ID in the log matches {query!a}, nor any host or model name",
-            paths[0],
-            "--stats",
-            query=("--explain", query),
-        )
+        message = f"no ID in the log matches {query!a}, nor any host or model name"
+        raise make_lookup_error(message, path, "--stats", query=("--explain", query))
     if len(entity_ids) > 1:
-        lines = "".join(f"\n  {entity_id}" for entity_id in list(entity_ids)[:20])
-        raise UsageError(f"{history.id_prefix!a} is ambiguous{lines}", "exo replay LOG --explain ID", code="ambiguous")
-    [entity_id] = entity_ids
+        lines = "".join(f"\n  {entity_id}" for entity_id in entity_ids[:20])
+        raise UsageError(f"{query!a} is ambiguous{lines}", "exo replay LOG --explain ID", code="ambiguous")
+    return entities
+
+
+def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: Sequence[str], first: int) -> History:
+    names = Names.of_fold(fold)
+    entities = _select_entities(history, names, paths[0])
+    _, entity_id = entities[0]
     findings = [finding for finding in item["findings"] if finding_mentions(finding, entity_id)]
     event_rows, related_ids = history.get_rows(entity_id), _expand_with_runner_ids(fold.state, entity_id)
     complete_from_index = max(first, history.resume_index or 0)

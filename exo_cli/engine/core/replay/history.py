@@ -52,6 +52,7 @@ from exo_cli.engine.core.replay.reports import EventRow
 from exo_cli.engine.core.runners import RunnerFailed, RunnerLoading, RunnerStatus, get_fallbacks
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import get_task_runner_id
+from exo_cli.engine.core.topology import Edge
 
 MAX_HISTORY_ROWS = 1000
 
@@ -189,16 +190,9 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
         case RunnerStatusUpdated():
             return _describe_runner_update(state, event, is_revived)
         case InstanceCreated(instance=instance):
-            placements = ", ".join(
-                f"{shard.runner_id} on {shard.node_id} (layers {shard.start_layer}-{shard.end_layer})"
-                + (f" [{describe_reservations(reservation_items(shard))}]" if shard.devices else "")
-                for shard in instance.shards
-            )
-            return f"instance {instance.instance_id} of {instance.model_card.model_id} placed: {placements}"
+            return _describe_new_instance(instance)
         case InstanceDeleted():
-            missing_note = "" if event.instance_id in state.instances else " (unknown instance)"
-            reason = "" if event.reason is DeleteReason.UNKNOWN else f": {event.reason}"
-            return f"instance {event.instance_id} deleted{reason}{missing_note}"
+            return _describe_deletion(state, event)
         case TuningSaved(tuning=tuning):
             return f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
         case KeepAliveChanged(keep_alive_seconds=seconds):
@@ -217,28 +211,60 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
         case NodeDownloadProgress():
             return _describe_download_progress(event)
         case NodeJoined():
-            devices = ", ".join(device.device_id for device in event.facts.devices)
-            return f"node {event.facts.name} joined (incarnation {event.incarnation}){devices and ' with '}{devices}"
+            return _describe_join(event)
         case NodeGatheredInfo():
             unknown_note = "" if event.node_id in state.nodes else " (unknown node)"
             return f"node {event.facts.name} reported facts{unknown_note}"
         case NodeTimedOut():
-            runners = [
-                runner_id
-                for entity_type, runner_id in _iter_node_entities(state, event.node_id)
-                if entity_type == "runner"
-            ]
-            runners_note = f"; affected runners: {', '.join(runners)}" if runners else ""
-            return f"node {event.node_id} lost: {event.reason}{runners_note}"
+            return _describe_node_loss(state, event)
         case TopologyEdgeCreated(edge=edge):
-            rate = f" ({format_bit_rate(edge.bytes_per_second)})" if edge.bytes_per_second else ""
-            rate = f" (ring port {edge.blocked_port} is blocked)" if edge.blocked_port else rate
-            verb, note = ("cannot reach", "") if edge.is_broken else ("reaches", rate)
-            return f"{edge.source} {verb} {edge.sink} at {edge.address}{note}"
+            return _describe_edge(edge)
         case TopologyEdgeDeleted(edge=edge):
             return f"{edge.source} no longer reaches {edge.sink} at {edge.address}"
         case _:
             return _describe_cluster_event(event)
+
+
+def _describe_new_instance(instance: Instance) -> str:
+    shards = []
+    for shard in instance.shards:
+        text = f"{shard.runner_id} on {shard.node_id} (layers {shard.start_layer}-{shard.end_layer})"
+        if shard.devices:
+            text += f" [{describe_reservations(reservation_items(shard))}]"
+        shards.append(text)
+    return f"instance {instance.instance_id} of {instance.model_card.model_id} placed: {', '.join(shards)}"
+
+
+def _describe_deletion(state: State, event: InstanceDeleted) -> str:
+    missing_note = "" if event.instance_id in state.instances else " (unknown instance)"
+    reason = "" if event.reason is DeleteReason.UNKNOWN else f": {event.reason}"
+    return f"instance {event.instance_id} deleted{reason}{missing_note}"
+
+
+def _describe_join(event: NodeJoined) -> str:
+    text = f"node {event.facts.name} joined (incarnation {event.incarnation})"
+    if devices := ", ".join(device.device_id for device in event.facts.devices):
+        text += f" with {devices}"
+    return text
+
+
+def _describe_node_loss(state: State, event: NodeTimedOut) -> str:
+    text = f"node {event.node_id} lost: {event.reason}"
+    entities = _iter_node_entities(state, event.node_id)
+    if runner_ids := [entity_id for entity_type, entity_id in entities if entity_type == "runner"]:
+        text += f"; affected runners: {', '.join(runner_ids)}"
+    return text
+
+
+def _describe_edge(edge: Edge) -> str:
+    if edge.is_broken:
+        return f"{edge.source} cannot reach {edge.sink} at {edge.address}"
+    text = f"{edge.source} reaches {edge.sink} at {edge.address}"
+    if edge.blocked_port:
+        text += f" (ring port {edge.blocked_port} is blocked)"
+    elif edge.bytes_per_second:
+        text += f" ({format_bit_rate(edge.bytes_per_second)})"
+    return text
 
 
 def _describe_recovery(event: RecoveryDecided) -> str:

@@ -27,30 +27,37 @@ def are_independent(first: Incident, second: Incident) -> bool:
 
 
 def _excludes(host_fault: Incident, other: Incident) -> bool:
+    """Return whether what is known about a host's loss, stop or restart rules out a common cause with `other`."""
     if host_fault.kind not in HOST_KINDS - {"version_mismatch"}:
         return False
-    # A clean stop and an impairment have a known cause on their own host.
-    is_local = host_fault.is_deliberate or host_fault.reason == "impaired"
     if _is_too_early(host_fault, other):
         return True
     if host_fault.node_id == other.node_id:
-        has_returned = host_fault.cleared is not None and host_fault.cleared.index <= other.detected.index
-        return (
-            has_returned
-            and other.kind in HOST_KINDS
-            and (is_local or other.is_deliberate or other.kind == host_fault.kind)
-        )
+        return _is_new_fault_of_host(host_fault, other)
     if other.kind in _LINK_KINDS:
-        return host_fault.node_id != other.peer_id
+        return host_fault.node_id != other.peer_id  # A host takes down only the links that lead to it.
     if other.failure_cause not in _UNSPECIFIC_CAUSES:
-        return True
+        return True  # The other fault has a known cause of its own.
     # Hosts that joined after a restart have shown that it did not affect them.
     has_joined_since = host_fault.reason == "alone" and host_fault.start.index < other.start.index
-    if is_local or has_joined_since:
+    if _has_local_cause(host_fault) or has_joined_since:
         return other.kind in {*HOST_KINDS, "address_changed"} - {"version_mismatch"}
     # One master times out the nodes that went silent together at the same time.
     has_same_observer = host_fault.kind == other.kind == "node_lost" and host_fault.peer_id == other.peer_id
     return has_same_observer and not other.detected.is_within(LOST_SECONDS / 2, host_fault.detected)
+
+
+def _has_local_cause(host_fault: Incident) -> bool:
+    """Return whether a fault is a clean stop or an impairment, whose cause is known to lie on its own host."""
+    return host_fault.is_deliberate or host_fault.reason == "impaired"
+
+
+def _is_new_fault_of_host(host_fault: Incident, other: Incident) -> bool:
+    """Return whether a host came back from one fault and then had a second, rather than another sign of the first."""
+    has_returned = host_fault.cleared is not None and host_fault.cleared.index <= other.detected.index
+    if not has_returned or other.kind not in HOST_KINDS:
+        return False
+    return _has_local_cause(host_fault) or other.is_deliberate or other.kind == host_fault.kind
 
 
 def _is_too_early(host_fault: Incident, other: Incident) -> bool:
@@ -162,36 +169,48 @@ def _obstructs(cause: Incident, condition: Condition, symptom: Incident, instanc
 
 
 def _explains_fault(cause: Incident, condition: Condition, fault: Incident, instances: Instances) -> bool:
+    """Return whether a condition, whose incident is `cause`, accounts for a fault that is not a condition."""
     is_on_host = fault.node_id == cause.node_id
     if fault.kind in {"node_stopped", "node_restarted"} and fault.node_id in {cause.node_id, cause.peer_id}:
-        is_later = fault.detected.index > cause.detected.index
-        is_remedy = is_on_host and is_later and diagnose_condition(condition).command.startswith("exo node restart")
-        # The node was started again, but the condition kept it out.
-        is_kept_out = not is_later and (fault.cleared is None or fault.cleared.index > cause.detected.index)
-        return is_remedy or (is_kept_out and CONDITION_TYPES[condition.kind].needs_action)
+        return _explains_restart(cause, condition, fault)
     if fault.is_deliberate or fault.kind in _UNEXPLAINED_KINDS:
         return False
     if fault.reason == "impaired":
         return is_on_host and impact_of(condition) is Impact.DISABLE
     if is_on_host and cause.root_cause == "version":
-        is_refused = condition.kind is ConditionKind.VERSION_MISMATCH
-        return fault.kind in ({"node_lost", "version_mismatch"} if is_refused else RUNNER_KINDS)
+        if condition.kind is ConditionKind.VERSION_MISMATCH:
+            return fault.kind in {"node_lost", "version_mismatch"}
+        return fault.kind in RUNNER_KINDS
     if is_on_host and fault.root_cause == cause.root_cause and cause.root_cause in {"memory", "disk"}:
         return True
     if fault.kind == "version_mismatch":
         return False
     if fault.kind == "node_lost":
-        # A node that is still away may be off, which a condition that it had long before does not explain.
-        began_together = _are_close(cause.start, fault.detected, DETECTION_SECONDS)
-        if fault.cleared is None:
-            is_unreachable = began_together or (cause.cleared is None and not cause.awaited_ids)
-        else:  # People restart a node that a firewall keeps out.
-            is_blocked = began_together and bool(cause.peer_id) and CONDITION_TYPES[condition.kind].needs_action
-            is_unreachable = fault.root_cause == "partition" or is_blocked
-        return is_unreachable and _obstructs(cause, condition, fault, instances)
+        return _was_unreachable(cause, condition, fault) and _obstructs(cause, condition, fault, instances)
     if fault.kind in {"runner_crashed", "placement_failed", "download_failed"} and not fault.is_timeout:
         return bool(cause.runner_id) and cause.runner_id == fault.runner_id
     return _obstructs(cause, condition, fault, instances)
+
+
+def _explains_restart(cause: Incident, condition: Condition, restart: Incident) -> bool:
+    """Return whether a node's stop or restart was a condition's remedy, or the condition kept the node out after it."""
+    if restart.detected.index > cause.detected.index:
+        is_on_host = restart.node_id == cause.node_id
+        return is_on_host and diagnose_condition(condition).command.startswith("exo node restart")
+    is_kept_out = restart.cleared is None or restart.cleared.index > cause.detected.index
+    return is_kept_out and CONDITION_TYPES[condition.kind].needs_action
+
+
+def _was_unreachable(cause: Incident, condition: Condition, loss: Incident) -> bool:
+    """Return whether a lost node may have been cut off by a condition, rather than switched off."""
+    began_together = _are_close(cause.start, loss.detected, DETECTION_SECONDS)
+    if loss.cleared is None:
+        # A node that is still away may be off, which a condition that it had long before does not explain.
+        return began_together or (cause.cleared is None and not cause.awaited_ids)
+    if loss.root_cause == "partition":
+        return True
+    # People restart a node that a firewall keeps out.
+    return began_together and bool(cause.peer_id) and CONDITION_TYPES[condition.kind].needs_action
 
 
 def _explains_condition(cause: Incident, symptom: Incident, condition: Condition) -> bool:

@@ -201,26 +201,36 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
     if is_network and (edge := find_blocked_hop(state, instance)) is not None:
         return _make_link_signal("port_blocked", edge, (instance.instance_id,))
     hosts = {str(rank): host for rank, host in enumerate(instance.node_ids)}
-    named = [hosts[rank] for rank in _RANK.findall(message) if rank in hosts]
-    peers = [host for host in (*named, *(instance.node_ids if len(hosts) == 2 else ())) if host != node_id]
     detail = summarize_error(_RANK.sub(lambda match: hosts.get(match[1], match[0]), message))
     cause = status.cause or (FailureCause.HOST_MEMORY if _OUT_OF_MEMORY.search(message) else None)
     if cause is None and status.signal == _SIGKILL and _is_low_on_memory(state, node_id):
         cause, detail = FailureCause.HOST_MEMORY, f"{detail}, while {node_id} was out of memory"
-    runners = (state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id)
     return Signal(
         "runner_failed",
         node_id,
         instance.instance_id,
         detail=detail,
-        peer_id=peers[0] if is_network and peers else "",
+        peer_id=_find_lost_peer(message, node_id, hosts) if is_network else "",
         is_network=is_network,
         failure_cause=cause,
-        is_repeat=any(runner is not None and type(runner.status) is RunnerFailed for runner in runners),
+        is_repeat=_has_failed_sibling(state, instance, runner_id),
         is_timeout=cause is FailureCause.STALL or bool(_TIMEOUT.search(message)),
         runner_ids=(runner_id,),
         task_ids=_list_active_requests(state, instance.instance_id),
     )
+
+
+def _find_lost_peer(message: str, node_id: str, hosts: Mapping[str, str]) -> str:
+    """Return the first other node whose rank an error names, else the only other one, else "". `hosts` is by rank."""
+    candidates = [hosts[rank] for rank in _RANK.findall(message) if rank in hosts]
+    if len(hosts) == 2:
+        candidates += hosts.values()
+    return next((host for host in candidates if host != node_id), "")
+
+
+def _has_failed_sibling(state: State, instance: Instance, runner_id: str) -> bool:
+    siblings = (state.runners.get(sibling_id) for sibling_id in instance.runner_ids if sibling_id != runner_id)
+    return any(sibling is not None and type(sibling.status) is RunnerFailed for sibling in siblings)
 
 
 def _is_low_on_memory(state: State, node_id: str) -> bool:

@@ -24,18 +24,13 @@ _IMPAIRED_REMEDY = Hint("exo status --check", "run this on {host}, whose node re
 def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> None:
     """End a node's absence, and detect a restart or a new address."""
     node_id, old = signal.node_id, history.hosts.get(signal.node_id)
+    has_restarted = old is not None and old.incarnation != signal.incarnation
+    move = _describe_move(old, signal)
     # Upstream exo reports a node before its name, for which the ID stands in.
     name = history.host_names.get(node_id, node_id) if signal.detail == node_id else signal.detail
     put_bounded(history.host_names, node_id, name, MAX_HOSTS)
-    endpoints = signal.endpoints or (old.endpoints if old else ())
-    has_restarted = old is not None and old.incarnation != signal.incarnation
-    joined = old.joined if old is not None and old.is_member and not has_restarted else now
-    host = HostInfo(signal.incarnation, signal.addresses, endpoints, joined=joined, is_client=signal.is_client)
-    put_bounded(history.hosts, node_id, host, MAX_HOSTS)
+    put_bounded(history.hosts, node_id, _update_host(old, signal, now), MAX_HOSTS)
     confirm_recovery(history, node_id, now)
-    # A node that advertises another of its known addresses has only changed links.
-    has_moved = bool(old and old.addresses and set(signal.addresses) - {*old.addresses, *old.endpoints})
-    move = f"{node_id} moved from {', '.join(old.addresses if old else ())} to {', '.join(signal.addresses)}"
     for incident in history.iter_uncleared(*ABSENCE_KINDS):
         if incident.node_id == node_id:
             incident.cleared = now
@@ -43,12 +38,11 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
                 continue
             if has_restarted:
                 incident.cause += ", and it restarted"
-            elif has_moved:
-                incident.root_cause, incident.cause, has_moved = "address", move, False
+            elif move:
+                incident.root_cause, incident.cause = "address", move
+                move = None  # It needs no incident of its own.
             else:
-                incident.root_cause = "partition"
-                incident.cause = f"{incident.peer_id or 'the cluster'} could not reach {node_id}, which "
-                incident.cause += "did not restart (a network outage or sleep)"
+                incident.root_cause, incident.cause = "partition", _describe_partition(incident)
         elif now.at is None and not signal.addresses and history.host_names.get(incident.node_id) == name:
             incident.cleared = now  # an upstream node gets a new ID at each start
     if old is not None and old.is_expected and has_restarted:
@@ -56,9 +50,34 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
         restart.member_ids = history.list_expected()
         restart.reason = "alone" if restart.member_ids == [node_id] else ""
         _open_node_outages(history, history.add_incident(restart), now)
-    if has_moved and not signal.is_client:
+    if move and not signal.is_client:
         incident = Incident("address_changed", "address", now, node_id, move, now)
         _open_node_outages(history, history.add_incident(incident), now)
+
+
+def _update_host(old: HostInfo | None, signal: Signal, now: Position) -> HostInfo:
+    """Return what is known about a host after its report. A member that did not restart keeps its time of joining."""
+    endpoints = signal.endpoints
+    joined: Position | None = now
+    if old is not None:
+        endpoints = endpoints or old.endpoints
+        if old.is_member and old.incarnation == signal.incarnation:
+            joined = old.joined
+    return HostInfo(signal.incarnation, signal.addresses, endpoints, joined=joined, is_client=signal.is_client)
+
+
+def _describe_move(old: HostInfo | None, signal: Signal) -> str | None:
+    """Describe a node's change of address, if it has a new one."""
+    if old is None or not old.addresses:
+        return None
+    if set(signal.addresses) <= {*old.addresses, *old.endpoints}:
+        return None  # A node that advertises another of its known addresses has only changed links.
+    return f"{signal.node_id} moved from {', '.join(old.addresses)} to {', '.join(signal.addresses)}"
+
+
+def _describe_partition(loss: Incident) -> str:
+    observer = loss.peer_id or "the cluster"
+    return f"{observer} could not reach {loss.node_id}, which did not restart (a network outage or sleep)"
 
 
 def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
