@@ -300,18 +300,25 @@ class GuidedCalls:
         return member._replace(kind="free")
 
     def _describe_tagged_json(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
-        all_types = {json_type for json_type, _ in list_allowed_types(schema, schema)}
-        if not (types := all_types - {"string"}):
-            return None if all_types or not self._syntax.type_labels else member._replace(kind="free")
-        closer = GAP + self._close_value(member.key)
+        """Describe a value between tags that is not a string. Return None if `_describe_tagged_string` covers all."""
+        types = {json_type for json_type, _ in list_allowed_types(schema, schema)}
+        if not types:  # Any value is allowed. It needs a member of its own only if the tag names its type.
+            return member._replace(kind="free") if self._syntax.type_labels else None
+        allows_string, other_types = "string" in types, types - {"string"}
+        if not other_types:
+            return None
         # Where the tag is the key, a container's items are elements too.
-        nests_json = KEY not in self._syntax.value_end and not self._syntax.has_python_values
-        if not nests_json and types & _CONTAINERS and "string" not in all_types and not is_strict:
+        has_json_containers = KEY not in self._syntax.value_end and not self._syntax.has_python_values
+        may_not_be_json = bool(other_types & _CONTAINERS) and not has_json_containers
+        if may_not_be_json and not allows_string and not is_strict:
             return member._replace(kind="free")
-        if types == {"null"}:
+        closer = GAP + self._close_value(member.key)
+        if other_types == {"null"}:
             return member._replace(value=(Choice((f"{GAP}null{closer}", f"{GAP}None{closer}")),))
-        narrowed = schema | {"allOf": [*schema.get("allOf", ()), {"type": sorted(types)}]}
-        value = Choice(_list_python_constants(schema), _dump(narrowed if "string" in all_types else schema))
+        json_schema = schema
+        if allows_string:  # A string is written without quotes, by the other member.
+            json_schema = schema | {"allOf": [*schema.get("allOf", ()), {"type": sorted(other_types)}]}
+        value = Choice(_list_python_constants(schema), _dump(json_schema))
         return member._replace(value=(GAP, value, closer))
 
     def _describe_literal(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member:

@@ -87,20 +87,28 @@ class _PrefillEmitter:
         self._firsts, self._ends = (scratch.allocate(MAX_TASK_QUERIES).cast("int32") for _ in range(2))
 
     def emit(self) -> None:
+        """Emit the attention of one task's queries over the keys that they see.
+
+        Blocks of keys are dealt to the parts in turn, as in the decode kernel, so that both add in the same order. Each
+        part runs its own online softmax, which is merged into the result after the part's last block.
+        """
         emitter = self._emitter
-        first, end = self._load_queries()
+        first_key, end_key = self._load_queries()
         with emitter.loop(self._n_parts) as part:
-            first_start, n_blocks = find_blocks(first, end, part, self._n_parts)
-            with emitter.loop_between(0, n_blocks) as index:
-                start = first_start + index * self._n_parts * KEY_BLOCK
-                self._load_block(start, first, end)
+            part_start, n_blocks = find_blocks(first_key, end_key, part, self._n_parts)
+            with emitter.loop_between(0, n_blocks) as block:
+                block_start = part_start + block * self._n_parts * KEY_BLOCK
+                self._load_block(block_start, first_key, end_key)
                 with emitter.loop(self._count, self._lanes) as tile:
                     # If the part has only this block, all tiles use the same memory, which stays in the cache.
-                    sums = self._part_sums + tile.replace(n_blocks.less_than(2), 0) * self._kind.value_width
-                    with emitter.when(index.less_than(1)):
+                    is_only_block = n_blocks.less_than(2)
+                    sums = self._part_sums + tile.replace(is_only_block, 0) * self._kind.value_width
+                    is_first_block = block.less_than(1)
+                    with emitter.when(is_first_block):
                         self._start_part(tile, sums)
-                    self._attend(tile, sums, start, end)
-                    with emitter.when((n_blocks - 2).less_than(index)):
+                    self._attend(tile, sums, block_start, end_key)
+                    is_last_block = (n_blocks - 2).less_than(block)
+                    with emitter.when(is_last_block):
                         self._merge_part(tile, sums)
         self._store_output()
 

@@ -1,5 +1,7 @@
 """Remove the work that feeds only discarded positions, such as most of the last layer's MLP in prefill."""
 
+from itertools import compress
+
 from exo_cli.engine.inference.mlx.cpu.graph.matmuls import Projection
 from exo_cli.engine.inference.mlx.cpu.graph.primitives import RESHAPES
 from exo_cli.engine.inference.mlx.cpu.graph.row_operations import RowOperation
@@ -15,33 +17,48 @@ _ALONG_AXIS = {"ArgPartition", "ArgReduce", "ArgSort", "Concatenate", "GatherAxi
 def push_down_slice(graph: Graph) -> Graph:
     """If a graph's output is `x[:, -1:]`, take that slice as early as possible."""
     last = next((node for node in reversed(graph.nodes) if graph.output in node.outputs), None)
-    if last is None or last.name != "Slice" or len(shape := last.inputs[0][1]) < 2:
+    if last is None or not _is_last_position_slice(last):
         return graph
-    if last.arguments != _slice_last(last.inputs[0]).arguments:
-        return graph
-    needed_whole = {state[0] for state in graph.new_states if state}
-    narrowed = {id(last): [True]}
-    for node in reversed(graph.nodes):
-        if node is not last and not any(name in needed_whole for name, _, _ in node.outputs):
-            narrowed[id(node)] = _select_narrowed_inputs(node, shape[:2])
-        flags = narrowed.get(id(node)) or [False] * len(node.inputs)
-        needed_whole.update(
-            name for (name, _, _), is_narrowed in zip(node.inputs, flags, strict=True) if not is_narrowed
-        )
+    narrowed = _plan_narrowing(graph, last)
     nodes, available = [], set[Variable]()
     for node in graph.nodes:
-        if not (flags := narrowed.get(id(node), [])):
+        if not (flags := narrowed.get(id(node))):
             nodes.append(node)
             continue
-        sources = [variable for variable, is_narrowed in zip(node.inputs, flags, strict=True) if is_narrowed]
+        sources = list(compress(node.inputs, flags))
         nodes += [_slice_last(variable) for variable in sources if variable not in available]
         available.update(sources, node.outputs)
         inputs = [_narrow(variable) if variable in sources else variable for variable in node.inputs]
-        outputs = list(map(_narrow, node.outputs))
-        nodes.append(
-            Node("Copy", (), inputs, node.outputs) if node is last else node._replace(inputs=inputs, outputs=outputs)
-        )
+        if node is last:
+            nodes.append(Node("Copy", (), inputs, node.outputs))
+        else:
+            nodes.append(node._replace(inputs=inputs, outputs=list(map(_narrow, node.outputs))))
     return graph._replace(nodes=nodes)
+
+
+def _is_last_position_slice(node: Node) -> bool:
+    if node.name != "Slice":
+        return False
+    _, shape, _ = source = node.inputs[0]
+    return len(shape) >= 2 and node.arguments == _slice_last(source).arguments
+
+
+def _plan_narrowing(graph: Graph, last: Node) -> dict[int, list[bool]]:
+    """Return which inputs of each node to slice, by the node's `id`. A node without flags computes every position.
+
+    The search runs backwards from the slice `last`. A node is narrowed only if nothing needs one of its outputs whole.
+    """
+    _, sliced_shape, _ = last.inputs[0]
+    needed_whole = {name for name, _, _ in filter(None, graph.new_states)}
+    narrowed = {id(last): [True]}
+    for node in reversed(graph.nodes):
+        if node is not last and not any(name in needed_whole for name, _, _ in node.outputs):
+            narrowed[id(node)] = _select_narrowed_inputs(node, sliced_shape[:2])
+        flags = narrowed.get(id(node)) or [False] * len(node.inputs)
+        for (name, _, _), is_narrowed in zip(node.inputs, flags, strict=True):
+            if not is_narrowed:
+                needed_whole.add(name)
+    return narrowed
 
 
 def _narrow(variable: Variable) -> Variable:
@@ -50,14 +67,15 @@ def _narrow(variable: Variable) -> Variable:
 
 
 def _slice_last(variable: Variable) -> Node:
-    shape = variable[1]
+    _, shape, _ = variable
     starts = replace_axis((0,) * len(shape), 1, shape[1] - 1)
     return Node("Slice", [starts, shape, (1,) * len(shape)], [variable], [_narrow(variable)])
 
 
 def _select_narrowed_inputs(node: Node, prefix: tuple[int, ...]) -> list[bool]:
     """Return which inputs to slice along axis 1 in order to slice the outputs, or [] if that is not possible."""
-    shapes, out = [shape for _, shape, _ in node.inputs], node.outputs[0][1]
+    shapes = [shape for _, shape, _ in node.inputs]
+    _, out, _ = node.outputs[0]
     has_prefix = [shape[:2] == prefix for shape in shapes]
     if any(shape[:2] != prefix for _, shape, _ in node.outputs):
         return []
@@ -70,13 +88,24 @@ def _select_narrowed_inputs(node: Node, prefix: tuple[int, ...]) -> list[bool]:
         return [False, *has_prefix[1:]] if all(has_prefix[1:]) else []
     if isinstance(node.operation, RowOperation):
         return has_prefix if len(out) > 2 and all(len(shape) == 1 for shape in shapes[1:]) else []
-    is_independent = (
-        node.name in _ELEMENTWISE
-        or node.name in RESHAPES
-        or (node.name in _ALONG_AXIS and node.arguments[-1] > 1)
-        or (node.name == "Reduce" and min(node.arguments[1]) > 1)
-        or (node.name == "Slice" and node.arguments[2][1] == 1)
-        or (node.name == "Softmax" and len(out) > 2)
-        or (isinstance(node.operation, Projection) and [*map(len, shapes)] in ([3], [5, 3]))
-    )
-    return has_prefix if is_independent and all(has_prefix) else []
+    return has_prefix if _keeps_positions_apart(node) and all(has_prefix) else []
+
+
+def _keeps_positions_apart(node: Node) -> bool:
+    """Return whether each position (axis 1) of a node's outputs depends only on that position of its inputs."""
+    if node.name in _ELEMENTWISE or node.name in RESHAPES:
+        return True
+    if node.name in _ALONG_AXIS:
+        axis: int = node.arguments[-1]
+        return axis > 1
+    if node.name == "Reduce":
+        axes: list[int] = node.arguments[1]
+        return min(axes) > 1
+    if node.name == "Slice":
+        strides: list[int] = node.arguments[2]
+        return strides[1] == 1
+    if node.name == "Softmax":
+        _, shape, _ = node.outputs[0]
+        return len(shape) > 2
+    input_ranks = [len(shape) for _, shape, _ in node.inputs]
+    return isinstance(node.operation, Projection) and input_ranks in ([3], [5, 3])
