@@ -5,7 +5,7 @@ An exact name or ID always wins over an alias or a prefix, and a name that fits 
 
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal, TypeVar
@@ -186,18 +186,19 @@ def match_runners(
     latest = placement_status(state, query).latest_instance
     serving = {each.instance_id for each in state.instances.values() if serves_model(each, query)}
     nodes = {key for key, node in state.nodes.items() if query.lower() in {key, node.facts.name.lower()}}
-    matches = (
-        [item for item in items if query in (item["runner_id"], item["instance_id"])]
-        or [item for item in items if latest and item["instance_id"] == latest.instance_id]
-        or [item for item in items if item["instance_id"] in serving]
-        or [item for item in items if item["node_id"] in nodes]
-        or [item for item in items if query and item["runner_id"].startswith(query)]
-        or [item for item in items if query.startswith("n-") and (item["node_id"] or "").startswith(query)]
-    )
-    if not matches:
-        raise NotFoundError(f"runner {query!a} not found", "exo runners")
-    _require_unique(query, (item[identity] for item in matches), "runner", "exo runners")
-    return matches
+    rules_by_precedence: list[Callable[[rpc.Runner], bool]] = [
+        lambda item: query in (item["runner_id"], item["instance_id"]),
+        lambda item: latest is not None and item["instance_id"] == latest.instance_id,
+        lambda item: item["instance_id"] in serving,
+        lambda item: item["node_id"] in nodes,
+        lambda item: query != "" and item["runner_id"].startswith(query),
+        lambda item: query.startswith("n-") and (item["node_id"] or "").startswith(query),
+    ]
+    for rule in rules_by_precedence:
+        if matches := list(filter(rule, items)):
+            _require_unique(query, (item[identity] for item in matches), "runner", "exo runners")
+            return matches
+    raise NotFoundError(f"runner {query!a} not found", "exo runners")
 
 
 def resolve_instance_or_host(query: str, state: State) -> rpc.Instance:

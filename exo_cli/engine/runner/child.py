@@ -169,39 +169,12 @@ class RunnerLoop:
                 raise error
             case Assign():
                 self._assign_shard(entry)
-            case Connect(ring=ring, key=key):
-                self._require_status(entry, "RunnerIdle")
-                self._report_status(RunnerConnecting())
-                resources = self._assigned_setting.resources
-                resources.ring_key = None if key is None else parse_secret(key)
-                resources.rdma_devices = entry.rdma_devices
-                self._engine.connect(ring, self._assigned_setting.shard.rank)
-                if len(ring) > 1 and not entry.rdma_devices and isinstance(self._engine, RingEngine):
-                    setting = self._assigned_setting
-                    self._ring_probe = RingProbe(ring, setting.shard.rank, is_star=setting.instance.uses_rpc)
-                self._report_status(RunnerConnected())
-            case Load(model_path=model_path, draft_path=draft_path, adapter_path=adapter_path):
-                self._require_status(
-                    entry, *(["RunnerIdle"] if self._assigned_setting.shard.world_size == 1 else []), "RunnerConnected"
-                )
-                resources = self._assigned_setting.resources
-                resources.draft_path = Path(draft_path) if draft_path else None
-                resources.adapter_path = Path(adapter_path) if adapter_path else None
-                resources.projector_path = Path(entry.projector_path) if entry.projector_path else None
-                self._load_model(Path(model_path))
+            case Connect():
+                self._connect(entry)
+            case Load():
+                self._load_model(entry)
             case Warmup():
-                self._require_status(entry, "RunnerLoaded")
-                self._report_status(RunnerWarmingUp())
-                self._engine.warmup(self._inbox.is_stopping)
-                self._worker = Worker(
-                    self._engine,
-                    self._assigned_setting.shard.rank,
-                    self._inbox,
-                    self._writer,
-                    reports_prefill=self._reports_prefill,
-                )
-                self._report_status(RunnerReady())
-                self._report_memory()
+                self._warm_up(entry)
             case _:
                 raise RunnerCommandError(f"unexpected queued command {entry.type}")
 
@@ -219,6 +192,17 @@ class RunnerLoop:
             interleave_memory()
         self._assigned_engine = create_engine(self._setting)
 
+    def _connect(self, command: Connect) -> None:
+        self._require_status(command, "RunnerIdle")
+        self._report_status(RunnerConnecting())
+        setting, ring = self._assigned_setting, command.ring
+        setting.resources.ring_key = None if command.key is None else parse_secret(command.key)
+        setting.resources.rdma_devices = command.rdma_devices
+        self._engine.connect(ring, setting.shard.rank)
+        if len(ring) > 1 and not command.rdma_devices and isinstance(self._engine, RingEngine):
+            self._ring_probe = RingProbe(ring, setting.shard.rank, is_star=setting.instance.uses_rpc)
+        self._report_status(RunnerConnected())
+
     def _disconnect(self) -> None:
         if self._worker is None or not isinstance(engine := self._engine, ReconnectableEngine):
             raise RunnerCommandError("this runner cannot join another group")
@@ -227,7 +211,15 @@ class RunnerLoop:
         self._worker, self._inbox.is_disconnecting = None, False
         self._report_status(RunnerIdle())
 
-    def _load_model(self, model_path: Path) -> None:
+    def _load_model(self, command: Load) -> None:
+        if self._assigned_setting.shard.world_size == 1:
+            self._require_status(command, "RunnerIdle", "RunnerConnected")
+        else:
+            self._require_status(command, "RunnerConnected")
+        resources = self._assigned_setting.resources
+        resources.draft_path = Path(command.draft_path) if command.draft_path else None
+        resources.adapter_path = Path(command.adapter_path) if command.adapter_path else None
+        resources.projector_path = Path(command.projector_path) if command.projector_path else None
         total = len(self._assigned_setting.shard.layers)
         self._report_status(RunnerLoading(layers_loaded=0, total_layers=total))
         reported_layers = 0
@@ -238,10 +230,24 @@ class RunnerLoop:
                 reported_layers = loaded
                 self._report_status(RunnerLoading(layers_loaded=loaded, total_layers=total))
 
-        loaded = self._engine.load(model_path, report_load_progress, self._inbox.is_stopping)
+        loaded = self._engine.load(Path(command.model_path), report_load_progress, self._inbox.is_stopping)
         self._model_bytes = loaded.model_bytes
         self._report_status(RunnerLoaded(device_bytes=loaded.device_bytes if self._reports_fallbacks else ()))
         self._note = loaded.note
+        self._report_memory()
+
+    def _warm_up(self, command: Warmup) -> None:
+        self._require_status(command, "RunnerLoaded")
+        self._report_status(RunnerWarmingUp())
+        self._engine.warmup(self._inbox.is_stopping)
+        self._worker = Worker(
+            self._engine,
+            self._assigned_setting.shard.rank,
+            self._inbox,
+            self._writer,
+            reports_prefill=self._reports_prefill,
+        )
+        self._report_status(RunnerReady())
         self._report_memory()
 
     def _start_request(self, command: Generate) -> None:

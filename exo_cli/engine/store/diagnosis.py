@@ -6,7 +6,7 @@ These functions run only after a model has been refused, so they never refuse on
 import os
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -178,10 +178,7 @@ def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
         hint = f"rm {quote_path(folder / MANIFEST)}"
         yield _bad_data(f"the download manifest {folder / MANIFEST} is damaged", hint)
     if is_adapter_folder(folder):
-        yield from map(diagnose_file, (folder / ADAPTER_CONFIG, *weight_files(folder)))
-        if missing_files(folder) and (pickled := folder / "adapter_model.bin").name in names:
-            resave = Hint.advice("load it with PEFT and call save_pretrained, which writes adapter_model.safetensors")
-            yield _bad_data(f"{pickled} has PyTorch weights; exo needs safetensors", resave)
+        yield from _find_adapter_problems(folder, names)
     elif not is_diffusion_folder(folder):
         yield from (diagnose_file(folder / name) for name in _JSON_FILES)
         if CONFIG not in names:
@@ -193,9 +190,21 @@ def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
             yield _find_misnamed(folder, names, "model.safetensors") or _explain_no_weights(folder, names)
         yield _diagnose_tokenizer(folder, names)
     if absent := missing_files(folder):
-        listed = ", ".join(absent[:3]) + (f" and {len(absent) - 3} more" if len(absent) > 3 else "")
-        incomplete = _bad_data(f"{folder} is incomplete: missing {listed}", _download_hint(folder / absent[0]))
-        yield _find_misnamed(folder, names, absent[0]) or incomplete
+        yield _find_misnamed(folder, names, absent[0]) or _explain_incomplete(folder, absent)
+
+
+def _find_adapter_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
+    yield from map(diagnose_file, (folder / ADAPTER_CONFIG, *weight_files(folder)))
+    if missing_files(folder) and (pickled := folder / "adapter_model.bin").name in names:
+        resave = Hint.advice("load it with PEFT and call save_pretrained, which writes adapter_model.safetensors")
+        yield _bad_data(f"{pickled} has PyTorch weights; exo needs safetensors", resave)
+
+
+def _explain_incomplete(folder: Path, missing: Sequence[str]) -> ExoError:
+    listed = ", ".join(missing[:3])
+    if len(missing) > 3:
+        listed += f" and {len(missing) - 3} more"
+    return _bad_data(f"{folder} is incomplete: missing {listed}", _download_hint(folder / missing[0]))
 
 
 def _diagnose_tokenizer(folder: Path, names: list[str]) -> ExoError | None:

@@ -66,20 +66,32 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     gpus = [gpu for gpu in merge_devices(list_gpus(root), build.devices if build else ()) if not gpu.is_hidden]
     if not options.devices:
         return DeviceInventory(tuple(gpus[:MAX_DEVICES]), build, environment=environment)
-    caps: dict[Gpu, int | None] = {}
-    for name, cap in parse_device_option(options.devices):
-        if (gpu := _find_gpu(gpus, name)) in caps:
-            raise UsageError(f"--device: {gpu.device_id} is listed twice", f"exo node start --device {gpu.device_id}")
-        caps[gpu] = cap
+    caps = _select_gpus(gpus, options.devices)
     selected = list(caps)
     if any(gpu.cuda_index is not None for gpu in gpus):
-        cards = [gpu for gpu in selected if gpu.cuda_index is not None]
-        environment[VISIBLE_DEVICES_ENV] = ",".join(gpu.uuid or str(gpu.cuda_index) for gpu in cards)
-        selected = [_renumber(gpu, cards.index(gpu)) if gpu in cards else gpu for gpu in selected]
+        selected, visible_devices = _restrict_cuda_devices(selected)
+        environment[VISIBLE_DEVICES_ENV] = visible_devices
     if find_mlx_gpu(gpus) and not find_mlx_gpu(selected):
         environment |= {CPU_ONLY_ENV: "1", EMULATE_GPU_ENV: ""}
     limits = {gpu.device_id: cap for gpu, cap in caps.items() if cap is not None}
     return DeviceInventory(tuple(selected[:MAX_DEVICES]), build, limits, environment)
+
+
+def _select_gpus(gpus: Sequence[Gpu], entries: Sequence[str]) -> dict[Gpu, int | None]:
+    """Return the GPUs that `--device` names, in its order, each with its limit in bytes."""
+    caps: dict[Gpu, int | None] = {}
+    for name, cap in parse_device_option(entries):
+        if (gpu := _find_gpu(gpus, name)) in caps:
+            raise UsageError(f"--device: {gpu.device_id} is listed twice", f"exo node start --device {gpu.device_id}")
+        caps[gpu] = cap
+    return caps
+
+
+def _restrict_cuda_devices(gpus: Sequence[Gpu]) -> tuple[list[Gpu], str]:
+    """Return the GPUs as numbered in a process that sees no others, and the `CUDA_VISIBLE_DEVICES` of that process."""
+    cards = [gpu for gpu in gpus if gpu.cuda_index is not None]
+    renumbered = [_renumber(gpu, cards.index(gpu)) if gpu in cards else gpu for gpu in gpus]
+    return renumbered, ",".join(gpu.uuid or str(gpu.cuda_index) for gpu in cards)
 
 
 def find_mlx_gpu(gpus: Iterable[Gpu]) -> Gpu | None:

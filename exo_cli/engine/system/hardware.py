@@ -23,6 +23,7 @@ from typing import cast
 import psutil
 
 from exo_cli import __version__
+from exo_cli.engine.core.devices import Device
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.families import find_family
@@ -108,16 +109,10 @@ def probe_node(
     shared_bytes = capabilities.working_set_bytes or _default_gpu_limit_bytes(total)
     has_mlx_gpu = capabilities.names[:1] in (("mlx_cuda",), ("mlx_metal",))
     devices = monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=shared_bytes)
-    model_bytes = available + host.runner_bytes
+    model_bytes = _measure_model_memory(available + host.runner_bytes, capabilities, devices)
     if capabilities.working_set_bytes:
-        available, model_bytes = (min(size, capabilities.working_set_bytes) for size in (available, model_bytes))
-    if (mlx_device := next((device for device in devices if device.runs_mlx), None)) is not None:
-        model_bytes = model_bytes if mlx_device.shares_ram else mlx_device.free_bytes + mlx_device.runner_bytes
-        model_bytes = min(model_bytes, mlx_device.max_memory_bytes or model_bytes)
-    backends = capabilities.names
-    if "llamacpp" in capabilities.engines:
-        backends += (LLAMACPP_GPU if any(device.llamacpp_name for device in devices) else LLAMACPP_CPU,)
-    has_kernels = sys.platform == "linux" and bool(find_spec("llvmlite")) and not capabilities.kernel_fault
+        available = min(available, capabilities.working_set_bytes)
+    uses_kernels = options.cpu_dtype is None and _has_cpu_kernels(capabilities)
     rdma = None
     if options.rdma:
         rdma = detect_rdma(has_jaccl=JACCL_BACKEND in capabilities.names, address=next(iter(addresses), "")).facts
@@ -131,7 +126,7 @@ def probe_node(
         gpu_limit_bytes=capabilities.working_set_bytes if "mlx_metal" in capabilities.names else None,
         bytes_per_second=capabilities.bytes_per_second,
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
-        backends=backends,
+        backends=_list_backends(capabilities, devices),
         cores=usable_cpu_count(),
         threads=options.threads or default_thread_count(),
         platform=f"{sys.platform}-{platform.machine()}"[:64],
@@ -146,12 +141,37 @@ def probe_node(
         is_client=options.client,
         founds_strict=options.strict or None,
         protocol=PROTOCOL_VERSION,
-        fast_kernels=(options.cpu_dtype is None and has_kernels) or None,
-        gguf_kernels=options.cpu_dtype is None and has_kernels and _has_int8_dot_products(),
+        fast_kernels=uses_kernels or None,
+        gguf_kernels=uses_kernels and _has_int8_dot_products(),
         widens=options.cpu_dtype == "float32" or None,
         host=host,
         devices=devices,
     )
+
+
+def _measure_model_memory(ram_bytes: int, capabilities: Backends, devices: Sequence[Device]) -> int:
+    """Return the bytes that MLX can use for models. `ram_bytes` is the RAM that is free or held by runners."""
+    if capabilities.working_set_bytes:
+        ram_bytes = min(ram_bytes, capabilities.working_set_bytes)
+    gpu = next((device for device in devices if device.runs_mlx), None)
+    if gpu is None:
+        return ram_bytes
+    gpu_bytes = ram_bytes if gpu.shares_ram else gpu.free_bytes + gpu.runner_bytes
+    if gpu.max_memory_bytes:
+        return min(gpu_bytes, gpu.max_memory_bytes)
+    return gpu_bytes
+
+
+def _list_backends(capabilities: Backends, devices: Sequence[Device]) -> tuple[str, ...]:
+    """Return MLX's backends, followed by that of llama.cpp if it is installed."""
+    if "llamacpp" not in capabilities.engines:
+        return capabilities.names
+    has_gpu = any(device.llamacpp_name for device in devices)
+    return (*capabilities.names, LLAMACPP_GPU if has_gpu else LLAMACPP_CPU)
+
+
+def _has_cpu_kernels(capabilities: Backends) -> bool:
+    return sys.platform == "linux" and bool(find_spec("llvmlite")) and not capabilities.kernel_fault
 
 
 @lru_cache

@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import cast
+from typing import NamedTuple, cast
 
 import trio
 
@@ -64,6 +64,13 @@ class Route:
     routing: Routing | None = None
 
 
+class _Requirements(NamedTuple):
+    """The model name and the minimum context size that an instance must offer. None accepts any."""
+
+    model: str | None
+    context_tokens: int | None
+
+
 class RequestRouter:
     """Finds the instance that will serve a generation request."""
 
@@ -93,17 +100,12 @@ class RequestRouter:
             ExoError: no instance can become ready.
         """
         last_message = awaited_id = placement_id = ""
-        requirements = (
-            (preset.served_model, context_tokens or preset.context_tokens) if preset else (model, context_tokens)
-        )
+        requirements = _Requirements(model, context_tokens)
+        if preset:
+            requirements = _Requirements(preset.served_model, context_tokens or preset.context_tokens)
         while True:
             state = self._node.state
-            instances = [item for item in state.instances.values() if _can_serve(state, item, request, *requirements)]
-            pending = [
-                item
-                for item in state.pending_placements.values()
-                if _can_serve(state, item.instance, request, *requirements)
-            ]
+            instances, pending = _find_candidates(state, request, requirements)
             ready = [instance for instance in instances if is_serving(state, instance)]
             if model is None:
                 _require_single_model([*(ready or instances), *(item.instance for item in pending)], request.capability)
@@ -123,24 +125,12 @@ class RequestRouter:
                 awaited_id, placement_id = awaited.instance.instance_id, awaited.instance.placement_id
                 text = f"waiting for {awaited_id}: {describe_pending(state, awaited)}"
             else:
-                placement = await self._place_on_demand(
-                    self._no_instance_error(model, instances, request),
-                    model,
-                    request.capability,
-                    auto_place,
-                    deadline,
-                )
+                error = self._no_instance_error(model, instances, request)
+                placement = await self._place_on_demand(error, model, request.capability, auto_place, deadline)
                 if isinstance(placement, dict):
                     awaited_id, placement_id = placement["instance_id"], ""
                     self._require_capability(awaited_id, request.capability)
-                    placed_context = auto_place.get("context_tokens") if auto_place else None
-                    if placed_context:  # A minimum may exceed the model's maximum.
-                        placed_context = min(placed_context, placement["context_tokens"])
-                    requirements = (
-                        (requirements[0], placed_context or requirements[1])
-                        if preset
-                        else (placement["model"], placed_context)
-                    )
+                    requirements = _match_placement(requirements, placement, auto_place, preset)
                     continue
                 text = placement
             if text != last_message:
@@ -292,13 +282,32 @@ class RequestRouter:
         return Route(instance, None if node_id == self._node.node_id else peer_address(self._node, node_id), routing)
 
 
-def _can_serve(
-    state: State, instance: Instance, request: GenerationParams, model: str | None, context_tokens: int | None
-) -> bool:
-    if model is None and instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
-        return False
-    is_capable = request.capability in instance_capabilities(state, instance)
-    return is_capable and serves_model(instance, model, context_tokens)
+def _find_candidates(
+    state: State, request: GenerationParams, requirements: _Requirements
+) -> tuple[list[Instance], list[PendingPlacement]]:
+    """Return the instances and the pending placements that can serve a request once they are ready."""
+
+    def can_serve(instance: Instance) -> bool:
+        if requirements.model is None and instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
+            return False
+        is_capable = request.capability in instance_capabilities(state, instance)
+        return is_capable and serves_model(instance, requirements.model, requirements.context_tokens)
+
+    instances = [instance for instance in state.instances.values() if can_serve(instance)]
+    pending = [placement for placement in state.pending_placements.values() if can_serve(placement.instance)]
+    return instances, pending
+
+
+def _match_placement(
+    requirements: _Requirements, placed: rpc.Instance, options: rpc.PlaceParams | None, preset: Preset | None
+) -> _Requirements:
+    """Return the requirements with which a request finds the instance that was placed for it."""
+    context_tokens = options.get("context_tokens") if options else None
+    if context_tokens:  # A minimum may exceed the model's maximum.
+        context_tokens = min(context_tokens, placed["context_tokens"])
+    if preset:
+        return _Requirements(requirements.model, context_tokens or requirements.context_tokens)
+    return _Requirements(placed["model"], context_tokens)
 
 
 def _require_expected(state: State, pending: Sequence[PendingPlacement]) -> PendingPlacement:

@@ -92,15 +92,8 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projec
         if projector and (found := select_projector(paths[0], entries, read_header, is_repository=True)):
             paths.append(found)
     else:
-        index = (
-            _fetch_json(hub, name, hub.file_url(name, commit, INDEX), _MAX_INDEX_BYTES) if INDEX in entries else None
-        )
-        weights = _require_weight_files(name, top_level, index)
-        paths = sorted(file for file in top_level if is_auxiliary_file(file) or is_code_file(file) or file in weights)
+        paths, weight_map = _select_safetensors_paths(hub, name, commit, top_level)
         paths += sorted(filter(is_module_file, entries))
-        indexed = cast("dict[object, object]", index["weight_map"]) if index else {}
-        if set(map(str, indexed.values())) == set(weights):  # A stale index cannot tell which files a shard needs.
-            weight_map = {str(weight): str(file) for weight, file in indexed.items()}
     files, hashes, urls = dict[str, int](), dict[str, str](), dict[str, str]()
     for path in paths:
         file = path.rpartition("/")[2] if path.endswith(".gguf") else path
@@ -121,6 +114,21 @@ def _fetch_parsed_header(
         return parse_header(fetch_gguf_header(hub, name, url, size), size)
     except BadDataError:
         return None
+
+
+def _select_safetensors_paths(
+    hub: HubEndpoint, name: str, commit: str, top_level: Mapping[str, object]
+) -> tuple[list[str], dict[str, str]]:
+    """Return the top-level files of a safetensors model, and the file of each tensor if its index is up to date."""
+    index = None
+    if INDEX in top_level:
+        index = _fetch_json(hub, name, hub.file_url(name, commit, INDEX), _MAX_INDEX_BYTES)
+    weights = _require_weight_files(name, top_level, index)
+    paths = sorted(file for file in top_level if is_auxiliary_file(file) or is_code_file(file) or file in weights)
+    indexed = cast("dict[object, object]", index["weight_map"]) if index else {}
+    if set(map(str, indexed.values())) != set(weights):
+        return paths, {}  # A stale index cannot tell which files a shard needs.
+    return paths, {str(weight): str(file) for weight, file in indexed.items()}
 
 
 def _select_diffusion_paths(hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, object]) -> list[str]:
