@@ -45,9 +45,8 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
         yield request
         return
     if not context.may_place(body.model):
-        for name, value in (("keep_alive", seconds), ("num_ctx", body.num_ctx)):
-            if value is not None:
-                warn_ignored("a setting that needs --auto-place:", name)
+        for name in drop_none(keep_alive=seconds, num_ctx=body.num_ctx):
+            warn_ignored("a setting that needs --auto-place:", name)
         yield request
         return
     instances = await find_instances(context, body.model)
@@ -55,12 +54,9 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
     smaller = [item for item in instances if item["context_tokens"] < (context_tokens or 0)]
     adequate = [item for item in instances if item not in smaller]
     replaces = bool(smaller) and not any(item["status"] == "ready" for item in adequate)
-    options = _inherit_options(smaller) if smaller else {}
-    options |= {"context_tokens": context_tokens, "context_is_minimum": True} if context_tokens else {}
-    options |= drop_none(keep_alive_seconds=max(0, seconds) if seconds else None)
-    for item in _prefer_staying(adequate):
-        if seconds and (item["keep_alive_seconds"] or 0) != max(0, seconds):
-            await _set_keep_alive(context, item, max(0, seconds))
+    options = _build_options(smaller, context_tokens, seconds)
+    if seconds:
+        await _update_keep_alive(context, _prefer_staying(adequate), max(0, seconds))
     try:
         placement = rpc.RoutingParams(placement=options)
         yield NodeRequest(request.method, [{**choice, **placement} for choice in request.choices])
@@ -84,6 +80,16 @@ def _is_retiring(instance: rpc.Instance) -> bool:
 
 def _prefer_staying(instances: list[rpc.Instance]) -> list[rpc.Instance]:
     return [item for item in instances if not _is_retiring(item)] or instances
+
+
+def _build_options(smaller: list[rpc.Instance], context_tokens: int | None, seconds: int | None) -> JsonObject:
+    """Return the options with which the node places the model, if no instance is large enough."""
+    options = _inherit_options(smaller) if smaller else {}
+    if context_tokens:
+        options |= {"context_tokens": context_tokens, "context_is_minimum": True}
+    if seconds:
+        options["keep_alive_seconds"] = max(0, seconds)
+    return options
 
 
 def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
@@ -114,6 +120,13 @@ async def unload_model(context: ServerContext, name: str) -> None:
         else:
             with suppress(NotFoundError):
                 await context.node.call(rpc.delete(instance_id=item["instance_id"], client=CLIENT_NAME))
+
+
+async def _update_keep_alive(context: ServerContext, instances: list[rpc.Instance], seconds: int) -> None:
+    """Set the idle timeout of the instances that have another one. 0 means forever."""
+    for item in instances:
+        if (item["keep_alive_seconds"] or 0) != seconds:
+            await _set_keep_alive(context, item, seconds)
 
 
 async def _set_keep_alive(context: ServerContext, instance: rpc.Instance, seconds: int) -> None:

@@ -10,7 +10,7 @@ plans again, so concurrent runs converge.
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
 import typer
 
@@ -236,12 +236,18 @@ def _explain_infeasible(
     )
 
 
-def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> ChangeSet:
-    # A draining instance and its replacement are one placement, represented by the later one.
-    placements = {item.get("placement_id", item["instance_id"]): item for item in client.call(rpc.instances())["items"]}
-    all_instances = {item["instance_id"]: item for item in placements.values()}
-    names, changes = dict[str, str](), list[InstanceChange]()
-    plans = list[tuple[ModelSpec, str, list[str]]]()
+class _SpecPlan(NamedTuple):
+    """The model ID to which the node resolves a spec, and the IDs of the instances that already match it."""
+
+    spec: ModelSpec
+    model: str
+    matching_ids: list[str]
+
+
+def _plan_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_SpecPlan]:
+    """Have the node plan each spec without placing it. Two names for one model are an error in the file."""
+    names: dict[str, str] = {}
+    plans = []
     for spec in specs:
         require_option_support(client, spec.params)  # An old node is no fault of the file.
         # Force the dry run, since deletions may free the memory it needs.
@@ -249,21 +255,33 @@ def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) 
             plan = call_place(client, rpc.place(**spec.params | {"force": True}, dry_run=True))["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
-        model = plan["model"]
-        if (other := names.setdefault(model, spec.name)) != spec.name:
+        if (other := names.setdefault(plan["model"], spec.name)) != spec.name:
             raise _file_error(f"{other} and {spec.name} are the same model")
-        plans.append((spec, model, plan["matching_instances"]))
+        plans.append(_SpecPlan(spec, plan["model"], plan["matching_instances"]))
+    return plans
+
+
+def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> ChangeSet:
+    # A draining instance and its replacement are one placement, represented by the later one.
+    placements = {item.get("placement_id", item["instance_id"]): item for item in client.call(rpc.instances())["items"]}
+    all_instances = {item["instance_id"]: item for item in placements.values()}
+    plans = _plan_specs(client, specs)
+    names = {plan.model: plan.spec.name for plan in plans}
+    changes: list[InstanceChange] = []
     for spec, model, matching_ids in plans:
         # A catalog name also covers its other format, unless the file lists that.
         model_ids = list_model_ids(spec.params["model"])
         names |= {other: spec.name for other in model_ids if model in model_ids and other not in names}
         instances = {key: item for key, item in all_instances.items() if names.get(item["model"]) == spec.name}
         # Its format depends on what is placed, so it must not change when that is deleted.
-        pinned = replace(spec, params={**spec.params, "model": model}) if instances and model in model_ids else spec
+        pinned = spec
+        if instances and model in model_ids:
+            pinned = replace(spec, params={**spec.params, "model": model})
         changes += _plan_model_changes(pinned, model, instances, [key for key in matching_ids if key in instances])
     if prune:
-        unlisted = {key: item for key, item in all_instances.items() if item["model"] not in names}
-        changes += [InstanceChange("deleted", item["model"], key, "not in the file") for key, item in unlisted.items()]
+        for instance_id, item in all_instances.items():
+            if item["model"] not in names:
+                changes.append(InstanceChange("deleted", item["model"], instance_id, "not in the file"))
     listed = {item["instance_id"]: key for key, item in placements.items() if item["model"] in names}
     return ChangeSet(changes, list(names), listed)
 

@@ -62,19 +62,34 @@ def suggest_options(ctx: Any, option: str, argv: Sequence[str]) -> list[str]:
     if position is None:
         return []
     before, word, after = argv[:position], argv[position], argv[position + 1 :]
-    replacement = next((flag for flag in flags if option in _FOREIGN_OPTIONS.get(flag, "").split()), None)
+    replacement = _translate_option(option, flags)
     if replacement == "--listen" and option != "--bind":
-        return [_join(["exo", *_join_host_and_port(argv, default_port="8000" if "serve" in argv else "7101")])]
+        default_port = "8000" if "serve" in argv else "7101"
+        return [_join(["exo", *_join_host_and_port(argv, default_port)])]
     if replacement == "--api-key-file":  # Do not repeat the key.
         return [f"{ctx.command_path} --api-key-file FILE"]
-    if replacement is None and any((param.metavar or "").startswith("[-- ") for param in ctx.command.params):
+    if replacement is None and _passes_arguments_on(ctx.command):
         passed_on = [later for later in after if later != "--"]
         return [Hint(_join(["exo", *before, "--", word, *passed_on]), "arguments after -- are passed on")]
+    replacement = replacement or _correct_spelling(option, flags)
+    if replacement is None:
+        return []
+    return [_join(["exo", *before, replacement + word.removeprefix(option), *after])]
+
+
+def _translate_option(option: str, flags: Sequence[str]) -> str | None:
+    """Return the flag that means the same as another tool's option."""
+    return next((flag for flag in flags if option in _FOREIGN_OPTIONS.get(flag, "").split()), None)
+
+
+def _correct_spelling(option: str, flags: Sequence[str]) -> str | None:
     names = [flag.removeprefix("--") for flag in flags if flag.startswith("--")]
-    near_misses = (f"--{name}" for name in get_close_matches(option.lstrip("-"), names, cutoff=_MIN_SIMILARITY))
-    if replacement := replacement or next(near_misses, None):
-        return [_join(["exo", *before, replacement + word.removeprefix(option), *after])]
-    return []
+    matches = get_close_matches(option.lstrip("-"), names, cutoff=_MIN_SIMILARITY)
+    return f"--{matches[0]}" if matches else None
+
+
+def _passes_arguments_on(command: Any) -> bool:
+    return any((param.metavar or "").startswith("[-- ") for param in command.params)
 
 
 def _join(words: Iterable[str]) -> str:

@@ -46,8 +46,12 @@ class CommandLine:
         return line
 
     @property
+    def option_words(self) -> list[str]:
+        return [word for _, option in self.options for word in option]
+
+    @property
     def words(self) -> list[str]:
-        return [*self.path, *self.arguments, *(word for _, option in self.options for word in option)]
+        return [*self.path, *self.arguments, *self.option_words]
 
     def spellings(self, name: str) -> set[str]:
         """Return an option's short, long and negated names, which share a row. An unknown option has none."""
@@ -67,23 +71,15 @@ def _complete_hint(hint: str, typed: CommandLine, error: ExoError) -> str:
     if words[:1] != ["exo"] or {"--help", "--"} & set(words):
         return hint
     line = CommandLine.parse(words[1:])
-    arguments, options = line.arguments, []
-    if line.path == typed.path:
-        arguments = _merge_arguments(line, typed)
-        needs_options = line.arguments == ["MODEL"] or _is_misspelled_model(line, error)
-        if needs_options or " ".join(line.path) not in _SELF_CONTAINED_COMMANDS:
-            options = [option for option in typed.options if option[0] != "--endpoint"]
-    if not (isinstance(error, UnavailableError | AuthError) or explanation.startswith("on ")):
-        options += [option for option in typed.options if option[0] == "--endpoint"]
-    kept = [
-        word
-        for name, option in options
-        if _still_applies(name, line, error) or _is_blameless_repeat(name, option, typed, error)
-        for word in option
-    ]
-    own = [word for _, option in line.options for word in option]
-    is_verbatim = "--" in arguments  # Options cannot follow it.
-    result = [*line.path, *own, *kept, *arguments] if is_verbatim else [*line.path, *arguments, *own, *kept]
+    arguments = _merge_arguments(line, typed) if line.path == typed.path else line.arguments
+    kept: list[str] = []
+    for name, option in _list_inherited_options(line, typed, error, explanation):
+        if _still_applies(name, line, error) or _is_blameless_repeat(name, option, typed, error):
+            kept += option
+    if "--" in arguments:  # Options cannot follow it.
+        result = [*line.path, *line.option_words, *kept, *arguments]
+    else:
+        result = [*line.path, *arguments, *line.option_words, *kept]
     if (not kept and arguments == line.arguments) or not all(word.isprintable() for word in result):
         return hint
     if sorted(result) == sorted(typed.words):
@@ -110,6 +106,21 @@ def _merge_arguments(line: CommandLine, typed: CommandLine) -> list[str]:
     if line.options and not line.arguments and " ".join(line.path) not in _SELF_CONTAINED_COMMANDS:
         return typed.arguments
     return line.arguments
+
+
+def _list_inherited_options(
+    line: CommandLine, typed: CommandLine, error: ExoError, explanation: str
+) -> list[tuple[str, list[str]]]:
+    """Return the typed options that a hint may repeat. Only `--endpoint` carries over to another command."""
+    options = []
+    if line.path == typed.path:
+        needs_options = line.arguments == ["MODEL"] or _is_misspelled_model(line, error)
+        if needs_options or " ".join(line.path) not in _SELF_CONTAINED_COMMANDS:
+            options = [(name, words) for name, words in typed.options if name != "--endpoint"]
+    is_for_another_machine = explanation.startswith("on ")
+    if not isinstance(error, UnavailableError | AuthError) and not is_for_another_machine:
+        options += [(name, words) for name, words in typed.options if name == "--endpoint"]
+    return options
 
 
 def _is_misspelled_model(line: CommandLine, error: ExoError) -> bool:

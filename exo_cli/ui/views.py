@@ -343,16 +343,20 @@ PLACEMENT_OPTION = RenamedKind(
 )
 
 
+def _is_shown(column: Column, items: Sequence[Item], *, wide: bool, is_piped: bool) -> bool:
+    if column.wide and not wide:
+        return False
+    if column.terminal_only and is_piped:
+        return False
+    if column.hides_if_empty:
+        return any(column.cell(item) != "-" for item in items)
+    return True
+
+
 def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_piped: bool = False) -> Table:
     """Build a table with the kind's columns and one row per item."""
     items = [kind.add_aliases(item) for item in items]
-    columns = [
-        column
-        for column in kind.columns
-        if (wide or not column.wide)
-        and not (is_piped and column.terminal_only)
-        and not (column.hides_if_empty and all(column.cell(item) == "-" for item in items))
-    ]
+    columns = [column for column in kind.columns if _is_shown(column, items, wide=wide, is_piped=is_piped)]
     return Table(
         tuple(column.header for column in columns),
         tuple(tuple(column.cell(item) for column in columns) for item in items),

@@ -164,7 +164,8 @@ def chat(
     """
     host = Host.of(ctx)
     text = " ".join(prompt) if prompt else None
-    is_stdin_free = _is_stdin_unclaimed([text, tools, json_schema, system_file, *(file or []), *(image or [])])
+    files, images = file or [], image or []
+    is_stdin_free = _is_stdin_unclaimed([text, tools, json_schema, system_file, *files, *images])
     typed_options = ctx.params.keys() - implicit_options(ctx).keys()
     requested_model = model and normalize_model_name(model)
     conversation = Conversation(
@@ -184,10 +185,10 @@ def chat(
     _request_logprobs(conversation, top_logprobs)
     if system_prompt := chat_options.read_system_prompt(ctx):
         conversation.set_system_prompt(system_prompt)
-    if prompt and model is None and not resume and is_model_name(name := prompt[0], load_last_model(host)):
-        host.console.info(f"warning: sending {name!a} as the prompt; to chat with that model: exo chat -m {name}")
-    full_prompt = _build_prompt(host, text, file or [], read_stdin and is_stdin_free)
-    conversation.pending_images = [read_image(name, "--image") for name in image or ()]
+    if prompt and model is None and not resume:
+        _warn_if_model_name(host, prompt[0])
+    full_prompt = _build_prompt(host, text, files, read_stdin and is_stdin_free)
+    conversation.pending_images = [read_image(name, "--image") for name in images]
     saved_path = get_question_path(host)
     if resume:
         saved_path = find_last_chat(host)
@@ -202,6 +203,11 @@ def chat(
     _run_single_prompt(host, conversation, start, text or "")
     if history:
         _save_exchange(host, conversation, saved_path, typed_options)
+
+
+def _warn_if_model_name(host: Host, word: str) -> None:
+    if is_model_name(word, load_last_model(host)):
+        host.console.info(f"warning: sending {word!a} as the prompt; to chat with that model: exo chat -m {word}")
 
 
 def _save_exchange(host: Host, conversation: Conversation, path: Path, typed_options: set[str]) -> None:

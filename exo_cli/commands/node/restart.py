@@ -59,19 +59,18 @@ def restart(
     For the local node, options of exo node start are added to the remembered ones.
     """
     host, typed, reset = Host.of(ctx), collect_typed_options(ctx), ctx.params["reset"]
-    query, is_local = node and node.removeprefix("node/"), host.selected_endpoint is None
+    query = node and node.removeprefix("node/")
+    is_local = host.selected_endpoint is None
+    is_local_by_default = is_local and query is None
     with suggest_restart(has_other_options=bool(typed)):
         parse_node_options(ctx.params)
-    for name in ctx.params.keys() & {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS}:
-        if source := get_settings(ctx).sources.get(name):
-            flag = name.replace("_", "-")
-            host.console.info(f"warning: ignoring node.restart.{flag} from {source}; set node.start.{flag} instead")
+    _warn_about_ignored_settings(ctx)
     if query is not None and (typed or reset):
         _check_is_own_node(host, query, typed, reset=reset)
     if is_local and (reset or without_one_offs(typed)):
         _check_no_service(host, typed, reset=reset)
         _check_server(host, typed, reset=reset)
-    client = connect_if_running() if is_local and query is None else host.connect()
+    client = connect_if_running() if is_local_by_default else host.connect()
     if client is None:
         _start_stopped(ctx, merge_options({} if reset else read_options(host.paths), typed))
         return
@@ -79,7 +78,7 @@ def restart(
         try:
             old = _request_restart(client, query, typed, reset=reset)
         except UsageError as error:
-            if not (is_local and query is None and error.message.startswith("unknown method")):
+            if not (is_local_by_default and error.message.startswith("unknown method")):
                 raise
             _replace_older_node(ctx, client, typed, reset=reset)
             return
@@ -92,6 +91,14 @@ def restart(
     elif is_connected:
         _describe_restarted(host, host.call(rpc.node())["item"], is_local=is_local)
     host.console.data(f"restarted {sanitize(old['node_id'])}")
+
+
+def _warn_about_ignored_settings(ctx: typer.Context) -> None:
+    host = Host.of(ctx)
+    for name in ctx.params.keys() & {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS}:
+        if source := get_settings(ctx).sources.get(name):
+            flag = name.replace("_", "-")
+            host.console.info(f"warning: ignoring node.restart.{flag} from {source}; set node.start.{flag} instead")
 
 
 def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
