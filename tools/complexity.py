@@ -1,0 +1,53 @@
+"""Fail if a function in the source has a cyclomatic complexity above 20, as radon counts it.
+
+Unlike ruff's C901, radon also counts conditional expressions, boolean operators and comprehensions.
+"""
+
+import sys
+from pathlib import Path
+
+from radon.complexity import add_inner_blocks, cc_visit
+from radon.visitors import Function
+
+ROOT = Path(__file__).resolve().parent.parent
+PACKAGES = ("exo_cli", "exo_serve")
+MAX_COMPLEXITY = 20
+
+# Flat `match` statements with one case per type, which are easy to read at any length.
+DISPATCH_TABLES = {
+    "exo_cli/engine/core/replay/history.py:describe_event",
+    "exo_cli/engine/core/scheduler/decider.py:_dispatch",
+}
+# Do not add to this list.
+NOT_YET_REWRITTEN = {
+    "exo_cli/engine/core/cards.py:card_from_config",
+    "exo_cli/engine/core/protocol/instance_json.py:instance_item",
+    "exo_cli/engine/core/protocol/instance_json.py:instance_status",
+    "exo_cli/engine/core/protocol/instance_json.py:runner_item",
+    "exo_cli/engine/inference/llamacpp/tokenizer_metadata.py:TokenizerMetadata.__init__",
+}
+
+
+def find_complex_functions(root):
+    """Return the complexity of each function, method and closure that exceeds the limit, by `path:name`."""
+    found = {}
+    for package in PACKAGES:
+        for path in (root / package).rglob("*.py"):
+            for block in add_inner_blocks(cc_visit(path.read_text(encoding="utf-8"))):
+                if isinstance(block, Function) and block.complexity > MAX_COMPLEXITY:
+                    found[f"{path.relative_to(root)}:{block.fullname}"] = block.complexity
+    return found
+
+
+def main():
+    found = find_complex_functions(ROOT)
+    exempt = DISPATCH_TABLES | NOT_YET_REWRITTEN
+    for name in sorted(found.keys() - exempt):
+        print(f"error: {name} has a complexity of {found[name]}; the limit is {MAX_COMPLEXITY}", file=sys.stderr)
+    for name in sorted(exempt - found.keys()):
+        print(f"error: {name} no longer needs its exemption; remove it from tools/complexity.py", file=sys.stderr)
+    return 0 if found.keys() == exempt else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
