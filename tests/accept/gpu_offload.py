@@ -71,7 +71,7 @@ def test_expert_cache_gives_the_same_logprobs(new_home, moe):
     """LLAMACPP_PREFIX must name a recent build with Vulkan, such as that of `llamacpp-native.sh --vulkan`."""
     if b"--moe-cache-mib" not in subprocess.run([find_program("llama-server"), "--help"], capture_output=True).stdout:
         pytest.skip("not run: needs a llama-server with an expert cache")
-    home = start_node(new_home(), (30_000_000, 1_000_000))
+    home = start_node(new_home(), (30_000_000, 2_000_000))
     item = home.exo("place", moe, "--context", 256, "--expert-cache", "-o", "json", seconds=LOAD_SECONDS).ok().item
     assert "gpu_warnings" not in item
     assert "--moe-cache-mib" in find_server(home).cmdline()

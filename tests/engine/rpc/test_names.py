@@ -158,14 +158,16 @@ async def test_directory_names_its_gguf_model_only_once_that_is_placed(node, tmp
     assert await find_instance_id(node, str(tmp_path)) == "i"
 
 
-async def test_files_are_never_removed_by_alias_or_path(node, tmp_path):
+async def test_files_are_never_removed_by_alias_or_by_a_path_that_exo_does_not_own(node, tmp_path):
     write_stub_model(folder := tmp_path / "models/ann--Small")
     with pytest.raises(NotFoundError) as caught:
         await LocalModelHandlers(node).remove_model({"model": "small"}, None)
     assert caught.value.details == {"full_name": "ann/Small"}
-    with pytest.raises(UsageError, match="is a path"):
-        await LocalModelHandlers(node).remove_model({"model": str(folder)}, None)
+    write_stub_model(own := tmp_path / "mine")
+    with pytest.raises(NotFoundError):
+        await LocalModelHandlers(node).remove_model({"model": str(own)}, None)
     assert (folder / "config.json").exists()
+    assert (own / "config.json").exists()
 
 
 @pytest.mark.parametrize("query", ["instance/i-aa", "runner/i-aa-1"])
