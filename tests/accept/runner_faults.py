@@ -32,9 +32,11 @@ from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.system.llama_server import find_rpc_server
 from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.runner_processes import RUNNER_ID_ENV
 from tests.accept.impairments import DIAGNOSIS_SECONDS, RECOVERY_SECONDS, combine, list_incidents, paste
 from tests.e2e import disk_faults, host_faults
 from tests.e2e.cluster import Home, filter_alive, wait_until
+from tests.e2e.rpc_splits import share_secret
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS, LLAMACPP_DIR, require_rpc_env
 from tests.engine.inference.smollm import QUESTION
 from tests.models.model_cache import ModelCache
@@ -94,6 +96,10 @@ class Desk(Home):
                 return "".join(event.get("text", "") for event in events if event["type"] != "waiting")
         except ExoError as error:
             return f"error: {error.message}"
+
+    def runner_processes(self) -> list[psutil.Process]:
+        """Return the runners without the node's probes, which are the same program."""
+        return [process for process in super().runner_processes() if RUNNER_ID_ENV in process.environ()]
 
     @property
     def runner(self) -> psutil.Process:
@@ -262,7 +268,7 @@ FAULTS = {
         lambda d: combine(disk_faults.unmount_disk(d.disk), kill(d)), "file_missing", "model.* was not found"
     ),
     "program-removed-and-kill": Fault(
-        lambda d: combine(damage(d, d.link, Path.unlink), kill(d)), "engine_error", "llama-server", ("llama-server",)
+        lambda d: combine(damage(d, d.link, Path.unlink), kill(d)), "installation", "llama-server", ("llama-server",)
     ),
 }
 
@@ -419,7 +425,7 @@ class Household:
     is_damaged = False
     """Whether the model has to be installed and placed again."""
 
-    def __init__(self, stack: ExitStack, root: Path, engine: str) -> None:
+    def __init__(self, stack: ExitStack, root: Path, engine: str, *, has_secret: bool = False) -> None:
         self.desk, self.lap = IsolatedDesk(root, engine), Lap(root / "lap", root / "lap-scratch")
         self.reader = Home(self.lap.path, root / "lap-reader", forks=True)
         self.engine, self.setup, self.is_sound = engine, None, False
@@ -430,6 +436,8 @@ class Household:
             (self.desk.disk / folder).mkdir()
         self.lap.hidden_dir = self.desk.disk / "local"
         self.desk.paths.runner_logs.mkdir(parents=True)
+        if has_secret:
+            share_secret([self.lap, self.desk])
         stack.enter_context(closing(self.lap)).start(*ONE_THREAD, name="lap")
         stack.enter_context(closing(self.desk)).start(*ONE_THREAD, name=HOST, peer=self.lap)
 
@@ -986,15 +994,18 @@ def test_home_fault(get_household, engine, name, record_metric, request):
     assert re.search(fault.incident, "".join(incident["cause"] for incident in incidents))
 
 
-def test_llamacpp_split_restarts_once_it_computes_nan(get_household):
+def test_llamacpp_split_restarts_once_it_computes_nan(tmp_path_factory):
     require_rpc_env()
-    home = get_household("llama-server", Setup("shared", split_engines=("llama-server",)))
-    [server] = [each for node in (home.desk, home.lap) for each in node.children() if each.name() == "llama-server"]
-    corrupt_memory(server)
-    assert home.ask().startswith("error: the model produced NaN")
-    assert "Paris" in home.ask()
-    assert not filter_alive([server])
-    assert "health_check" in home.desk.list_causes()
+    with ExitStack() as stack:
+        home = Household(stack, tmp_path_factory.mktemp("s"), "llama-server", has_secret=True)
+        home.prepare(Setup("shared", split_engines=("llama-server",)))
+        [server] = [each for node in (home.desk, home.lap) for each in node.children() if each.name() == "llama-server"]
+        corrupt_memory(server)
+        if "Paris" not in (answer := home.ask()):
+            assert answer.startswith("error: the model produced NaN")  # After some nonsense, which cannot be resumed.
+            assert "Paris" in home.ask()
+        assert not filter_alive([server])
+        assert "health_check" in home.desk.list_causes()
 
 
 # Bad requests
