@@ -59,6 +59,24 @@ def test_strict_cluster_elects_a_master_after_every_node_reboots_at_a_new_addres
     check_all(world, Clients(world))
 
 
+def test_strict_cluster_elects_a_master_with_the_vote_of_a_lost_node():
+    world = make_world(1, n_nodes=3)
+    enable_placements(world)
+    for node in world.nodes.values():
+        node.facts = node.facts.model_copy(update={"founds_strict": True})
+        node.start()
+    master, second, first = world.nodes.values()
+    world.run(20.0)
+    first.kill()
+    world.run(28.0)
+    second.kill()  # The master still logs the first loss, but can no longer replace the voter.
+    world.run(60.0)
+    assert (master.replica.is_master, "n2" in master.replica.state.nodes) == (False, False)
+    first.start()
+    world.run(90.0)
+    assert (master.replica.is_master, set(master.replica.state.nodes)) == (True, {"n0", "n2"})
+
+
 def test_node_that_takes_a_dead_nodes_address_stays_reachable():
     world, _ = start_cluster(4)
     master, dead, heir, _ = world.nodes.values()

@@ -190,7 +190,11 @@ class Election:
     def _request_votes(self, campaign: _Campaign, voters: Collection[str], effects: Effects) -> None:
         context, state = self._context, self._context.state
         request = VoteRequest(term=campaign.term, last_term=state.term, last_index=state.index, trial=campaign.pre_vote)
-        for node_id, address in context.membership.peer_addresses(state, context.node_id).items():
+        addresses = context.membership.peer_addresses(state, context.node_id)
+        if context.protocol_version >= 6:
+            # A strict cluster keeps its lost nodes as voters, and they cannot rejoin before it has a master.
+            addresses |= {node_id: peer.address for node_id, peer in context.membership.peers.items() if peer.address}
+        for node_id, address in addresses.items():
             if node_id in voters:
                 context.follower.send_request(address, request, effects)
 

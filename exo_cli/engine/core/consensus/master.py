@@ -328,7 +328,7 @@ class MasterRole:
                 self._decide_internal_command(report, command_id, now, effects)
 
     def _can_remove(self, node_id: str) -> bool:
-        """Return whether a master could still be elected. Only members are asked to vote, and only a master admits."""
+        """Return whether a master could still be elected. Only members campaign, and only a master admits."""
         state = self._context.tentative
         remaining = [voter for voter in state.voters if voter in state.nodes and voter != node_id]
         return not state.is_strict or 2 * len(remaining) > len(state.voters)
