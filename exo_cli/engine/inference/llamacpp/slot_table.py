@@ -272,7 +272,13 @@ class SlotTable:
         if cached_tokens < MIN_PREFIX_TOKENS or self._would_lose(slot, cached_tokens):
             slot, cached_tokens = spare_slot, in_slots.get(spare_slot, 0)
         states = [state for state in self.saved if len(state.entry.tokens) <= self.free_tokens]
-        index = find_best_entry([state.entry for state in states], claim.tokens, cached_tokens, self.shape.copy_speedup)
+        certain_tokens = cached_tokens
+        if not self.shape.is_trimmable and cached_tokens and cached_tokens < len(self.idle[slot].tokens) - 1:
+            # Builds differ in which checkpoint they keep, so a state that serves as much is safer than a rewind.
+            states = [state for state in states if match_prompt(state.entry, claim.tokens) >= cached_tokens]
+            certain_tokens = 0
+        entries = [state.entry for state in states]
+        index = find_best_entry(entries, claim.tokens, certain_tokens, self.shape.copy_speedup)
         if index is None:
             return slot, None, cached_tokens
         return slot, states[index], match_prompt(states[index].entry, claim.tokens)
