@@ -108,7 +108,7 @@ class Desk(Home):
     @property
     def server(self) -> psutil.Process:
         """The process that holds the weights."""
-        return max([self.runner, *self.runner.children()], key=lambda process: process.memory_info().rss)
+        return next((each for each in self.runner.children() if each.name() == "llama-server"), self.runner)
 
     def list_causes(self) -> list[str]:
         """Return the logged causes of the failures since the current test began."""
