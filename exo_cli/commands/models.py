@@ -180,7 +180,9 @@ SourceArgument = Annotated[str, typer.Argument(metavar="FILE", help="mlx-lm mode
 NameArgument = Annotated[
     str | None, typer.Argument(metavar="NAME", show_default="the file name", help="Name for the imported model.")
 ]
-BitsOption = Annotated[int, typer.Option("--bits", metavar="BITS", help="Bits per weight: 4 or 8.")]
+BitsOption = Annotated[
+    int | None, typer.Option("--bits", metavar="BITS", help="Quantize to 4 or 8 bits, instead of mixed widths.")
+]
 ToOption = Annotated[
     str | None,
     typer.Option("--to", metavar="NAME", help="Name for the quantized model.", show_default="MODEL-4bit or MODEL-8bit"),
@@ -518,14 +520,15 @@ def import_model(
 def convert(
     ctx: typer.Context,
     model: Annotated[str, typer.Argument(metavar="MODEL", help="Model name, ./directory or ./file.gguf.")],
-    bits: BitsOption = 4,
+    bits: BitsOption = None,
     to: ToOption = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Quantize a 16-bit model to 4 or 8 bits and print its path.
+    """Quantize a 16-bit model and print its path.
 
-    Downloads the model first if needed. Takes a few minutes and as much memory as the model's largest file.
+    By default, each matrix gets 4 to 8 bits, for about the size of a Q4_K_M file. Downloads the model first if needed.
+    Takes a few minutes and as much memory as the model's largest file.
     """
     host, name = Host.of(ctx), normalize_model_name(model)
     host.interrupt_message = f"interrupted; {name} was not converted"

@@ -908,10 +908,10 @@ TABLE: "dict[str, Any]" = {
      'arguments': [('file', False), ('', False)],
     },
     'convert': {
-     'help': 'Quantize a 16-bit model to 4 or 8 bits and print its path',
+     'help': 'Quantize a 16-bit model and print its path',
      'commands': {},
      'options': {
-      '--bits': ('Bits per weight: 4 or 8', ('4', '8')),
+      '--bits': ('Quantize to 4 or 8 bits, instead of mixed widths', ('4', '8')),
       '--to': ('Name for the quantized model', ''),
       '--output': ('Output format: table, plain, wide, json, jsonl, name or value=PATH', ('table', 'plain', 'wide', 'json', 'jsonl', 'name', 'value=')),
       '-o': ('Output format: table, plain, wide, json, jsonl, name or value=PATH', ('table', 'plain', 'wide', 'json', 'jsonl', 'name', 'value=')),

@@ -3,6 +3,7 @@
 import json
 import signal
 
+import mlx.core as mx
 import pytest
 
 from exo_cli.engine.system.installation import backend_install_command
@@ -24,9 +25,12 @@ def models(home, monkeypatch):
 def test_convert_saves_quantized_model_under_new_name(models, program):
     outcome = program("models", "convert", "org/tiny", timeout=100)
     assert (outcome.code, outcome.out, outcome.err) == (
-        0, f"{models}/org--tiny-4bit\n", "org/tiny-4bit: packing, to 4 bits\n",
+        0, f"{models}/org--tiny-4bit\n", "org/tiny-4bit: packing, to 4-8 bits\n",
     )  # fmt: skip
     assert program("models", "convert", "org/tiny").code == 11
+    shown = json.loads(program("models", "show", "org/tiny-4bit", "-o", "json").out)["item"]
+    weights = mx.load(str(models / "org--tiny/model.safetensors"))
+    assert shown["parameters"] == sum(weight.size for weight in weights.values())
     outcome = program("models", "convert", "org/tiny", "--bits", "8", "--to", "eight", "-o", "json", timeout=100)
     item = json.loads(outcome.out)["item"]
     assert (item["model"], item["status"], item["path"]) == ("eight", "whole", f"{models}/eight")

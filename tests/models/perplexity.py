@@ -16,21 +16,34 @@ from tests.models.reference import mlx_lm_perplexity
 TEXT = Path(__file__).parents[1] / "data" / "perplexity.txt"
 
 
-def main(path):
-    tokens, expected = mlx_lm_perplexity(path, TEXT.read_text())  # Before MLX is patched.
+def load_for_cpu(path, cache_folder, n_threads):
+    """Patch MLX, and load a model folder or GGUF file as a runner does by default."""
     ops.install_cpu_ops()
-    folder = open_model_directory(path, path)
+    folder = open_model_directory(path, cache_folder, native_gguf=True)
     layers = StageSpec(range(folder.config["num_hidden_layers"]))
     model = load_model(folder, layers, select_precision("auto"), lambda *_: None, lambda: False)
-    assert linear.install_matmul_kernels(model, 2, int8=True)
+    assert linear.install_matmul_kernels(model, n_threads, int8=True)
+    return model
+
+
+def compute_logits(model, tokens):
+    """Return the logits [L, V] of captured programs, which prefill most tokens and decode the last ones."""
     adapter = GenericModel(model, import_model_module("cache").make_prompt_cache)
     (replayer := ModelReplayer(adapter, model)).install()
-    cache, losses, inputs = adapter.new_cache(), [], tokens[:-1]
-    while (start := len(losses)) < len(inputs):
-        end = start + (64 if start + 128 < len(inputs) else 1)  # Prefill, then decode the last tokens.
-        logits = np.array(adapter.forward_tokens(mx.array([inputs[start:end]]), cache)[0], np.float64)
-        losses.extend(np.log(np.exp(logits).sum(-1)) - logits[np.arange(end - start), tokens[start + 1 : end + 1]])
+    cache, rows = adapter.new_cache(), []
+    while (start := len(rows)) < len(tokens):
+        end = start + (64 if start + 128 < len(tokens) else 1)
+        rows.extend(np.array(adapter.forward_tokens(mx.array([tokens[start:end]]), cache)[0]))
     assert not replayer.failures
+    return np.array(rows)
+
+
+def main(path):
+    tokens, expected = mlx_lm_perplexity(path, TEXT.read_text())  # Before MLX is patched.
+    logits = compute_logits(load_for_cpu(path, path, 2), tokens[:-1])
+    losses = [
+        np.log(np.exp(row, dtype=np.float64).sum()) - row[token] for row, token in zip(logits, tokens[1:], strict=True)
+    ]
     print(expected, np.exp(np.mean(losses)))
 
 

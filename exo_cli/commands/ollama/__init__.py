@@ -209,7 +209,7 @@ def _create(call: Call) -> None:
     if bits := own.get("--quantize") or own.get("-q"):
         source = load_modelfile(file, call.host.console.info).params["from"]
         target = name.replace(":", "-")  # Only a preset can have a tag.
-        hint = f"exo models convert {quote(source)} --bits {8 if '8' in bits else 4} --to {quote(target)}"
+        hint = f"exo models convert {quote(source)}{' --bits 8' if '8' in bits else ''} --to {quote(target)}"
         raise UsageError("a preset cannot quantize its model", hint)
     previous = _find_preset(call.host, name)
     backup = previous and call.host.back_up_preset(previous)

@@ -19,6 +19,7 @@ from exo_cli.engine.core.models.capabilities import (
     Capability,
     capabilities_from_config,
 )
+from exo_cli.engine.core.models.config_fields import as_mapping
 from exo_cli.engine.core.models.config_layout import CardDimensions, layout_from_config, list_blocks
 from exo_cli.engine.core.models.layout import GgufLayout, ModelLayout
 from exo_cli.engine.core.models.model_config import normalize_config
@@ -176,7 +177,8 @@ def card_from_config(
     n_embeddings = 1 if fields.get("tie_word_embeddings", True) else 2
     foreign = read_foreign_quantization(config)
     embedding_bits, bits = (None, foreign.bits or bits) if foreign else (bits, bits)
-    embedding_bytes = min(storage_bytes, n_embeddings * vocab * hidden * (embedding_bits or 16) // 8)
+    widths = [_module_bits(quantization, name) or embedding_bits or 16 for name in ("embed_tokens", "lm_head")]
+    embedding_bytes = min(storage_bytes, vocab * hidden * sum(widths[:n_embeddings]) // 8)
     card = ModelCard(
         model_id=model_id,
         n_layers=len(list_blocks(fields)) or _require_positive_int(fields, "num_hidden_layers"),
@@ -222,6 +224,12 @@ _CONFIG_ALIASES = {
 }
 """Alternative config keys used by architectures such as GPT-2, DBRX and EXAONE."""
 _INTERMEDIATE_SIZE_KEYS = ("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
+
+
+def _module_bits(quantization: object, name: str) -> int | None:
+    """Return the width that a mixed quantization gives the module with this name, if it lists one."""
+    overrides = (value for path, value in as_mapping(quantization).items() if path.rpartition(".")[2] == name)
+    return parse_optional_size(as_mapping(next(overrides, None)).get("bits"))
 
 
 def _group_size(quantization: object) -> int | None:

@@ -130,7 +130,7 @@ def run_convert(source: str, target: str) -> int:
     return _run_model_job(lambda: convert_gguf(Path(source), Path(target)))
 
 
-def run_quantize(source: str, target: str, bits: str) -> int:
+def run_quantize(source: str, target: str, bits: str = "") -> int:
     """Quantize the model in `source` into `target` and return the exit code. Errors go to stderr."""
     from exo_cli.engine.inference.mlx.device import detect_backends
 
@@ -145,7 +145,7 @@ def run_quantize(source: str, target: str, bits: str) -> int:
         sys.stdout.write(f"progress {done_bytes} {total_bytes}\n")
         sys.stdout.flush()
 
-    return _run_model_job(lambda: quantize_model(Path(source), Path(target), int(bits), report))
+    return _run_model_job(lambda: quantize_model(Path(source), Path(target), int(bits) if bits else None, report))
 
 
 def _run_model_job(job: Callable[[], object]) -> int:

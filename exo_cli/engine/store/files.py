@@ -12,6 +12,7 @@ from pathlib import Path
 from exo_cli.engine.core.errors import BadDataError, FailedError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG, is_adapter, select_adapter_weights
+from exo_cli.engine.core.models.config_fields import as_mapping
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file, requires_remote_code
 from exo_cli.engine.store import diffusers_layout
 from exo_cli.engine.system.file_identity import FileIdentity, identify_file
@@ -132,6 +133,15 @@ def weight_files(folder: Path) -> list[Path]:
     is_listed = index is not None or is_adapter_folder(folder)
     names = list_expected_names(folder) if is_listed else [path.name for path in folder.iterdir()]
     return [folder / name for name in select_weight_files(names, index)]
+
+
+def read_parameter_count(folder: Path) -> int | None:
+    """Return the number of parameters that a converter recorded in the index. Mixed widths defeat an estimate."""
+    try:
+        count = as_mapping(read_json(folder / INDEX).get("metadata")).get("total_parameters")
+    except (OSError, ValueError):
+        return None
+    return count if type(count) is int and 0 < count < 1 << 60 else None
 
 
 def select_weight_files(names: Collection[str], index: Mapping[str, object] | None) -> list[str]:

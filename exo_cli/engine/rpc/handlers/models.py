@@ -38,7 +38,7 @@ from exo_cli.engine.rpc.server import RpcMethod, bind
 from exo_cli.engine.runner import supervisor
 from exo_cli.engine.store.catalogue import list_model_ids, resolve_short_name
 from exo_cli.engine.store.conversions import conversion_names
-from exo_cli.engine.store.files import import_model_files
+from exo_cli.engine.store.files import import_model_files, read_parameter_count
 from exo_cli.engine.store.gguf_projector import find_projector
 from exo_cli.engine.store.inventory import card_from_path, not_stored_error, read_capabilities, read_gguf
 from exo_cli.engine.store.locations import describe_download_fallback, free_download_bytes
@@ -264,7 +264,8 @@ def _add_details(item: rpc.Model, path: Path) -> None:
         return
     file_type = _GGUF_FILE_TYPE.search(Path(card.path or "").name.upper()) if headers else None
     n_parameters = sum(math.prod(tensor.shape) for header in headers for tensor in header.tensors)
-    item["architecture"], item["parameters"] = card.family, n_parameters or estimate_parameter_count(card)
+    item["architecture"] = card.family
+    item["parameters"] = n_parameters or read_parameter_count(path) or estimate_parameter_count(card)
     item["quantization"] = file_type[0] if file_type else f"{card.bits or 16}-bit"
     item["context_length"] = card.context_length
 
@@ -369,10 +370,10 @@ class ModelImportHandlers:
     ) -> rpc.ItemResult[rpc.Model]:
         """Quantize the 16-bit `model` to `bits`, downloading it if needed, and return the new model.
 
-        `name` defaults to the source name with a suffix such as `-4bit`.
+        Without `bits`, the widths are mixed. `name` defaults to the source name with `-4bit`, or `-8bit` for 8 bits.
         """
         source_name, bits = params.get("model") or "", params.get("bits")
-        if bits is None or bits not in (4, 8):
+        if bits not in (None, 4, 8):
             raise UsageError(f"cannot quantize to {bits} bits: expected 4 or 8", "exo models convert --help")
         source_name = await resolve_model_source(self._node, source_name)
         # Validate before starting a large download.
@@ -387,18 +388,18 @@ class ModelImportHandlers:
         if card.own_code:
             raise UsageError(f"cannot quantize {source_name}: it requires remote code", "exo models search")
         requested_name = params.get("name")
-        name = f"{_default_name(card.model_id)}-{bits}bit" if requested_name is None else requested_name
-        needed_bytes = card.storage_bytes * bits // 16
+        name = f"{_default_name(card.model_id)}-{bits or 4}bit" if requested_name is None else requested_name
+        needed_bytes = card.storage_bytes * (bits or 6) // 16
         target = await self._choose_folder(name, needed_bytes, emit)
         if is_hub_model(card):
             await self._local_models.download(source_name, emit)
         source = await trio.to_thread.run_sync(self._node.store.model_path, card)
 
         async def report(done_bytes: int, total_bytes: int) -> None:
-            await emit(progress_event(name, "packing", f"to {bits} bits", done_bytes, total_bytes))
+            await emit(progress_event(name, "packing", f"to {bits or '4-8'} bits", done_bytes, total_bytes))
 
         await report(0, 0)
-        await _run_conversion(target, "--pack", source, target, str(bits), on_progress=report)
+        await _run_conversion(target, "--pack", source, target, str(bits or ""), on_progress=report)
         return await self._local_models.complete_model_response(name)
 
 

@@ -317,11 +317,11 @@ forget = Method("forget", InstanceParams, ItemResult[items.Runner], Never)
 
 
 class NewModelParams(TypedDict, total=False):
-    """Import the absolute `path` as `model`, or quantize `model` to `bits` as `name`."""
+    """Import the absolute `path` as `model`, or quantize `model` as `name`, to `bits` or else to mixed widths."""
 
     model: str | None
     path: str
-    bits: int
+    bits: int | None
     name: str | None
 
 

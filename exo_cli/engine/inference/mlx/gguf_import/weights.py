@@ -17,14 +17,12 @@ import numpy as np
 from gguf import GGMLQuantizationType
 from gguf.quants import IQ4_NL, Q4_K, dequantize
 
-from exo_cli.engine.core.models.gguf_formats import Format
 from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, Tensor, TensorType
 from exo_cli.engine.core.models.gguf_mlx import Weight
+from exo_cli.engine.inference.mlx.affine import CHUNK_WEIGHTS, fit_scales_and_biases, pack_codes, quantize_groups
 from exo_cli.engine.inference.mlx.gguf_import.reader import Array, TensorReader
 
-_CHUNK_WEIGHTS = 1 << 17
 _FUNCTIONS: Mapping[str, Callable[[Array], Array]] = {"decrement": lambda x: x - 1, "log_negated": lambda x: np.log(-x)}
-_FIT_ITERATIONS = 3
 
 
 def read_floats(reader: TensorReader, tensor: Tensor) -> Array:
@@ -56,7 +54,7 @@ def write_safetensors(
                     out.write(data)
 
         for weight in weights:
-            n_rows = max(1, _CHUNK_WEIGHTS // math.prod(weight.tensor.shape[weight.row_axis + 1 :]))
+            n_rows = max(1, CHUNK_WEIGHTS // math.prod(weight.tensor.shape[weight.row_axis + 1 :]))
             reader.visit_rows(weight, n_rows, partial(write_rows, weight))
             on_written(weight.size_bytes)
 
@@ -78,7 +76,8 @@ def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
         return _reorder_nibbles(blocks, kind), blocks[:, 0]
     if not target.is_exact:
         groups = _decode(blocks, kind).reshape(-1, target.group_size)
-        return _quantize_and_pack(groups, *_fit_scales_and_biases(groups, target), target.bits)
+        fitted = np.array(fit_scales_and_biases(groups, target.bits), np.float16).astype(np.float32)
+        return _quantize_and_pack(groups, fitted[0], fitted[1], target.bits)
     scales, biases = _scales_and_biases(blocks, kind)
     if biases is None:  # From the rounded scale, so that the middle code stays zero.
         biases = scales.astype(np.float16).astype(np.float32) * -(1 << (target.bits - 1))
@@ -90,35 +89,11 @@ def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
 def _reorder_nibbles(blocks: Array, kind: TensorType) -> Array:
     """Pack the codes that end a 4-bit block. Each run of bytes there holds low nibbles first, then high ones."""
     runs = blocks[:, -kind.block_size // 2 :].reshape(-1, 32 if kind.name == "Q4_K" else 16)
-    return _pack(np.concatenate([runs & 15, runs >> 4], axis=1), 4)
+    return pack_codes(np.concatenate([runs & 15, runs >> 4], axis=1), 4)
 
 
 def _quantize_and_pack(groups: Array, scales: Array, biases: Array, bits: int) -> tuple[Array, ...]:
-    codes = _quantize(groups, scales, biases, bits).astype(np.uint8)
-    return _pack(codes, bits), scales.astype(np.float16), biases.astype(np.float16)
-
-
-def _quantize(groups: Array, scales: Array, biases: Array, bits: int) -> Array:
-    """Return the nearest codes, as floats."""
-    codes: Array = groups - biases
-    codes /= np.where(scales == 0, np.float32(1), scales)
-    np.rint(codes, out=codes)
-    return codes.clip(0, (1 << bits) - 1, out=codes)
-
-
-def _fit_scales_and_biases(groups: Array, target: Format) -> tuple[Array, Array]:
-    """Start from each group's range, then alternate rounding and least squares. The results are float16 values."""
-    biases = groups.min(axis=1, keepdims=True)
-    scales = (groups.max(axis=1, keepdims=True) - biases) / ((1 << target.bits) - 1)
-    # With eight bits, rounding the scale to float16 undoes the gain.
-    for _ in range(_FIT_ITERATIONS if target.bits < 8 else 0):
-        codes = _quantize(groups, scales, biases, target.bits)
-        mean_codes = codes.mean(axis=1, keepdims=True)
-        codes -= mean_codes
-        covariances, variances = (np.einsum("ij,ij->i", codes, other)[:, None] for other in (groups, codes))
-        scales = covariances / np.maximum(variances, 1e-6)
-        biases = groups.mean(axis=1, keepdims=True) - scales * mean_codes
-    return scales.astype(np.float16).astype(np.float32), biases.astype(np.float16).astype(np.float32)
+    return quantize_groups(groups, scales, biases, bits), scales.astype(np.float16), biases.astype(np.float16)
 
 
 def _scales_and_biases(blocks: Array, kind: TensorType) -> tuple[Array, Array | None]:
@@ -140,16 +115,3 @@ def _scales_and_biases(blocks: Array, kind: TensorType) -> tuple[Array, Array | 
             return _decode(zeroed, kind).reshape(-1, GROUP_SIZE)[:, :1] / IQ4_NL.kvalues[0], None
         case _:
             return half_at(0), None
-
-
-def _pack(codes: Array, bits: int) -> Array:
-    """Pack uint8 codes into a little-endian bit stream: eight codes fill `bits` bytes."""
-    if bits == 8:
-        return codes
-    if bits == 4:
-        return np.asarray(codes[:, ::2] | codes[:, 1::2] << 4)
-    codes = codes.reshape(-1, 8)
-    words = np.zeros(len(codes), np.uint64)
-    for index in range(8):
-        words |= codes[:, index].astype(np.uint64) << np.uint64(index * bits)
-    return words.view(np.uint8).reshape(-1, 8)[:, :bits]

@@ -1,29 +1,40 @@
-"""Quantize a 16-bit model with mlx-lm."""
+"""Quantize a 16-bit model into an MLX checkpoint."""
 
 import json
 import shutil
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import mlx.core as mx
+import numpy as np
 from mlx.utils import tree_flatten
 
+from exo_cli.engine.core.models.gguf_formats import Format
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.affine import CHUNK_WEIGHTS, Array, fit_scales_and_biases, quantize_groups
 from exo_cli.engine.inference.mlx.loading.loader import load_with_mlx_lm, open_model_directory
+from exo_cli.engine.inference.mlx.loading.mixed_precision import BASE_FORMAT, choose_formats
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.store.files import CONFIG, INDEX, MANIFEST, is_auxiliary_file
 from exo_cli.engine.system.files import create_once
+from exo_cli.engine.system.resources import usable_cpu_count
 
 # These describe the source's weights, not the quantized ones.
 _NOT_COPIED = (CONFIG, INDEX, MANIFEST)
 
+_Quantizers = dict[str, Callable[[], dict[str, mx.array]]]
+"""Functions that compute a module's parameters, by its path."""
+
 
 def quantize_model(
-    source: Path, target: Path, bits: int, on_progress: Callable[[int, int], None] = lambda *_: None
+    source: Path, target: Path, bits: int | None = None, on_progress: Callable[[int, int], None] = lambda *_: None
 ) -> Path:
     """Atomically quantize a model directory or GGUF file into `target`, unless `target` exists.
 
+    With `bits`, the result is that of mlx-lm's converter. Without, `mixed_precision` chooses each matrix's width.
     `on_progress` receives the bytes of quantized weights computed so far, and their total.
 
     Raises:
@@ -32,7 +43,7 @@ def quantize_model(
     return create_once(target, lambda temp_dir: _write_quantized(source, temp_dir, bits, on_progress))
 
 
-def _write_quantized(source: Path, temp_dir: Path, bits: int, on_progress: Callable[[int, int], None]) -> None:
+def _write_quantized(source: Path, temp_dir: Path, bits: int | None, on_progress: Callable[[int, int], None]) -> None:
     # A GGUF file is decoded next to temp_dir, so the intermediate copy is deleted with it.
     folder = open_model_directory(source, temp_dir.with_name(".decoded"))
     if "quantization" in folder.config:
@@ -40,10 +51,13 @@ def _write_quantized(source: Path, temp_dir: Path, bits: int, on_progress: Calla
     mlx_lm = import_mlx_lm_full("utils")
     try:
         model, config = load_with_mlx_lm(folder)
-        model, config = mlx_lm.quantize_model(model, config, None, bits)
+        if bits is None:
+            config, quantizers = _prepare_mixed_precision(model, config)
+        else:
+            config, quantizers = mlx_lm.quantize_model(model, config, None, bits)[1], {}
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         raise EngineError(f"mlx-lm cannot quantize {source}: {error}", "unsupported_model") from error
-    _save_weights(model, temp_dir, on_progress)
+    _save_weights(model, quantizers, temp_dir, on_progress)
     mlx_lm.save_config(config, config_path=temp_dir / "config.json")
     # Copy tokenizer files verbatim. Remote code is not copied.
     for file in folder.path.iterdir():
@@ -51,7 +65,51 @@ def _write_quantized(source: Path, temp_dir: Path, bits: int, on_progress: Calla
             shutil.copyfile(file, temp_dir / file.name)
 
 
-def _save_weights(model: Any, folder: Path, on_progress: Callable[[int, int], None]) -> None:
+def _prepare_mixed_precision(model: Any, config: dict[str, Any]) -> tuple[dict[str, Any], _Quantizers]:
+    """Give the model quantized modules, whose lazy weights are only placeholders, and return its new config."""
+    # An architecture can exclude a matrix. The widths that it asks for are ignored, because they know no budget.
+    can_quantize = getattr(model, "quant_predicate", None) or (lambda *_: True)
+    modules = {
+        path: module
+        for path, module in model.named_modules()
+        if hasattr(module, "to_quantized")
+        and "scales" not in module
+        and module.weight.shape[-1] % BASE_FORMAT.group_size == 0
+        and can_quantize(path, module)
+    }
+    formats = choose_formats(modules)
+    settings = {path: {"group_size": each.group_size, "bits": each.bits} for path, each in formats.items()}
+    _, config = import_mlx_lm_full("utils").quantize_model(
+        model, config, BASE_FORMAT.group_size, BASE_FORMAT.bits, quant_predicate=lambda path, _: settings.get(path)
+    )
+    return config, {path: partial(_quantize_matrix, modules[path].weight, formats[path]) for path in modules}
+
+
+def _quantize_matrix(weight: mx.array, target: Format) -> dict[str, mx.array]:
+    """Return the parameters of a quantized module, computed on all cores. Scales and biases keep the weight's type."""
+    # NumPy has no bfloat16, which is the upper half of a float32.
+    is_bfloat16 = weight.dtype == mx.bfloat16
+    stored = np.asarray(weight.view(mx.uint16) if is_bfloat16 else weight).reshape(-1, target.group_size)
+    chunks = np.array_split(stored, -(-stored.size // CHUNK_WEIGHTS))
+
+    def widen(chunk: Array) -> Array:
+        return (chunk.astype(np.uint32) << 16).view(np.float32) if is_bfloat16 else chunk.astype(np.float32)
+
+    def fit(chunk: Array) -> Array:
+        return np.array(fit_scales_and_biases(widen(chunk), target.bits))
+
+    def encode(chunk: Array, fitted: Array) -> Array:
+        return quantize_groups(widen(chunk), fitted[0], fitted[1], target.bits).ravel()
+
+    with ThreadPoolExecutor(usable_cpu_count()) as executor:
+        fitted = mx.array(np.concatenate(list(executor.map(fit, chunks)), axis=1)).astype(weight.dtype)
+        rounded = np.array_split(np.array(fitted.astype(mx.float32)), len(chunks), axis=1)
+        codes = np.concatenate(list(executor.map(encode, chunks, rounded)))
+    arrays = {"weight": mx.array(codes.view(np.uint32)), "scales": fitted[0], "biases": fitted[1]}
+    return {name: array.reshape(*weight.shape[:-1], -1) for name, array in arrays.items()}
+
+
+def _save_weights(model: Any, quantizers: _Quantizers, folder: Path, on_progress: Callable[[int, int], None]) -> None:
     """Evaluate and save lazy weights, keeping one file in memory. mlx-lm's `save_model` cannot report progress."""
     mlx_lm = import_mlx_lm_full("utils")
     n_parameters = mlx_lm.get_total_parameters(model)
@@ -59,12 +117,16 @@ def _save_weights(model: Any, folder: Path, on_progress: Callable[[int, int], No
     model.apply(lambda _: mx.zeros(0))  # the shards now hold the only references
     done_bytes, total_bytes = 0, sum(weight.nbytes for shard in shards for weight in shard.values())
     files: dict[str, str] = {}
+    computed: dict[str, mx.array] = {}
     folder.mkdir(exist_ok=True)
     for number, shard in enumerate(shards, 1):
         file = "model.safetensors" if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
-        for name, weight in shard.items():
-            mx.eval(weight)
-            files[name], done_bytes = file, done_bytes + weight.nbytes
+        for name in shard:
+            if (path := name.rpartition(".")[0]) in quantizers:
+                computed |= {f"{path}.{key}": array for key, array in quantizers.pop(path)().items()}
+            shard[name] = computed.pop(name, shard[name])
+            mx.eval(shard[name])
+            files[name], done_bytes = file, done_bytes + shard[name].nbytes
             on_progress(done_bytes, total_bytes)
         mx.save_safetensors(str(folder / file), shard, metadata={"format": "mlx"})
         shard.clear()

@@ -1,0 +1,84 @@
+"""Choose the bits of each matrix, for a model of about the size of llama.cpp's Q4_K_M.
+
+Each added bit divides a matrix's squared error by four. The effect of that error on the output depends on the matrix's
+role and depth, not its size, so a bit gains most per byte in a small matrix. Routers, grouped-query keys and values,
+and the attention and shared experts of an MoE therefore get more bits without being named.
+"""
+
+import itertools
+import math
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+import mlx.nn
+
+from exo_cli.engine.core.models.gguf_formats import Format
+
+nn: Any = mlx.nn  # mlx.nn is untyped.
+
+LAYER_BITS_PER_WEIGHT = 5.05
+"""The budget of the decoder layers, with scales and biases. Those of Q4_K_M take 4.8 to 4.85."""
+BASE_FORMAT, _HEAD_FORMAT = Format(4, 64), Format(6, 64)
+_WIDTHS = (4, 5, 6, 8)
+_SENSITIVITY = {"q_proj": 0.15, "k_proj": 0.15, "o_proj": 0.2, "gate_proj": 0.3, "up_proj": 0.5}
+"""The KL divergence from quantizing only one role, relative to `v_proj` or `down_proj`, on SmolLM2-135M.
+
+Other roles count as much as those two, which are also the ones that Q4_K_M favors.
+"""
+_OUTER_LAYER_SENSITIVITY = 2
+"""The factor for the first and the last eighth of the layers."""
+_LAYER_INDEX = re.compile(r"\.(\d+)\.")
+
+
+class _Upgrade(NamedTuple):
+    gain_per_bit: float
+    path: str
+    bits: int
+    new_bits: int
+
+
+def choose_formats(modules: Mapping[str, Any]) -> dict[str, Format]:
+    """Return a format for each linear, expert and embedding module, by path. Their rows must fit `BASE_FORMAT`."""
+    in_layers = {path: module for path, module in modules.items() if _LAYER_INDEX.search(path)}
+    formats = _spend_budget(in_layers)
+    others = {path: module for path, module in modules.items() if path not in in_layers}
+    head_shapes = {module.weight.shape for module in others.values() if not isinstance(module, nn.Embedding)}
+    for path, module in others.items():
+        is_untied_embedding = isinstance(module, nn.Embedding) and module.weight.shape in head_shapes
+        formats[path] = BASE_FORMAT if is_untied_embedding else _HEAD_FORMAT
+    return formats
+
+
+def _spend_budget(modules: Mapping[str, Any]) -> dict[str, Format]:
+    """Start every matrix at 4 bits, then add bits where they remove the most error, while the budget lasts."""
+    sizes = {path: module.weight.size for path, module in modules.items()}
+    formats = {path: Format(_WIDTHS[0], _choose_group_size(path, module)) for path, module in modules.items()}
+    spare_bits = sum((LAYER_BITS_PER_WEIGHT - formats[path].bits_per_weight) * size for path, size in sizes.items())
+    upgrades = []
+    for path, sensitivity in _estimate_sensitivities(modules).items():
+        for bits, new_bits in itertools.pairwise(_WIDTHS):
+            gain = sensitivity * (4.0**-bits - 4.0**-new_bits)
+            upgrades.append(_Upgrade(gain / ((new_bits - bits) * sizes[path]), path, bits, new_bits))
+    for _, path, bits, new_bits in sorted(upgrades, key=lambda upgrade: -upgrade.gain_per_bit):
+        cost_bits = (new_bits - bits) * sizes[path]
+        if formats[path].bits == bits and cost_bits <= spare_bits:
+            formats[path] = Format(new_bits, formats[path].group_size)
+            spare_bits -= cost_bits
+    return formats
+
+
+def _estimate_sensitivities(paths: Iterable[str]) -> dict[str, float]:
+    indexes = {path: int(_LAYER_INDEX.findall(path)[0]) for path in paths}
+    n_layers = max(indexes.values(), default=0) + 1
+    sensitivities = {}
+    for path, index in indexes.items():
+        is_outer = min(index, n_layers - 1 - index) < n_layers / 8
+        factor = _OUTER_LAYER_SENSITIVITY if is_outer else 1
+        sensitivities[path] = factor * _SENSITIVITY.get(path.rpartition(".")[2], 1)
+    return sensitivities
+
+
+def _choose_group_size(path: str, module: Any) -> int:
+    """Prefer 128, which saves a quarter of a bit. Attention's output keeps 64, so that it can be split by head."""
+    return math.gcd(module.weight.shape[-1], 64 if path.endswith(("o_proj", "out_proj")) else 128)
