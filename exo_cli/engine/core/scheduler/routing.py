@@ -191,13 +191,10 @@ class RoutingTable:
         )
 
 
-def prefer_unimpaired(
-    replicas: Sequence[Instance], conditions: Sequence[Condition], request: GenerationParams
-) -> list[Instance]:
+def prefer_unimpaired(replicas: Sequence[Instance], conditions: Sequence[Condition]) -> list[Instance]:
     """Return the replicas without conditions, or else those that are only slow and not stuck, or else all."""
-    if is_background(request.client_id):
-        # Nobody waits for this request, and a throttled replica still adds to the rate of a job.
-        conditions = [condition for condition in conditions if condition.kind != ConditionKind.CPU_THROTTLED]
+    # A throttled replica may still be the quickest for a request, and its timings show when it is not.
+    conditions = [condition for condition in conditions if condition.kind != ConditionKind.CPU_THROTTLED]
 
     def rate_impairment(replica: Instance) -> int:
         impacts = (impact_of(condition) for condition in conditions if affects(condition, [replica]))
