@@ -16,7 +16,7 @@ from typing import Any, cast
 from exo_cli.config.chat_options import SAMPLING_OPTIONS, WHOLE_CONTEXT
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS
+from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, EngineOptions, options_of
 from exo_cli.engine.system.files import editor_command, quote_path
 
 _OLLAMA_NAMES = {
@@ -25,7 +25,8 @@ _OLLAMA_NAMES = {
     "repetition_penalty": "repeat_penalty",
     "repetition_context": "repeat_last_n",
 }
-_PARAMETERS = ("context_tokens", *SAMPLING_OPTIONS, "stop", "logit_bias", "kv_bits", "draft")
+_ENGINE_PARAMETERS = [key for key in options_of(EngineOptions) if key != "adapter"]  # That is an instruction.
+_PARAMETERS = ("context_tokens", *SAMPLING_OPTIONS, "stop", "logit_bias", *_ENGINE_PARAMETERS)
 _KEYS = {key: key for key in _PARAMETERS} | {name: key for key, name in _OLLAMA_NAMES.items()}
 _KEYS["context"] = "context_tokens"
 _REPEATABLE = ("stop", "logit_bias", "messages")

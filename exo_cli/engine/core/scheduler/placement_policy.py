@@ -212,7 +212,7 @@ def check_kv_quantization(card: ModelCard, options: EngineOptions, hint: str) ->
     """Raise InfeasibleError if the options quantize a KV cache that the mlx engine cannot quantize."""
     if options.kv_bits and (card.layout is None or card.layout.kv_group_size is None):
         reason = f"--kv-bits: the KV cache of {card.model_id} (architecture {card.family!a}) cannot be quantized"
-        raise _unsupported(reason, hint)
+        raise InfeasibleError(reason, hint, code="unsupported_model", details={"field": "kv_bits"})
 
 
 def resolve_transport(command: PlaceInstance, *, has_secret: bool = False) -> PlaceInstance:

@@ -86,8 +86,7 @@ class PresetHandlers:
             message = f"--context: {preset.model} supports at most {card.context_length} tokens, got {context}"
             raise UsageError(message, _HELP, details={"field": "context_tokens"})
         if card.source != "gguf" and not card.lora:  # These get their layout at placement.
-            with _blame_field("kv_bits"):
-                check_kv_quantization(card, preset, _HELP)
+            check_kv_quantization(card, preset, _HELP)
         if preset.draft is not None and preset.draft not in DRAFT_KEYWORDS:
             with _blame_field("draft"):
                 await store.resolve(preset.draft)  # Compatibility depends on the engine, so placement checks it.
