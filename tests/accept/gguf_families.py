@@ -14,14 +14,12 @@ from pathlib import Path
 
 import gguf
 import pytest
-from PIL import Image
 
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.gguf_vocabulary import PRE_TOKENIZERS
 from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.store.inventory import read_gguf
-from tests.engine.inference.llamacpp.random_gguf import write_projector
 from tests.engine.inference.llamacpp_env import find_program, require_llamacpp_env
 from tests.models.nodes import Node, track_peak_memory
 from tests.oracle import gguf_cases, llama_cpp_tokenizer
@@ -102,19 +100,6 @@ def test_suppressed_token_is_never_sampled(tmp_path, exo):
     finally:
         exo("delete", instance["instance_id"])
     assert [step["token_id"] for step in answer["logprobs"]["content"]] == [second]
-
-
-def test_projector_costs_nothing_until_an_image_is_sent(tmp_path):
-    file, image = gguf_cases.write_gguf(tmp_path, "qwen3"), tmp_path / "red.png"
-    write_projector(tmp_path / f"mmproj-{file.name}")
-    Image.new("RGB", (32, 32), "red").save(image)
-    with Node(Path(sys.executable).with_name("exo"), tmp_path, require_llamacpp_env()) as node:
-        instance = node.exo("place", file, "--context", 128, "--timeout", "10m")
-        node.exo("chat", "--model", instance["model"], "--max-tokens", 1, "--image", image, "Hi")
-        engines = [runner["engine"] for runner in node.exo("runners")]
-    assert instance["engine"] == "mlx"
-    assert "reads only text" in instance["format_note"]
-    assert sorted(engines) == ["llamacpp", "mlx"]
 
 
 def test_phi3_absorbs_whitespace_after_control_tokens_like_llama_cpp():

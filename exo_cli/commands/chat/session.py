@@ -173,8 +173,7 @@ def recover_from_rejection(host: Host, client: Client, conversation: Conversatio
     Place `DEFAULT_MODEL` if no model was ever named. Raise if the rejection has another cause or placement is disabled.
     """
     model = conversation.model or load_last_model(host) or (DEFAULT_MODEL if rejection.code == "no_instance" else None)
-    needs_other_engine = "required_engine" in rejection.details and conversation.auto_place
-    if not (rejection.code in {"no_instance", "several_models"} or needs_other_engine) or model is None:
+    if rejection.code not in {"no_instance", "several_models"} or model is None:
         raise rejection
     conversation.requested_model = model
     if rejection.code == "several_models":

@@ -247,10 +247,6 @@ class PlacementResolver:
                 if error.code == "hashing":
                     raise
                 return resolved._replace(request=replace(resolved.request, formats=resolved.request.formats[:1]))
-        card, engine = resolved.command.model_card, resolved.command.engine
-        if card.projector_bytes and engine == "mlx":
-            limit = f"on the mlx engine, {card.model_id} reads only text; use --engine llamacpp for images"
-            note = f"{note}; {limit}" if note else limit
         if note:
             resolved.notes["format_note"] = note
         return resolved

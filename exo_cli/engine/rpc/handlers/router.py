@@ -187,8 +187,7 @@ class RequestRouter:
 
         Raises `routing_error` if automatic placement is off or would not help.
         """
-        is_missing = routing_error.code in {"no_instance", "no_image_engine"}
-        if not (is_missing or "required_engine" in routing_error.details) or model is None or options is None:
+        if routing_error.code not in {"no_instance", "no_image_engine"} or model is None or options is None:
             raise routing_error
         params: rpc.PlaceParams = {
             **options,
