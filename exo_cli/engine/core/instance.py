@@ -259,7 +259,7 @@ class Instance(ResolvedOptions, _InstanceFields):
     def effective_options(self) -> dict[str, object]:
         """The options in force, including the engine's defaults."""
         defaults = {"transport": self.effective_transport, "draft": self.effective_draft}
-        return option_values(self, InstanceOptions) | defaults
+        return {"expert_cache": False} | option_values(self, InstanceOptions) | defaults
 
     @property
     def placement_id(self) -> str:

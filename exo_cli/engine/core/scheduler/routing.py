@@ -191,10 +191,11 @@ class RoutingTable:
         )
 
 
-def prefer_unimpaired(replicas: Sequence[Instance], conditions: Sequence[Condition]) -> list[Instance]:
+def prefer_unimpaired(
+    state: State, replicas: Sequence[Instance], conditions: Sequence[Condition], request: GenerationParams
+) -> list[Instance]:
     """Return the replicas without conditions, or else those that are only slow and not stuck, or else all."""
-    # A throttled replica may still be the quickest for a request, and its timings show when it is not.
-    conditions = [condition for condition in conditions if condition.kind != ConditionKind.CPU_THROTTLED]
+    conditions = [condition for condition in conditions if not _is_tolerable(state, condition, request)]
 
     def rate_impairment(replica: Instance) -> int:
         impacts = (impact_of(condition) for condition in conditions if affects(condition, [replica]))
@@ -202,6 +203,16 @@ def prefer_unimpaired(replicas: Sequence[Instance], conditions: Sequence[Conditi
 
     least = min(map(rate_impairment, replicas))
     return [replica for replica in replicas if rate_impairment(replica) == least]
+
+
+def _is_tolerable(state: State, condition: Condition, request: GenerationParams) -> bool:
+    """A throttled CPU still adds to the rate of a job. Once it has been timed, predictions decide for others too."""
+    if condition.kind != ConditionKind.CPU_THROTTLED:
+        return False
+    if is_background(request.client_id):
+        return True
+    newer = (each for each in state.speeds if condition.since and each.last_at > condition.since)
+    return any(processor.node_id == condition.node_id for each in newer for processor in each.basis.processors)
 
 
 def _round(seconds: float) -> float:

@@ -270,7 +270,7 @@ class RequestRouter:
             ready = [instance for instance in ready if "vision" in instance_capabilities(state, instance)] or ready
         ready = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)] or ready
         if len(ready) > 1:
-            ready = prefer_unimpaired(ready, node.list_conditions())
+            ready = prefer_unimpaired(state, ready, node.list_conditions(), request)
         ready, key = prefer_not_draining(state, ready), node.secret.key if node.secret else self._fallback_key
         instance, routing = node.routing_table.choose(state, ready, request, node.now().at, key)
         return self.route_to(instance, copy_with(routing, {"n_excluded": n_ready - len(ready)}))

@@ -75,11 +75,21 @@ def test_waiting_background_requests_delay_only_each_other():
         assert (cluster.choose(make_chat("hi"), later), cluster.choose(row, later)) == ("j", "i")
 
 
-@pytest.mark.parametrize(("kind", "n_usable"), [(ConditionKind.CPU_THROTTLED, 2), (ConditionKind.MEMORY_PRESSURE, 1)])
-def test_throttled_replica_is_judged_by_its_speed_alone(kind, n_usable):
-    replicas = [*Cluster().state.instances.values()]
-    conditions = [Condition(kind=kind, node_id="b", observer_id="b")]
-    assert prefer_unimpaired(replicas, conditions) == replicas[:n_usable]
+@pytest.mark.parametrize(
+    ("kind", "account", "since", "n_usable"),
+    [
+        (ConditionKind.CPU_THROTTLED, "person", 1, 1),
+        (ConditionKind.CPU_THROTTLED, "person", -1, 2),
+        (ConditionKind.CPU_THROTTLED, BACKGROUND_ACCOUNT, 1, 2),
+        (ConditionKind.MEMORY_PRESSURE, BACKGROUND_ACCOUNT, -1, 1),
+    ],
+)
+def test_throttled_replica_is_used_by_jobs_and_once_it_has_been_timed(kind, account, since, n_usable):
+    state = Cluster(j=3).state
+    replicas = [*state.instances.values()]
+    request = make_chat("hi").model_copy(update={"client_id": (account, "user")})
+    conditions = [Condition(kind=kind, node_id="b", observer_id="b", since=wall_time(since))]
+    assert prefer_unimpaired(state, replicas, conditions, request) == replicas[:n_usable]
 
 
 @pytest.mark.parametrize("slowdown", [0.1, 10])

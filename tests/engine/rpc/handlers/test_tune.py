@@ -83,6 +83,9 @@ def test_expert_cache_is_tried_where_it_has_an_effect(run_tune):
     delete(node)
     assert node.place(MOE, context_tokens=16384)["item"]["tuning_note"] == "using --expert-cache from exo bench --tune"
     assert "tuning_note" not in node.place(MOE, context_tokens=16384, expert_cache=False, dry_run=True)["item"]
+    node = make_node(make_gpu(12, llamacpp="cuda"))
+    placed = node.place(MOE)["item"]["instance_id"]
+    assert node.place(MOE, expert_cache=False, dry_run=True)["item"]["matching_instances"] == [placed]
     [warning] = make_node(make_gpu(48, llamacpp="cuda")).place(MOE, expert_cache=True)["item"]["gpu_warnings"]
     assert warning["message"].startswith("--expert-cache has no effect")
 
