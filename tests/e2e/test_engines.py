@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from exo_cli.engine.core.placement.offload import HOST_MARGIN_BYTES
+from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS, HOST_MARGIN_BYTES
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import QUESTION
 
@@ -48,4 +48,6 @@ def test_llamacpp_reservation_matches_rss(home):
     [process] = home.runner_processes()[-1:]
     home.exo("chat", "--", "word " * 300)
     plan = home.exo("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024, "--dry-run", "-o", "json")
-    assert 0.75 < process.memory_info().rss / (plan.ok().item["needed_bytes"] - HOST_MARGIN_BYTES) <= 1
+    reserved_bytes = plan.ok().item["needed_bytes"] - HOST_MARGIN_BYTES
+    logits_bytes = FULL_CPU_BATCH_TOKENS * 4 * 49152  # llama.cpp allocates them, but touches only one row.
+    assert 0.75 * (reserved_bytes - logits_bytes) < process.memory_info().rss <= reserved_bytes
