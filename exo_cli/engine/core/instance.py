@@ -69,7 +69,7 @@ class TunableOptions(FrozenModel):
     processor: ProcessorKind | None = omitted_if_unset(None)
     threads: Annotated[int, Field(ge=1, le=1024)] | None = omitted_if_unset(None)
     batch_tokens: Annotated[int, Field(ge=32, le=8192)] | None = omitted_if_unset(None)
-    expert_cache: bool | None = omitted_if_unset(None)
+    expert_cache: bool | None = Field(default=None, exclude_if=is_none)
     draft: Draft | None = omitted_if_unset(None)
 
     @classmethod
