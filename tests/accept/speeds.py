@@ -50,11 +50,14 @@ def test_predictions_follow_requests(engine, assert_thresholds):
 
 
 @ENGINES
-def test_tuning_recovers_from_too_many_threads_and_lasts(engine, new_home, tmp_path, assert_thresholds):
-    home, model = start(new_home(), engine, "--cpu-threads", 2 * usable_cpu_count()), find_model(engine)
+def test_tuning_recovers_from_a_bad_thread_count_and_lasts(engine, new_home, tmp_path, assert_thresholds):
+    """Extra threads do not slow MLX down, and llama.cpp may gain nothing from a second one on so small a model."""
+    bad_threads = 1 if engine == "mlx" else 4 * usable_cpu_count()
+    home, model = start(new_home(), engine, "--cpu-threads", bad_threads), find_model(engine)
     rows = tune(home)
     [chosen] = [row for row in rows if row["is_chosen"]]
     [threads] = list_threads(home)
+    assert threads != bad_threads
     file = tmp_path / "models.toml"
     file.write_text(f'[models.{json.dumps(str(model))}]\nengine = "{engine}"\ncontext = 1024\n')
     assert home.exo("apply", "-f", file).ok().out.startswith("unchanged")
