@@ -27,7 +27,7 @@ SLOW_CPUS, FAST_CPUS = 0.3, 0.9
 N_LONE_REQUESTS, LONE_TOKENS = 80, 12
 N_SLOW_ROWS = int(os.environ.get("ROUTING_ROWS", "128")) // 4
 NGINX_CONFIG = """
-daemon off; master_process off; pid {folder}/pid; error_log {folder}/errors; events {{}}
+user {user} {group}; daemon off; master_process off; pid {folder}/pid; error_log {folder}/errors; events {{}}
 http {{
     log_format upstream $upstream_addr; access_log {folder}/access upstream;
     client_body_temp_path {folder}; proxy_temp_path {folder};
@@ -123,7 +123,8 @@ def start_nginx(slow: Server, fast: Server, folder: Path) -> Iterator[str]:
     program, port = shutil.which("nginx"), free_port()
     assert program, "needs nginx on PATH"
     addresses = {"slow": slow.url.removeprefix("http://"), "fast": fast.url.removeprefix("http://")}
-    (folder / "nginx.conf").write_text(NGINX_CONFIG.format(folder=folder, port=port, **addresses))
+    owner = {"user": folder.owner(), "group": folder.group()}  # Its default group does not exist on Debian.
+    (folder / "nginx.conf").write_text(NGINX_CONFIG.format(folder=folder, port=port, **addresses, **owner))
     url = f"http://127.0.0.1:{port}"
 
     def is_ready() -> bool:
