@@ -27,8 +27,8 @@ from bench.measure import Measurement, median_ratio, relative_spread
 from bench.random_models import RECIPES, RandomModel
 from bench.servers import STREAMS, Server, exo_server
 from bench.throughput import PLAIN, measure_bandwidth
-from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 ROUNDS, LAYERS, DECODE_TOKENS = 3, 4, 64
 LLAMACPP, MODELS_DIR = "llama.cpp", Path("build/bench-models")

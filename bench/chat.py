@@ -16,7 +16,7 @@ from bench.inference import make_model_without_eos
 from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker
 from bench.serve import convert_to_float32, place_and_wait
 from exo_cli.engine.runner.blas import blas_environment
-from exo_cli.engine.system.cpu_threads import default_thread_count
+from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from tests.e2e.cluster import Home
 
 ROUNDS, TOKENS = 7, 96

@@ -18,7 +18,7 @@ from typing import Any
 
 from bench.measure import Measurement, median_ratio, relative_spread
 from exo_cli.engine.runner.blas import blas_environment
-from exo_cli.engine.system.cpu_threads import default_thread_count
+from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 
 CONTEXTS = (128, 512, 1024, 2048, 4096, 8000)
 ROUNDS, TOKENS, WARMUP_TOKENS = 5, 16, 4
@@ -59,7 +59,7 @@ def run_decode_worker(cache_dir: Path, threads: int) -> None:
     from exo_cli.engine.core.tasks import ChatMessage, ChatParams
     from exo_cli.engine.inference import TextDelta
     from exo_cli.engine.inference.mlx import device
-    from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+    from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
     from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler, SchedulerConfig
     from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf_cached
     from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory

@@ -28,7 +28,7 @@ from bench.architectures import LLAMACPP, build_llamacpp, parse_peer
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import EXO, Completion
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.models import reference
 from tests.models.model_cache import ModelCache

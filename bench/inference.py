@@ -19,7 +19,7 @@ from pathlib import Path
 from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done, Step
-from exo_cli.engine.system.cpu_threads import default_thread_count
+from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import RunnerProcess

@@ -23,7 +23,7 @@ from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.store.inventory import card_from_folder
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.engine.runner.child_harness import make_instance
 
 MODELS = Path(os.environ.get("BENCH_MODELS", "build/bench-models")).absolute()

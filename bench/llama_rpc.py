@@ -23,7 +23,7 @@ from bench.measure import Measurement, median_ratio, relative_spread, time_inter
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.store.inventory import read_gguf
-from exo_cli.engine.system.llama_server import find_rpc_server
+from exo_cli.engine.system.software.llama_server import find_rpc_server
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip
 from tests.e2e.rpc_splits import LOAD_SECONDS, boot, find_rpc_process, read_socket_path, run_chat, share_secret

@@ -21,7 +21,7 @@ import psutil
 from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Done
-from exo_cli.engine.system.cpu_threads import default_thread_count
+from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR, require_llamacpp_env
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import RunnerProcess

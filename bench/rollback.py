@@ -19,8 +19,8 @@ from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Generate
 from exo_cli.engine.store.inventory import card_from_folder
-from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.engine.runner.child_harness import RunnerProcess, make_chat_params
 
 ROUNDS, TOKENS, ACCEPTANCE, TIMEOUT_SECONDS = 5, 256, 0.9, 900

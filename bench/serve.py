@@ -26,7 +26,7 @@ from bench.inference import make_model_without_eos
 from bench.llamacpp import start_llamacpp_server
 from bench.measure import Measurement, median_ratio, relative_spread
 from exo_cli.engine.runner.blas import blas_environment
-from exo_cli.engine.system.cpu_threads import default_thread_count
+from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from tests.e2e.cluster import PROGRAM, Home, wait_until
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR, require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file

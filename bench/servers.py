@@ -17,8 +17,8 @@ import psutil
 
 from bench.measure import pin_to_core
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
-from exo_cli.engine.system.cluster_files import write_secret
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.home.cluster_files import write_secret
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.models.nodes import Node, peak_rss_bytes

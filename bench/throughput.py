@@ -17,7 +17,7 @@ import numpy as np
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import STREAMS, Server, exo_server, llamacpp_server
 from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.models.model_cache import ModelCache
 
 ROUNDS, MEMORY_CONTEXT_TOKENS = 3, 2048

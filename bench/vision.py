@@ -18,7 +18,7 @@ from PIL import Image, ImageDraw
 from bench.measure import Measurement, median_ratio
 from bench.servers import exo_server
 from exo_cli.engine.runner.blas import blas_environment
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.support.tiny_vlms import encode_image
 
 MODEL, QUESTION, MAX_TOKENS = "HuggingFaceTB/SmolVLM-256M-Instruct", "Describe the image briefly.", 24

@@ -36,7 +36,7 @@ from exo_cli.config.settings import (
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.units import parse_duration
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.waits import set_wait_listener
 from exo_cli.ui.console import Console
 from exo_cli.ui.help import format_welcome, install_help

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 import hypothesis
 import pytest
 
+from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
-from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
 
 pytest_plugins = ["tests.support.hint_audit", "tests.support.cli_fixtures"]
 

@@ -45,6 +45,14 @@ assert PluginFacts is PluginInfo and said is format_cell and exo_cli.engine.repl
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
+def test_moved_module_runs_as_a_program_under_its_old_name():
+    def run(module):
+        result = subprocess.run([sys.executable, "-m", module], capture_output=True, text=True, timeout=60, check=False)
+        return result.returncode, result.stdout, result.stderr.splitlines()[-1:]
+
+    assert run("exo_cli.engine.system.nvidia") == run("exo_cli.engine.system.gpu.nvidia")
+
+
 def test_pickles_that_name_an_old_class_load():
     assert pickle.loads(b"cexo_cli.engine.core.history\nPlaced\n.").__name__ == "IndexedEvent"
 

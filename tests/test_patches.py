@@ -31,7 +31,7 @@ from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.net import nng_patches
 from exo_cli.engine.net.nng_patches import PYNNG_REQUIREMENT
 from exo_cli.engine.runner import blas
-from exo_cli.engine.system.model_libraries import list_model_types
+from exo_cli.engine.system.software.model_libraries import list_model_types
 
 ROOT = Path(__file__).parent.parent
 needs_mlx_vlm = pytest.mark.skipif(find_spec("mlx_vlm") is None, reason="needs the multimodal extra")

@@ -19,7 +19,7 @@ import pexpect
 import pyte
 
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
-from exo_cli.engine.system.cluster_files import write_secret
+from exo_cli.engine.system.home.cluster_files import write_secret
 
 EXO = str(Path(sys.executable).with_name("exo"))
 NODES = ("desktop", "laptop")

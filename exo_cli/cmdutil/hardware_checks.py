@@ -15,15 +15,15 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.protocol.device_text import describe_device
 from exo_cli.engine.core.topology import NodeFacts
-from exo_cli.engine.system import wsl
-from exo_cli.engine.system.device_inventory import discover_devices
+from exo_cli.engine.system.gpu.device_inventory import discover_devices
+from exo_cli.engine.system.gpu.idle_gpus import advise, may_be_slow
 from exo_cli.engine.system.hardware import probe_backends, probe_node
-from exo_cli.engine.system.idle_gpus import advise, may_be_slow
-from exo_cli.engine.system.installation import backend_install_command, cpu_kernels_install_command
-from exo_cli.engine.system.llama_server import LLAMA_SERVER_ENV, LlamaBuild
-from exo_cli.engine.system.memory_monitor import MemoryMonitor
+from exo_cli.engine.system.home.remembered_options import read_options
+from exo_cli.engine.system.machine import wsl
+from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor
 from exo_cli.engine.system.node_options import NodeOptions
-from exo_cli.engine.system.remembered_options import read_options
+from exo_cli.engine.system.software.installation import backend_install_command, cpu_kernels_install_command
+from exo_cli.engine.system.software.llama_server import LLAMA_SERVER_ENV, LlamaBuild
 
 _RESTART_COMMAND = "exo node stop && exo node start --detach"
 """Unlike `exo node restart`, this gives the node the environment of this shell."""

@@ -39,9 +39,9 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.invitation import PAIRING_PORT, JoinCode, parse_join_code
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.core.topology import RING_PORTS
-from exo_cli.engine.system.cluster_files import archive_cluster_files, generate_secret, read_secret, write_secret
-from exo_cli.engine.system.paths import HomeLock, Paths, PidLock
-from exo_cli.engine.system.remembered_options import format_options, read_options, to_arguments, write_options
+from exo_cli.engine.system.home.cluster_files import archive_cluster_files, generate_secret, read_secret, write_secret
+from exo_cli.engine.system.home.paths import HomeLock, Paths, PidLock
+from exo_cli.engine.system.home.remembered_options import format_options, read_options, to_arguments, write_options
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Table

@@ -14,7 +14,7 @@ import typer
 
 from exo_cli.api import FailedError, Host, NotFoundError, UsageError
 from exo_cli.engine.core.hints import quote
-from exo_cli.engine.system.installation import reinstall_command
+from exo_cli.engine.system.software.installation import reinstall_command
 
 app = typer.Typer(
     help="Print or install shell completion scripts.", rich_markup_mode=None, add_completion=False, no_args_is_help=True

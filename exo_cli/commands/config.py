@@ -26,9 +26,9 @@ from exo_cli.config.settings import (
 )
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.hints import quote
-from exo_cli.engine.system.files import open_atomic, quote_path
-from exo_cli.engine.system.paths import ensure_dir
-from exo_cli.engine.system.text import decode_text, detect_encoding
+from exo_cli.engine.system.filesystem.files import open_atomic, quote_path
+from exo_cli.engine.system.filesystem.text import decode_text, detect_encoding
+from exo_cli.engine.system.home.paths import ensure_dir
 from exo_cli.ui import views
 from exo_cli.ui.console import format_json, sanitize
 

@@ -30,7 +30,7 @@ from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, add_aliases
 from exo_cli.engine.net.local_network import PRIVACY_NOTE
-from exo_cli.engine.system.installation import upgrade_command
+from exo_cli.engine.system.software.installation import upgrade_command
 from exo_cli.engine.system.waits import waiting_for
 from exo_cli.ui import views
 from exo_cli.ui.table import Role
@@ -114,7 +114,7 @@ def network(
     Includes the ring ports of split models, full-size packets, packet loss, and the failed links of other nodes. Also
     tests multicast discovery by checking that this machine receives its own beacon.
     """
-    from exo_cli.engine.system.cluster_files import read_secret
+    from exo_cli.engine.system.home.cluster_files import read_secret
 
     host = Host.of(ctx)
     own_links, failed_links = ([], []) if peer else _inspect_links(host)
@@ -140,7 +140,7 @@ def network(
 def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) -> list["PortProbe"]:
     """Probe every port of each node, with nodes in parallel. Raises ExoError if the secret is unreadable."""
     from exo_cli.engine.client.port_probe import probe_node_ports, probe_packets, probe_ring_port
-    from exo_cli.engine.system.cluster_files import read_secret
+    from exo_cli.engine.system.home.cluster_files import read_secret
 
     secret = read_secret(host.paths.secret)
 
@@ -210,7 +210,7 @@ def _parse_peer_address(text: str) -> str:
 
 def known_node_addresses(host: Host) -> list[str]:
     """Return the node addresses known to the local node, or those in the peers file if it is unreachable."""
-    from exo_cli.engine.system.known_peers import peers_file, read_peers
+    from exo_cli.engine.system.home.known_peers import peers_file, read_peers
 
     try:
         with host.connect() as client:
@@ -321,7 +321,7 @@ def _is_exo_cli(file: Path) -> bool:
 
 def check_memory() -> Iterator[CheckResult]:
     """Report available memory, with a warning if it is low."""
-    from exo_cli.engine.system.resources import memory_bytes
+    from exo_cli.engine.system.machine.resources import memory_bytes
 
     total, available = memory_bytes()
     detail = f"{format_bytes(available)} of {format_bytes(total)} free"
@@ -429,7 +429,7 @@ def write_report(host: Host, file: str, results: Sequence[CheckResult]) -> None:
 
     The report has no prompts, responses, secrets or keys. User-chosen names are redacted as by `exo replay --redact`.
     """
-    from exo_cli.engine.system.files import check_new_file, open_atomic, quote_path
+    from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, quote_path
 
     if file == "-":
         host.console.document(_build_report(host, results))
@@ -484,7 +484,7 @@ def _load_state(host: Host) -> JsonObject | None:
 
 
 def _tail_node_log(host: Host) -> list[str]:
-    from exo_cli.engine.system.log_files import read_lines_after
+    from exo_cli.engine.system.filesystem.log_files import read_lines_after
 
     try:
         return read_lines_after(host.paths.output(), None, include_partial=True)[0][-REPORT_LOG_LINES:]
@@ -567,7 +567,7 @@ def check_fallbacks(client: Client) -> Iterator[CheckResult]:
 
 def check_peers(host: Host) -> Iterator[CheckResult]:
     """Check that the known nodes are reachable from this machine. Clients may be away."""
-    from exo_cli.engine.system.known_peers import peers_file, read_peers
+    from exo_cli.engine.system.home.known_peers import peers_file, read_peers
 
     known = read_peers(peers_file(host.paths))
     clients = {known.addresses.get(node_id) for node_id in known.clients}
@@ -640,7 +640,7 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
     from exo_cli.engine.core.rdma import JACCL_BACKEND, explain_incomplete_mesh
     from exo_cli.engine.core.topology import NodeFacts
     from exo_cli.engine.system.hardware import probe_backends
-    from exo_cli.engine.system.thunderbolt import detect_rdma
+    from exo_cli.engine.system.machine.thunderbolt import detect_rdma
 
     if "rdma_devices" not in (local := client.call(rpc.node())["item"]):
         return

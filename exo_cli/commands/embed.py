@@ -14,7 +14,7 @@ from exo_cli.api import PRODUCT, EndpointOption, Host, UsageError, decode_vector
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.text import replace_invalid_utf8
+from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.ui.console import format_json
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)

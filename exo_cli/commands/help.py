@@ -11,7 +11,7 @@ import typer
 
 from exo_cli.api import Host, NotFoundError
 from exo_cli.commands import ALIASES
-from exo_cli.engine.system.installation import reinstall_command
+from exo_cli.engine.system.software.installation import reinstall_command
 from exo_cli.ui.roff import roff_to_text
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)

@@ -16,8 +16,8 @@ from exo_cli.config.input_files import read_input_bytes, read_text
 from exo_cli.engine.core.errors import BadDataError, FailedError, UsageError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.files import quote_path
-from exo_cli.engine.system.text import replace_invalid_utf8
+from exo_cli.engine.system.filesystem.files import quote_path
+from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.schemas import documents
 from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.views import field_formatter

@@ -14,7 +14,7 @@ TYPE_CHECKING = False  # importing typing would slow down completion
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from importlib.machinery import ModuleSpec
-    from types import ModuleType
+    from types import CodeType, ModuleType
     from typing import Any
 
 
@@ -62,6 +62,11 @@ class _MovedModuleLoader:
 
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = _import(MOVED_MODULES[module.__name__])
+
+    def get_code(self, name: str) -> CodeType:
+        """Serve `python -m OLD_NAME`, which a released node runs if it is upgraded while it is running."""
+        program = f"import runpy; runpy.run_module({MOVED_MODULES[name]!r}, run_name='__main__', alter_sys=True)"
+        return compile(program, name, "exec")
 
 
 class _AliasingLoader:

@@ -36,7 +36,7 @@ PATCHES = {
     ),
     "cpu_recurrence": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.recurrence",
+        ".inference.mlx.cpu.layers.recurrence",
         "Replaces the gated delta rule, the Mamba-2 scan and depthwise convolution, which have kernels only for Metal.",
     ),
     "chunked_gated_delta": Patch(
@@ -46,27 +46,28 @@ PATCHES = {
     ),
     "attention_modules": Patch(
         "mlx-lm",
-        ".inference.mlx.loading.latent_attention .inference.mlx.cpu.attention_layers",
+        ".inference.mlx.loading.latent_attention .inference.mlx.cpu.layers.attention_layers",
         "Replaces attention that expands the whole latent cache, or stores all scores to apply a soft cap.",
     ),
     "layer_kernels": Patch(
         "mlx-lm",
-        ".inference.mlx.cpu.chunked_attention .inference.mlx.cpu.selective_scan .inference.mlx.cpu.sparse_attention",
+        ".inference.mlx.cpu.layers.chunked_attention .inference.mlx.cpu.layers.selective_scan "
+        ".inference.mlx.cpu.layers.sparse_attention",
         "Replaces Llama 4's masks, Mamba-1's scan and the sparse attention indexer, which cannot be captured.",
     ),
     "kv_buffers": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.kv_buffers .inference.mlx.caches.snapshots",
+        ".inference.mlx.cpu.sdpa.kv_buffers .inference.mlx.caches.snapshots",
         "Wraps `make_cache` and `update_and_fetch` to store float16, and advances caches through their private fields.",
     ),
     "encoder_attention": Patch(
         "mlx mlx-vlm",
-        ".inference.mlx.cpu.encoder_ops .inference.mlx.vision.encoder",
+        ".inference.mlx.cpu.layers.encoder_ops .inference.mlx.vision.encoder",
         "Replaces attention in encoders, where MLX would hold gigabytes of scores at once.",
     ),
     "kernel_modules": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.linear .inference.mlx.cpu.encoder_ops",
+        ".inference.mlx.cpu.layers.linear .inference.mlx.cpu.layers.encoder_ops",
         "Swaps the classes of loaded modules for multithreaded kernels, and reads `GELU._approx`.",
     ),
     "mtp_experts": Patch(
@@ -141,7 +142,7 @@ PATCHES = {
     ),
     "model_remapping": Patch(
         "mlx-lm mlx-vlm",
-        ".system.model_libraries",
+        ".system.software.model_libraries",
         "Reads `MODEL_REMAPPING` from the source, so that a node can list the model types without importing MLX.",
     ),
     "bytes_to_unicode": Patch(

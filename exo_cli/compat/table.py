@@ -42,7 +42,38 @@ _MOVED_IN_MLX = {
     "speculation": "spec_decode.speculation",
 }
 
+# Each of these packages holds modules that used to be in its parent, under the same names.
+_SPLIT_OFF = {
+    f"{_MLX}.cpu.codegen": "dot_products emitter generator_keys jit object_cache saturation strided",
+    f"{_MLX}.cpu.gemm": (
+        "block_matmul ggml_formats ggml_matmul ggml_matrix ggml_panels grouped_matmul huge_pages matmul panel_format "
+        "panel_matmul"
+    ),
+    f"{_MLX}.cpu.layers": (
+        "attention_layers chunked_attention encoder_ops layer_kernels linear recurrence selective_scan sparse_attention"
+    ),
+    f"{_MLX}.cpu.runtime": "all_reduce cipher_tasks operation thread_pool",
+    f"{_MLX}.cpu.sdpa": (
+        "attention attention_blocks attention_operands cached_attention decode_attention kv_buffers kv_quantization "
+        "prefill_attention quantized_blocks"
+    ),
+    "exo_cli.engine.system.filesystem": "file_identity files log_files syntax_errors text",
+    "exo_cli.engine.system.gpu": "device_inventory gpus idle_gpus nvidia",
+    "exo_cli.engine.system.home": "cluster_files known_peers paths remembered_options",
+    "exo_cli.engine.system.machine": (
+        "cpu_threads host macos_memory memory_monitor numa power pressure resources thunderbolt wsl"
+    ),
+    "exo_cli.engine.system.software": (
+        "build engine_plugins installation llama_rpc llama_server model_libraries openblas_wheel"
+    ),
+}
+
 MOVED_MODULES = {
+    **{
+        f"{package.rpartition('.')[0]}.{name}": f"{package}.{name}"
+        for package, names in _SPLIT_OFF.items()
+        for name in names.split()
+    },
     **{f"{_MLX}.{old}": f"{_MLX}.{new}" for old, new in _MOVED_IN_MLX.items()},
     "exo_cli.columns": "exo_cli.compat.columns",
     "exo_cli.complete": "exo_cli.completion.candidates",
@@ -63,7 +94,7 @@ MOVED_MODULES = {
     f"{_MLX}.vision.decoding": "exo_cli.engine.inference.image_decoding",
     "exo_cli.engine.inference.text.checkpoint": "exo_cli.engine.inference.text.partial_response",
     "exo_cli.engine.options": "exo_cli.engine.system.node_options",
-    "exo_cli.engine.plugins": "exo_cli.engine.system.engine_plugins",
+    "exo_cli.engine.plugins": "exo_cli.engine.system.software.engine_plugins",
     "exo_cli.engine.probe": "exo_cli.engine.system.hardware",
     "exo_cli.engine.replay.experiments": "exo_cli.engine.replay.debug_modes",
     "exo_cli.engine.replaying": "exo_cli.engine.replay",

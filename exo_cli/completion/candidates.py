@@ -230,7 +230,7 @@ def _complete_name_or_path(kind: str, current: str) -> Candidates | None:
 
 def _complete_resource(kind: str) -> Candidates:
     """Return resource names from the local node, falling back to its last cached response."""
-    from exo_cli.engine.system.paths import find_paths
+    from exo_cli.engine.system.home.paths import find_paths
 
     paths = find_paths()
     cache = f"{paths.cache}/complete-{kind}"
@@ -289,7 +289,7 @@ def _list_stored_models() -> list[str]:
     """Read the model directories, which is slow but needs no node."""
     from exo_cli.engine.store.catalogue import shorten_model_name
     from exo_cli.engine.store.models import ModelStore
-    from exo_cli.engine.system.paths import find_paths
+    from exo_cli.engine.system.home.paths import find_paths
 
     names = ModelStore(find_paths().models).local_names()
     return sorted({*names, *map(shorten_model_name, names)})

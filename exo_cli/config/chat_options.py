@@ -13,7 +13,7 @@ from exo_cli.config.settings import implicit_options
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_logit_bias
-from exo_cli.engine.system.text import replace_invalid_utf8
+from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 
 System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
 SystemFile = Annotated[str | None, typer.Option(metavar="FILE", help="Read the system prompt from FILE (- for stdin).")]

@@ -18,9 +18,9 @@ from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.system.files import editor_command, quote_path
-from exo_cli.engine.system.syntax_errors import COMMON_MISTAKES, explain_json_error, find_mistake
-from exo_cli.engine.system.text import TextError, Utf8Reader, decode_text
+from exo_cli.engine.system.filesystem.files import editor_command, quote_path
+from exo_cli.engine.system.filesystem.syntax_errors import COMMON_MISTAKES, explain_json_error, find_mistake
+from exo_cli.engine.system.filesystem.text import TextError, Utf8Reader, decode_text
 
 # Closing quotes are optional so that an unterminated string is scanned only once.
 _TOML_STRING_OR_COMMENT = (

@@ -17,7 +17,7 @@ from exo_cli.config.chat_options import SAMPLING_OPTIONS, WHOLE_CONTEXT
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, EngineOptions, options_of
-from exo_cli.engine.system.files import editor_command, quote_path
+from exo_cli.engine.system.filesystem.files import editor_command, quote_path
 
 _OLLAMA_NAMES = {
     "context_tokens": "num_ctx",

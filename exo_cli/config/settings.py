@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, cast
 
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.hints import quote
-from exo_cli.engine.system.paths import APP_NAME, find_paths, path_error
+from exo_cli.engine.system.home.paths import APP_NAME, find_paths, path_error
 
 CONFIG_FILE = "config.toml"
 NO_CONFIG_ENV = "EXO_NO_CONFIG"

@@ -109,7 +109,7 @@ def find_entry_points() -> list[Plugin]:
 
 
 def _cache_path() -> str:
-    from exo_cli.engine.system.paths import find_paths
+    from exo_cli.engine.system.home.paths import find_paths
 
     return f"{find_paths().cache}/plugins-{sys.version_info[0]}.{sys.version_info[1]}.tsv"
 

@@ -18,7 +18,7 @@ from exo_cli.api import Host, PluginInfo
 from exo_cli.config.settings import apply_settings
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError
 from exo_cli.engine.core.hints import quote
-from exo_cli.engine.system.installation import PACKAGE, pip_command
+from exo_cli.engine.system.software.installation import PACKAGE, pip_command
 from exo_cli.plugins import (
     ACTIVE,
     PROGRAM,

@@ -19,8 +19,8 @@ from prompt_toolkit.layout.processors import TabsProcessor
 from prompt_toolkit.output import ColorDepth, create_output
 
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.system.files import open_atomic
-from exo_cli.engine.system.paths import ensure_dir
+from exo_cli.engine.system.filesystem.files import open_atomic
+from exo_cli.engine.system.home.paths import ensure_dir
 
 MAX_HISTORY_ENTRIES = 500
 MAX_ENTRY_CHARACTERS = 1 << 14

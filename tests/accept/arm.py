@@ -15,7 +15,7 @@ TIMEOUT_SECONDS = 1500
 
 
 def test_the_kernels_use_the_emulated_instructions():
-    from exo_cli.engine.inference.mlx.cpu.dot_products import host_instruction_set
+    from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
 
     isa = host_instruction_set()
     assert os.uname().machine == "aarch64"

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from exo_cli.engine.core.errors import ExitCode
-from exo_cli.engine.system.llama_server import PINNED_RELEASE, choose_build, find_rpc_server
+from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, choose_build, find_rpc_server
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import create_lan, enter_namespace
 from tests.e2e.rpc_splits import boot, read_instance

@@ -11,7 +11,7 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.inference.llamacpp.client import ServerClient
-from exo_cli.engine.system.llama_server import find_rpc_server
+from exo_cli.engine.system.software.llama_server import find_rpc_server
 from tests.e2e.cluster import filter_alive, wait_until
 from tests.e2e.namespaces import create_lan, enter_namespace, run_ip
 from tests.e2e.rpc_splits import (

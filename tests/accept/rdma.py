@@ -26,7 +26,7 @@ if "exo_cli.engine.runner.child" in sys.orig_argv:
 
     mx.distributed.init = init
 elif {"start", "doctor"} & {*sys.orig_argv}:
-    from exo_cli.engine.system import thunderbolt
+    from exo_cli.engine.system.machine import thunderbolt
 
     detect, platform.mac_ver = thunderbolt.detect_rdma, lambda: ("26.2", (), "")
     thunderbolt.detect_rdma = lambda **_: detect(has_jaccl=True, run=json.loads((here / "tools.json").read_text()).get)

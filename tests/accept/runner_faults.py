@@ -30,9 +30,9 @@ import pytest
 
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.inference.model_files import read_gguf_headers
-from exo_cli.engine.system.llama_server import find_rpc_server
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.runner_processes import RUNNER_ID_ENV
+from exo_cli.engine.system.software.llama_server import find_rpc_server
 from tests.accept.impairments import DIAGNOSIS_SECONDS, RECOVERY_SECONDS, combine, list_incidents, paste
 from tests.e2e import disk_faults, host_faults
 from tests.e2e.cluster import Home, filter_alive, wait_until

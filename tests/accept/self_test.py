@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.system.cluster_files import write_secret
+from exo_cli.engine.system.home.cluster_files import write_secret
 from tests.e2e.cluster import wait_until
 from tests.e2e.test_self_test import inject_faults, list_model_files
 from tests.engine.inference.llamacpp_env import require_lavapipe_env

@@ -8,7 +8,7 @@ import pytest
 
 from bench import observed
 from bench.measure import Measurement
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import require_lavapipe_env, require_llamacpp_env
 from tests.models.model_cache import ModelCache

@@ -7,7 +7,7 @@ import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.strategies import tensor
-from exo_cli.engine.system.cluster_files import write_secret
+from exo_cli.engine.system.home.cluster_files import write_secret
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.reference_logits import TOLERANCE, TOLERANCE_EXCEPTIONS, find_mismatches
 from tests.engine.inference.tensor_splits import SPLITS, measure_split_errors

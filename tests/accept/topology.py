@@ -15,7 +15,7 @@ import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.topology import RING_PORTS
-from exo_cli.engine.system.cluster_files import read_secret
+from exo_cli.engine.system.home.cluster_files import read_secret
 from tests.accept.home_network import CHAT, QUESTION, RECOVERY_SECONDS, STORY, form_cluster, health
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip

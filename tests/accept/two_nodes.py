@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from exo_cli.engine.system.cluster_files import generate_secret, write_secret
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from tests.accept.home_network import CHAT, CONTEXT_TOKENS, RECOVERY_SECONDS, boot, health, power_off
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan

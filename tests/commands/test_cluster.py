@@ -5,8 +5,8 @@ import socket
 import pytest
 
 from exo_cli.commands.cluster import parse_invitation
-from exo_cli.engine.system.cluster_files import generate_secret, write_secret
-from exo_cli.engine.system.paths import HomeLock, find_paths
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
+from exo_cli.engine.system.home.paths import HomeLock, find_paths
 from tests.support.fake_rpc_server import FakeNode, reply_with
 
 JOIN_HINT = "hint: exo cluster join k7mr-3xwt@192.168.1.20"

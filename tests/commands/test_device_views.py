@@ -14,10 +14,10 @@ from exo_cli.engine.core.replay.history import describe_event
 from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.node.facts import list_unattributed_neighbors
 from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
-from exo_cli.engine.system import wsl
-from exo_cli.engine.system.host import read_host_id
-from exo_cli.engine.system.idle_gpus import advise
-from exo_cli.engine.system.llama_server import LlamaBuild
+from exo_cli.engine.system.gpu.idle_gpus import advise
+from exo_cli.engine.system.machine import wsl
+from exo_cli.engine.system.machine.host import read_host_id
+from exo_cli.engine.system.software.llama_server import LlamaBuild
 from exo_cli.ui import views
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
 from tests.support.fake_gpus import GIB, FakePc, write_program

@@ -9,7 +9,7 @@ import pytest
 from exo_cli.commands import doctor
 from exo_cli.commands.doctor import check_local_network
 from exo_cli.engine.net.local_network import describe_network_error
-from exo_cli.engine.system.paths import HomeLock, find_paths
+from exo_cli.engine.system.home.paths import HomeLock, find_paths
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
 from tests.support.fake_rpc_server import HELLO, reply_with
 from tests.support.ports import free_port

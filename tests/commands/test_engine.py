@@ -11,10 +11,10 @@ from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.store import llama_releases
 from exo_cli.engine.store.hub.retry import RetryPolicy
 from exo_cli.engine.store.llama_builds import InstalledBuilds
-from exo_cli.engine.system import llama_server
-from exo_cli.engine.system.gpus import Gpu
-from exo_cli.engine.system.llama_server import PINNED_RELEASE, LlamaBuild, find_llama_server
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.gpu.gpus import Gpu
+from exo_cli.engine.system.home.paths import find_paths
+from exo_cli.engine.system.software import llama_server
+from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, LlamaBuild, find_llama_server
 from tests.support.fake_gpus import write_llama_server, write_program
 from tests.support.llama_releases import ReleaseMirror, describe_release, name_archive, pack
 

@@ -22,7 +22,7 @@ from exo_cli.engine.core.errors import (
     UsageError,
     WaitTimeoutError,
 )
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.schemas import KINDS_BY_COMMAND, get_command_fields
 from tests.support.fake_rpc_server import FakeNode, fail_with, reply_with, reply_with_events
 from tests.support.output_schemas import validate_output

@@ -11,7 +11,7 @@ from safetensors.numpy import save_file
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.files import import_model_files
 from exo_cli.engine.store.gguf_cache import cache_names
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from tests.engine.inference.smollm import gguf_file
 from tests.support.fake_hub import write_stub_model
 

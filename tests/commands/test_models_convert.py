@@ -6,7 +6,7 @@ import signal
 import mlx.core as mx
 import pytest
 
-from exo_cli.engine.system.installation import backend_install_command
+from exo_cli.engine.system.software.installation import backend_install_command
 from tests.e2e.cluster import wait_until
 from tests.support.fake_hub import FakeHub, serve_hub
 from tests.support.tiny_architectures import write_tiny_model

@@ -5,9 +5,9 @@ import inspect
 import pytest
 
 from exo_cli.commands.node.start import start
-from exo_cli.engine.system.cluster_files import generate_secret, write_secret
-from exo_cli.engine.system.paths import ensure_dir, find_paths
-from exo_cli.engine.system.remembered_options import (
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
+from exo_cli.engine.system.home.paths import ensure_dir, find_paths
+from exo_cli.engine.system.home.remembered_options import (
     ONE_OFF_OPTIONS,
     REMEMBERED_TYPES,
     merge_options,

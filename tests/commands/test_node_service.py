@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from exo_cli.engine.system.paths import ensure_dir, find_paths
-from exo_cli.engine.system.remembered_options import write_options
+from exo_cli.engine.system.home.paths import ensure_dir, find_paths
+from exo_cli.engine.system.home.remembered_options import write_options
 from tests.support.fake_gpus import write_llama_server
 from tests.support.fake_rpc_server import FakeNode
 
@@ -65,7 +65,7 @@ def test_service_keeps_the_llama_server_and_the_devices_of_this_shell(exo, unit_
     program = write_llama_server(tmp_path / "llama", ("Vulkan0", "llvmpipe", 8000))
     monkeypatch.setenv("PATH", str(program.parent))
     monkeypatch.delenv("EXO_LLAMA_SERVER")
-    monkeypatch.setattr("exo_cli.engine.system.llama_server._inspect_wheel", lambda: None)
+    monkeypatch.setattr("exo_cli.engine.system.software.llama_server._inspect_wheel", lambda: None)
     unit = exo("node", "service", "install", "--print", "--device", "vulkan0=1GB").out
     assert f"--llama-server={program} --device=vulkan0=1GB\n" in unit
     refusal = exo("node", "service", "install", "--print", "--device", "gpu")

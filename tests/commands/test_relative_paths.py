@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.api import normalize_model_name
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from tests.engine.store.test_external_gguf import write_file
 from tests.support.fake_hub import write_stub_model
 

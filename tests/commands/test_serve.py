@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from exo_cli.engine.system.installation import install_command
+from exo_cli.engine.system.software.installation import install_command
 from tests.support.fake_rpc_server import STARTED, make_chunk_events, reply_with, reply_with_events
 
 READY = {"items": [{"model": "m", "status": "ready"}]}

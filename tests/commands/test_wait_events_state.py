@@ -10,7 +10,7 @@ from exo_cli.engine.core.errors import BadStateError, WaitTimeoutError
 from exo_cli.engine.core.events import NodeJoined
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.log.disk import DiskLog
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from tests.support.builders import make_node_facts, make_record
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 

@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from exo_cli.engine.system.paths import find_paths
-from exo_cli.engine.system.remembered_options import read_options, to_arguments
+from exo_cli.engine.system.home.paths import find_paths
+from exo_cli.engine.system.home.remembered_options import read_options, to_arguments
 from tests.compat.fixtures import (
     V0_3,
     V0_4,

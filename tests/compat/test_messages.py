@@ -21,7 +21,7 @@ from exo_cli.engine.core.protocol.messages import Vote, decode_envelope, encode_
 from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.net.pake import SessionKey
 from exo_cli.engine.runner.protocol import COMMAND_ADAPTER, REPORT_ADAPTER, encode
-from exo_cli.engine.system.known_peers import KnownPeers
+from exo_cli.engine.system.home.known_peers import KnownPeers
 from tests.compat.fixtures import RELEASES, assert_superset, json_leaves
 
 MESSAGE_TYPES = {

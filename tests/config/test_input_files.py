@@ -15,8 +15,8 @@ from exo_cli.config.chat_options import load_tools
 from exo_cli.config.input_files import iter_lines, load_json, load_toml
 from exo_cli.config.settings import read_config
 from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.system.cluster_files import generate_secret, read_secret
-from exo_cli.engine.system.text import Utf8Reader
+from exo_cli.engine.system.filesystem.text import Utf8Reader
+from exo_cli.engine.system.home.cluster_files import generate_secret, read_secret
 from exo_serve.auth import read_keys
 from tests.support.fake_rpc_server import reply_with_chat
 

@@ -22,8 +22,8 @@ import psutil
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE, find_paths
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV, emulates_gpu
-from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE, find_paths
 from tests.engine.inference import smollm
 from tests.support import fork_server
 from tests.support.fast_clock import FAST_SIGNAL, NORMAL_SIGNAL

@@ -9,7 +9,7 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import split_address
 from exo_cli.engine.net.blocking import BlockingRequester
 from exo_cli.engine.net.nng import TransportLimits
-from exo_cli.engine.system.cluster_files import generate_secret, write_secret
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from tests.e2e.cluster import wait_until
 
 pytestmark = pytest.mark.long

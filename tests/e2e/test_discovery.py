@@ -9,8 +9,8 @@ import trio
 from exo_cli.engine.core.protocol.beacon import MAX_CLOCK_SKEW_SECONDS, derive_beacon_key, encode_beacon
 from exo_cli.engine.net.interfaces import list_interfaces
 from exo_cli.engine.net.multicast import Beacon
-from exo_cli.engine.system.cluster_files import generate_secret, write_secret
-from exo_cli.engine.system.known_peers import peers_file
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
+from exo_cli.engine.system.home.known_peers import peers_file
 from tests.e2e.cluster import wait_until
 from tests.support.ports import free_port
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.placement.memory import RUNNER_MARGIN_BYTES
-from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE
+from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import write_tiny_model
 

@@ -8,7 +8,7 @@ import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import peer_requires_tls
-from exo_cli.engine.system.cluster_files import write_secret
+from exo_cli.engine.system.home.cluster_files import write_secret
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long

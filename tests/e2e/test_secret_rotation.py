@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from exo_cli.engine.system.cluster_files import generate_secret, read_secret, write_secret
+from exo_cli.engine.system.home.cluster_files import generate_secret, read_secret, write_secret
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 
 pytestmark = pytest.mark.long

@@ -23,7 +23,7 @@ from exo_cli.engine.core.tasks import ConnectToGroup
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
-from exo_cli.engine.system.thunderbolt import detect_rdma, run_tool
+from exo_cli.engine.system.machine.thunderbolt import detect_rdma, run_tool
 from tests.support.builders import (
     MIB,
     make_card,

@@ -6,8 +6,9 @@ from pathlib import Path
 import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu import linear, ops
+from exo_cli.engine.inference.mlx.cpu import ops
 from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+from exo_cli.engine.inference.mlx.cpu.layers import linear
 from exo_cli.engine.inference.mlx.loading.loader import load_model, open_model_directory, select_precision
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module

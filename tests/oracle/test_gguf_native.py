@@ -12,9 +12,9 @@ from gguf import GGMLQuantizationType as Type
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.cpu import matmul
-from exo_cli.engine.inference.mlx.cpu.dot_products import host_instruction_set
-from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
+from exo_cli.engine.inference.mlx.cpu.gemm import matmul
+from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 from exo_cli.engine.inference.mlx.loading import loader
 from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.model_runner import Stage, StageSpec

@@ -5,7 +5,7 @@ import pytest
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.models.model_config import get_text_fields
 from exo_cli.engine.inference.mlx_lm_imports import build_model
-from exo_cli.engine.system.model_libraries import find_implementation
+from exo_cli.engine.system.software.model_libraries import find_implementation
 from tests.oracle import cases
 from tests.support.published_configs import FAMILY_CONFIGS
 

@@ -19,7 +19,7 @@ from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_mlx_lm_full
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.system.hardware import supports_architecture
-from exo_cli.engine.system.model_libraries import find_implementation
+from exo_cli.engine.system.software.model_libraries import find_implementation
 from tests.engine.inference.local_pipeline import assert_splits_match, check_card
 from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.oracle import cases, runner

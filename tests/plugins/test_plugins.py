@@ -9,7 +9,7 @@ import pytest
 
 from exo_cli import plugins
 from exo_cli.commands import plugin
-from exo_cli.engine.system.installation import pip_command
+from exo_cli.engine.system.software.installation import pip_command
 
 METADATA = "Metadata-Version: 2.1\nName: {0}\nVersion: 1.2\nSummary: about {0}\n\nSummary: not this\n"
 MODULES = {

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from exo_cli.app import main
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from tests.support import fork_server
 from tests.support.fake_rpc_server import FakeNode, Method
 

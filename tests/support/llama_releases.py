@@ -9,7 +9,7 @@ import threading
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from exo_cli.engine.system.llama_server import PINNED_RELEASE
+from exo_cli.engine.system.software.llama_server import PINNED_RELEASE
 
 MACHINE = {"x86_64": "x64", "aarch64": "arm64"}.get(platform.machine())
 

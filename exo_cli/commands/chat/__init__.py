@@ -37,7 +37,7 @@ from exo_cli.config.settings import implicit_options, is_option_set
 from exo_cli.engine.client import Client
 from exo_cli.engine.core.errors import UnavailableError, UsageError
 from exo_cli.engine.core.hints import quote
-from exo_cli.engine.system.text import replace_invalid_utf8
+from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 
 Model = Annotated[
     str | None,

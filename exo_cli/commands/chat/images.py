@@ -10,7 +10,7 @@ from exo_cli.config.input_files import read_input_bytes
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_BYTES
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 _SIGNATURE = re.compile(rb"\x89PNG\r\n|\xff\xd8\xff|GIF8|RIFF....WEBP", re.DOTALL)
 _EXTENSION = r"\.(?:png|jpe?g|webp|gif)"

@@ -18,8 +18,8 @@ from exo_cli.config.chat_options import SAMPLING_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
-from exo_cli.engine.system.files import open_atomic
-from exo_cli.engine.system.paths import ensure_dir
+from exo_cli.engine.system.filesystem.files import open_atomic
+from exo_cli.engine.system.home.paths import ensure_dir
 from exo_cli.ui.console import sanitize, wrap_prose
 from exo_cli.ui.table import truncate
 

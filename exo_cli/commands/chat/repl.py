@@ -35,7 +35,7 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
-from exo_cli.engine.system.text import replace_invalid_utf8
+from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.ui.console import sanitize, should_use_color
 
 _MULTILINE_DELIMITER = '"""'

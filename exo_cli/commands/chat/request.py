@@ -6,7 +6,7 @@ from mimetypes import guess_type
 from exo_cli.api import BadDataError, Host, UsageError
 from exo_cli.config.input_files import decode_input, read_input_bytes
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 MAX_PROMPT_BYTES = 4 << 20
 """About a million tokens, more than any model accepts. The node enforces the actual context length."""

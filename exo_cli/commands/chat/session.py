@@ -27,7 +27,7 @@ from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.paths import ensure_dir
+from exo_cli.engine.system.home.paths import ensure_dir
 from exo_cli.ui import views
 
 

@@ -9,7 +9,7 @@ from exo_cli.api import BadDataError
 from exo_cli.config.input_files import format_unknown_keys, parse_json, read_text
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
-from exo_cli.engine.system.files import open_atomic, quote_path
+from exo_cli.engine.system.filesystem.files import open_atomic, quote_path
 
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
 _MESSAGE_KEYS = ("role", "content", "images")

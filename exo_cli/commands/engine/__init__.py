@@ -10,8 +10,8 @@ import typer
 from exo_cli.api import ConflictError, Host, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.client.daemon import check_no_node_running
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.system.llama_server import AUTO, PINNED_RELEASE, resolve_setting
-from exo_cli.engine.system.paths import path_error
+from exo_cli.engine.system.home.paths import path_error
+from exo_cli.engine.system.software.llama_server import AUTO, PINNED_RELEASE, resolve_setting
 
 if TYPE_CHECKING:
     from exo_cli.engine.store.llama_builds import InstalledBuilds

@@ -9,9 +9,9 @@ import trio
 
 from exo_cli.engine.core.errors import FailedError, UsageError
 from exo_cli.engine.rpc.handlers.self_test import run_llamacpp_trials
-from exo_cli.engine.system.device_inventory import DeviceInventory, discover_devices
-from exo_cli.engine.system.llama_server import AUTO, SERVER_NAME, choose_build, run_listing
+from exo_cli.engine.system.gpu.device_inventory import DeviceInventory, discover_devices
 from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.software.llama_server import AUTO, SERVER_NAME, choose_build, run_listing
 
 _GPU_LIBRARIES = {"cuda": "libggml-cuda.so", "rocm": "libggml-hip.so", "vulkan": "libggml-vulkan.so"}
 _LOAD_LIBRARY = (sys.executable, "-I", "-c", "import ctypes, sys; ctypes.CDLL(sys.argv[1])")

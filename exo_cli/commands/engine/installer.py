@@ -22,10 +22,10 @@ from exo_cli.engine.store.llama_releases import (
     read_local_package,
     verify_asset,
 )
-from exo_cli.engine.system.files import create_once
-from exo_cli.engine.system.gpus import Gpu, list_gpus
-from exo_cli.engine.system.llama_server import AUTO, SERVER_NAME, choose_build
-from exo_cli.engine.system.paths import path_error
+from exo_cli.engine.system.filesystem.files import create_once
+from exo_cli.engine.system.gpu.gpus import Gpu, list_gpus
+from exo_cli.engine.system.home.paths import path_error
+from exo_cli.engine.system.software.llama_server import AUTO, SERVER_NAME, choose_build
 
 
 def rank_backends(gpus: Sequence[Gpu], *, has_engine: bool, has_rocm: bool) -> list[str]:

@@ -15,7 +15,7 @@ from exo_cli.api import (
     OutputOption,
 )
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.paths import path_error
+from exo_cli.engine.system.home.paths import path_error
 from exo_cli.schemas import documents
 from exo_cli.ui import views
 
@@ -81,7 +81,7 @@ def _stream_node_logs(host: Host, node: str | None, count: int, follow: bool) ->
 
 def _read_local_logs(host: Host, count: int, follow: bool) -> Iterator[str]:
     """Yield lines from the local log file, which works even if the node is stopped."""
-    from exo_cli.engine.system.log_files import read_lines_after  # imported lazily for start-up time
+    from exo_cli.engine.system.filesystem.log_files import read_lines_after  # imported lazily for start-up time
 
     path = host.paths.output()
     try:

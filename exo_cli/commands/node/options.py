@@ -19,14 +19,14 @@ from exo_cli.api import (
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_bytes
-from exo_cli.engine.system.node_options import CPU_DTYPES, SERVE_OFF, NodeOptions, parse_device_option
-from exo_cli.engine.system.remembered_options import (
+from exo_cli.engine.system.home.remembered_options import (
     ONE_OFF_OPTIONS,
     REMEMBERED_TYPES,
     format_options,
     read_options,
     without_one_offs,
 )
+from exo_cli.engine.system.node_options import CPU_DTYPES, SERVE_OFF, NodeOptions, parse_device_option
 from exo_cli.ui.console import sanitize
 
 MAX_NAME_LENGTH = 128
@@ -242,7 +242,7 @@ def suggest_restart(*, has_other_options: bool) -> Iterator[None]:
 
 def _resolve_llama_server(setting: str | None) -> str | None:
     """Make a program's path absolute, since a service has another PATH and working directory. Raises UsageError."""
-    from exo_cli.engine.system.llama_server import AUTO, WHEEL, locate_program
+    from exo_cli.engine.system.software.llama_server import AUTO, WHEEL, locate_program
 
     return setting or None if setting in (None, "", AUTO, WHEEL) else str(locate_program(setting))
 
@@ -276,8 +276,8 @@ def check_node_options(options: NodeOptions) -> None:
     """Raise UsageError if a node cannot start with these options."""
     from exo_cli.engine.net.addresses import DEFAULT_BASE_PORTS, parse_address_option, parse_advertised_address
     from exo_cli.engine.net.faults import parse_chaos_spec
-    from exo_cli.engine.system.engine_plugins import validate_engine
     from exo_cli.engine.system.graph_options import read_graph_options
+    from exo_cli.engine.system.software.engine_plugins import validate_engine
 
     read_graph_options()  # Otherwise an invalid value would fail only when a runner loads a model.
     parse_device_option(options.devices)
@@ -319,7 +319,7 @@ def check_node_options(options: NodeOptions) -> None:
 def check_devices(options: NodeOptions) -> None:
     """Raise the UsageError with which a node in the background would exit."""
     if options.devices or os.sep in (options.llama_server or ""):
-        from exo_cli.engine.system.device_inventory import discover_devices
+        from exo_cli.engine.system.gpu.device_inventory import discover_devices
 
         discover_devices(options)
 

@@ -28,8 +28,7 @@ from exo_cli.engine.client.service import (
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.node_options import NodeOptions
-from exo_cli.engine.system.remembered_options import (
+from exo_cli.engine.system.home.remembered_options import (
     ONE_OFF_OPTIONS,
     REMEMBERED_TYPES,
     format_options,
@@ -38,6 +37,7 @@ from exo_cli.engine.system.remembered_options import (
     to_arguments,
     without_one_offs,
 )
+from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.ui.console import sanitize
 
 
@@ -102,7 +102,7 @@ def _warn_about_ignored_settings(ctx: typer.Context) -> None:
 
 
 def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
-    from exo_cli.engine.system.build import running_package
+    from exo_cli.engine.system.software.build import running_package
 
     host.console.info(f"options: {sanitize(item.get('options') or 'none')}")
     if "server" in item:

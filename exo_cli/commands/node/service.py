@@ -123,7 +123,7 @@ def find_service(host: Host) -> Service | None:
 
 def _pin_llama_server(options: NodeOptions) -> NodeOptions:
     """Name the program that `auto` takes from this shell's PATH, which a service does not have."""
-    from exo_cli.engine.system.llama_server import choose_build, find_installed_program
+    from exo_cli.engine.system.software.llama_server import choose_build, find_installed_program
 
     if find_installed_program():  # The service finds that by itself, and must follow an upgrade.
         return options

@@ -55,12 +55,12 @@ from exo_cli.engine.client.daemon import (
 from exo_cli.engine.client.endpoint import local_endpoint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.node_options import NodeOptions
-from exo_cli.engine.system.remembered_options import (
+from exo_cli.engine.system.home.remembered_options import (
     to_arguments,
     without_one_offs,
     write_options,
 )
+from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.ui import views
 
 _STARTUP_FIELDS = ("node_id", "name", "pid", "listen", "output")

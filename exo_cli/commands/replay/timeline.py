@@ -15,7 +15,7 @@ from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.query import ReplayQuery, parse_timestamp, resolve_negative_indexes
 from exo_cli.engine.replay.source import STANDARD_INPUT, is_url
 from exo_cli.engine.replay.time_range import find_last_index
-from exo_cli.engine.system.files import check_new_file, open_atomic, quote_path, write_error
+from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, quote_path, write_error
 from exo_cli.ui import replay_timeline, views
 from exo_cli.ui.console import should_use_color
 from exo_cli.ui.replay_stepper import render_stepper

@@ -17,7 +17,7 @@ from exo_cli.engine.client.endpoint import Endpoint, is_suspended, kill_hint, lo
 from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.hints import Hint, format_hint, quote
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
+from exo_cli.engine.system.home.paths import Paths, ensure_dir, path_error
 from exo_cli.engine.system.waits import waiting_for
 
 # -P stops an exo_cli directory in the working directory from shadowing the package.

@@ -18,7 +18,7 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.installation import resolve_install_hint
+from exo_cli.engine.system.software.installation import resolve_install_hint
 
 CONTROL_VERSION = 1
 CONNECT_TIMEOUT_SECONDS = 2.0
@@ -48,7 +48,7 @@ class Endpoint:
 
 def local_endpoint() -> Endpoint:
     """Return the control socket endpoint of the node that shares this process's home."""
-    from exo_cli.engine.system.paths import find_paths
+    from exo_cli.engine.system.home.paths import find_paths
 
     return Endpoint(f"unix:{find_paths().control_socket}")
 
@@ -182,7 +182,7 @@ def process_state(pid: int) -> str | None:
 
 
 def _home_lock_pid() -> int | None:
-    from exo_cli.engine.system.paths import find_paths
+    from exo_cli.engine.system.home.paths import find_paths
 
     try:
         pid = find_paths().lock.read_text().strip()

@@ -28,8 +28,8 @@ from exo_cli.engine.core.protocol import messages, rpc
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import PORTS_PER_NODE, join_address, split_address
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
-from exo_cli.engine.system.cluster_files import read_secret
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.cluster_files import read_secret
+from exo_cli.engine.system.home.paths import find_paths
 
 LONG_POLL_SECONDS = 2.0
 RECONNECT_TIMEOUT_SECONDS = 2.0

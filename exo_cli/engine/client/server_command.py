@@ -10,8 +10,8 @@ import sys
 from contextlib import suppress
 
 from exo_cli.engine.core.errors import ExoError, FailedError, error_class_for_exit_code
+from exo_cli.engine.system.home.paths import Paths
 from exo_cli.engine.system.node_options import NodeOptions
-from exo_cli.engine.system.paths import Paths
 from exo_cli.engine.system.waits import waiting_for
 
 SERVER_START_TIMEOUT_SECONDS = 60.0

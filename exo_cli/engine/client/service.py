@@ -16,7 +16,7 @@ from typing import ClassVar
 from exo_cli.engine.client.daemon import NODE_ARGV
 from exo_cli.engine.core.errors import ExitCode, FailedError, UsageError
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.system.paths import Paths, ensure_dir, path_error
+from exo_cli.engine.system.home.paths import Paths, ensure_dir, path_error
 from exo_cli.engine.system.waits import waiting_for
 
 COMMAND_TIMEOUT_SECONDS = 60.0
@@ -122,7 +122,7 @@ class Service(ABC):
     def content(self) -> bytes: ...
 
     def write_file(self) -> None:
-        from exo_cli.engine.system.files import atomic_write  # imported lazily for start-up time
+        from exo_cli.engine.system.filesystem.files import atomic_write  # imported lazily for start-up time
 
         self.file.parent.mkdir(parents=True, exist_ok=True)
         atomic_write(self.file, self.content, temporary=self.file.with_name(f".{self.file.name}.{os.getpid()}"))

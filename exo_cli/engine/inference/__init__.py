@@ -27,8 +27,8 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.system.engine_plugins import discover_engine_plugins
-from exo_cli.engine.system.llama_server import locate_program
+from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins
+from exo_cli.engine.system.software.llama_server import locate_program
 
 Cancelled = Callable[[], bool]
 Progress = Callable[[int, int], None]

@@ -12,7 +12,7 @@ from exo_cli.engine.inference.mlx.device import (
     measure_memory_bandwidth,
     working_set_bytes,
 )
-from exo_cli.engine.system.resources import memory_bytes
+from exo_cli.engine.system.machine.resources import memory_bytes
 
 
 def probe_capabilities() -> dict[str, object]:

@@ -19,7 +19,7 @@ from pathlib import Path
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.inference.fallbacks import clear_fallback, report_fallback
-from exo_cli.engine.system.files import atomic_path
+from exo_cli.engine.system.filesystem.files import atomic_path
 
 _CHECKSUM_BYTES = 4
 _MAX_QUEUED_BYTES = 256 << 20

@@ -16,7 +16,7 @@ from exo_cli.engine.core.models.settings_support import find_unsupported_setting
 from exo_cli.engine.core.models.text_halves import wrap_text_half
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.inference import EngineError, patches
-from exo_cli.engine.system.model_libraries import find_implementation
+from exo_cli.engine.system.software.model_libraries import find_implementation
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import Any
 
 from exo_cli.engine.inference import EngineError, patches
-from exo_cli.engine.system.installation import install_command
+from exo_cli.engine.system.software.installation import install_command
 
 
 def import_mlx_vlm(name: str) -> Any:

@@ -9,7 +9,7 @@ from exo_cli.engine.core.models.model_config import normalize_config
 from exo_cli.engine.core.models.weight_files import format_remote_code_error
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.store.gguf_reader import read_headers
-from exo_cli.engine.system.files import read_json
+from exo_cli.engine.system.filesystem.files import read_json
 
 
 def load_model_json(folder: Path, name: str) -> dict[str, Any]:

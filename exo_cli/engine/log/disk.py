@@ -38,7 +38,7 @@ from exo_cli.engine.log.segment import (
     write_durably,
 )
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
-from exo_cli.engine.system.paths import PidLock
+from exo_cli.engine.system.home.paths import PidLock
 
 _NEW_SEGMENT_TMP = "new.tmp"
 _RESTART_TMP = "restart.tmp"

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
-from exo_cli.engine.system.log_files import RotatingFile
+from exo_cli.engine.system.filesystem.log_files import RotatingFile
 
 MAX_FIELD_CHARS = 500
 _FLUSH_SECONDS = 1.0

@@ -26,8 +26,8 @@ from exo_cli.engine.core.protocol.log_format import (
     decode_lines,
 )
 from exo_cli.engine.log.sources import ZSTD_SUFFIX, open_source, translate_read_errors
-from exo_cli.engine.system.files import quote_path, write_error
-from exo_cli.engine.system.installation import upgrade_command
+from exo_cli.engine.system.filesystem.files import quote_path, write_error
+from exo_cli.engine.system.software.installation import upgrade_command
 
 _LINE_PREFIXES = (b'{"index":', b'{"kind":"')
 _HEADER_PREFIX = b'{"kind":"exo-log"'

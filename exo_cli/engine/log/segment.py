@@ -17,7 +17,7 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentHeader, decode_line
 from exo_cli.engine.log.reader import list_segments
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 _INDEX_STRIDE = 64
 _RECORD_PREFIX = b'{"index"'

@@ -13,8 +13,8 @@ from typing import BinaryIO, Literal
 import zstandard
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
-from exo_cli.engine.system.files import quote_path
-from exo_cli.engine.system.text import Utf8Reader, detect_encoding
+from exo_cli.engine.system.filesystem.files import quote_path
+from exo_cli.engine.system.filesystem.text import Utf8Reader, detect_encoding
 
 SourceFormat = Literal["ours", "frames", "array"]
 ZSTD_SUFFIX = ".zst"

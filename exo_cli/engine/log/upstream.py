@@ -18,7 +18,7 @@ from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, replace_lone_s
 from exo_cli.engine.core.replay.upstream import Fields
 from exo_cli.engine.log.reader import TornTail
 from exo_cli.engine.log.sources import SourceFormat, translate_read_errors
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 # Large enough for a million-word prompt.
 RECORD_LIMIT_BYTES = 8 << 20

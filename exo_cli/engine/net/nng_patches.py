@@ -11,7 +11,7 @@ import pynng
 
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.system.installation import pip_command
+from exo_cli.engine.system.software.installation import pip_command
 
 PYNNG_REQUIREMENT = "pynng>=0.9,<0.10"  # as in pyproject.toml
 _PSK_IDENTITY = b"exo"  # required by TLS and sent in cleartext

@@ -50,7 +50,7 @@ from exo_cli.engine.net.nng import (
     open_request_socket,
 )
 from exo_cli.engine.net.nng_patches import PYNNG_REQUIREMENT
-from exo_cli.engine.system.installation import pip_command
+from exo_cli.engine.system.software.installation import pip_command
 
 WaitReadable = Callable[[int], Awaitable[None]]
 

@@ -32,10 +32,10 @@ from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
-from exo_cli.engine.system.files import atomic_write
+from exo_cli.engine.system.filesystem.files import atomic_write
+from exo_cli.engine.system.home.paths import SOCKETS_VARIABLE, Paths
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 from exo_cli.engine.system.node_options import MAX_MEMORY_ENV, TRUST_LOCAL_USERS_ENV, NodeOptions, parse_device_option
-from exo_cli.engine.system.paths import SOCKETS_VARIABLE, Paths
-from exo_cli.engine.system.resources import usable_cpu_count
 from exo_cli.engine.system.runner_processes import HOME_ID_ENV, read_home_id
 
 SOLO_ADDRESS = "127.0.0.1:1"

@@ -24,10 +24,10 @@ from exo_cli.engine.net.contract import SECRET_MISMATCH
 from exo_cli.engine.net.interfaces import Interface, is_loopback_address, list_interfaces
 from exo_cli.engine.net.multicast import BEACON_PORT, Beacon
 from exo_cli.engine.node.event_loop import EventLoop
-from exo_cli.engine.system.cluster_files import read_secret
-from exo_cli.engine.system.known_peers import MAX_KNOWN_PEERS, KnownPeers, peers_file, read_peers, write_peers
+from exo_cli.engine.system.home.cluster_files import read_secret
+from exo_cli.engine.system.home.known_peers import MAX_KNOWN_PEERS, KnownPeers, peers_file, read_peers, write_peers
+from exo_cli.engine.system.home.paths import Paths
 from exo_cli.engine.system.node_options import NodeOptions
-from exo_cli.engine.system.paths import Paths
 from exo_cli.engine.system.random_ids import random_id
 
 MIN_BEACON_SECONDS, MAX_BEACON_SECONDS = 1.0, 60.0

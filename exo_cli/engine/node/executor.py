@@ -55,8 +55,8 @@ from exo_cli.engine.runner.protocol import (
     Warmup,
 )
 from exo_cli.engine.store.gguf_projector import find_projector
-from exo_cli.engine.system.cpu_threads import share_threads
-from exo_cli.engine.system.power import prevent_idle_sleep
+from exo_cli.engine.system.machine.cpu_threads import share_threads
+from exo_cli.engine.system.machine.power import prevent_idle_sleep
 
 DISCONNECT_SECONDS = 15.0
 """How long a rank may take to leave its group, which includes its current forward pass."""

@@ -17,13 +17,13 @@ from exo_cli.engine.node.bootstrap import has_dynamic_address
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.speed_probe import SpeedProbe
 from exo_cli.engine.store.locations import free_download_bytes, model_locations
-from exo_cli.engine.system.build import running_package
-from exo_cli.engine.system.device_inventory import discover_devices
+from exo_cli.engine.system.gpu.device_inventory import discover_devices
 from exo_cli.engine.system.hardware import probe_node
-from exo_cli.engine.system.llama_rpc import probe_rpc
-from exo_cli.engine.system.memory_monitor import MemoryMonitor, RunnerProcess
+from exo_cli.engine.system.home.paths import Paths
+from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerProcess
 from exo_cli.engine.system.node_options import NodeOptions
-from exo_cli.engine.system.paths import Paths
+from exo_cli.engine.system.software.build import running_package
+from exo_cli.engine.system.software.llama_rpc import probe_rpc
 
 FACTS_REFRESH_SECONDS = 10.0
 INTERFACE_POLL_SECONDS = 1.0

@@ -19,10 +19,10 @@ from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.contracts import RunnerHandle
-from exo_cli.engine.system import macos_memory
-from exo_cli.engine.system.pressure import MACHINE, CpuQuota, PagingCounters, read_cpu_quotas, read_paging
+from exo_cli.engine.system.machine import macos_memory
+from exo_cli.engine.system.machine.pressure import MACHINE, CpuQuota, PagingCounters, read_cpu_quotas, read_paging
+from exo_cli.engine.system.machine.resources import ROOT, usable_cpu_count
 from exo_cli.engine.system.process_activity import ThreadUsage, read_thread_usage, sum_usage_since
-from exo_cli.engine.system.resources import ROOT, usable_cpu_count
 
 SAMPLE_SECONDS = 4.0
 RAISE_SAMPLES, CLEAR_SAMPLES = 3, 4

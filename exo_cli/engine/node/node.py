@@ -78,13 +78,13 @@ from exo_cli.engine.rpc.server import ControlServer, RpcRelay
 from exo_cli.engine.runner.protocol import Memory
 from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.store.models import ModelStore
-from exo_cli.engine.system.build import running_package
-from exo_cli.engine.system.cluster_files import read_secret
-from exo_cli.engine.system.cpu_threads import default_thread_count
-from exo_cli.engine.system.log_files import NodeLogFile
+from exo_cli.engine.system.filesystem.log_files import NodeLogFile
+from exo_cli.engine.system.home.cluster_files import read_secret
+from exo_cli.engine.system.home.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
+from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from exo_cli.engine.system.node_options import NodeOptions
-from exo_cli.engine.system.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
 from exo_cli.engine.system.runner_processes import read_home_id
+from exo_cli.engine.system.software.build import running_package
 
 TICK_SECONDS = 0.25
 
@@ -133,7 +133,7 @@ class Node:
         on_ready: Callable[[rpc.Node], None] | None,
         given_options: JsonObject | None = None,
     ) -> None:
-        """`given_options` are the typed or remembered ones among `options`; see `system/remembered_options.py`."""
+        """`given_options` are the typed or remembered ones among `options`; see `system/home/remembered_options.py`."""
         self.options, self.paths, self._on_ready = options, paths, on_ready
         self.given_options, self.restarter = given_options or {}, Restarter()
         self._package = running_package()

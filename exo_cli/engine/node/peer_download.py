@@ -36,7 +36,7 @@ from exo_cli.engine.store.peer_transfer import (
     usable_peer_bytes,
 )
 from exo_cli.engine.store.pinned import has_digest
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 QUERY_TIMEOUT_SECONDS = 5.0
 PIECE_TIMEOUT_SECONDS = 15.0

@@ -13,7 +13,7 @@ from exo_cli.engine.core.errors import ExitCode, FailedError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.remembered_options import to_arguments
+from exo_cli.engine.system.home.remembered_options import to_arguments
 
 _LOG = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
-from exo_cli.engine.system.cpu_threads import default_thread_count
-from exo_cli.engine.system.files import atomic_write
+from exo_cli.engine.system.filesystem.files import atomic_write
 from exo_cli.engine.system.hardware import install_fingerprint
-from exo_cli.engine.system.paths import Paths
+from exo_cli.engine.system.home.paths import Paths
+from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 
 _TIMEOUT_SECONDS = 120.0
 _LOG = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION, describe_protocol
 from exo_cli.engine.node.conditions import ConditionBoard
-from exo_cli.engine.system.build import Package
+from exo_cli.engine.system.software.build import Package
 
 PACKAGE_CHECK_SECONDS = 12.0
 REINSTALL_SECONDS = 4.0

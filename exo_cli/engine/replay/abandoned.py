@@ -7,7 +7,7 @@ from pathlib import Path
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.log.reader import list_segments
 from exo_cli.engine.replay.source import LogSource, is_pipe, read_last_index
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 MAX_SUGGESTED_LOGS = 3
 

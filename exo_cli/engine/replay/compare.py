@@ -31,7 +31,7 @@ from exo_cli.engine.replay.abandoned import list_abandoned_logs
 from exo_cli.engine.replay.journal import read_journal_entries, read_node_id
 from exo_cli.engine.replay.query import ReplayQuery, finding_mentions
 from exo_cli.engine.replay.source import LogSource, SkipPolicy, is_pipe
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 # The journal is a 16 MiB ring; only its most recent failures are looked up.
 MAX_JOURNAL_FAILURES = 10_000

@@ -37,8 +37,8 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.log.sources import open_source, open_stream_source
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.source import STANDARD_INPUT, LogSource, SkipPolicy, create_fold, fold_source
-from exo_cli.engine.system.files import quote_path
-from exo_cli.engine.system.installation import upgrade_command
+from exo_cli.engine.system.filesystem.files import quote_path
+from exo_cli.engine.system.software.installation import upgrade_command
 
 _REDUCER_EXAMPLE = "exo replay LOG --reducer exo_cli.engine.core.reducer:apply"
 

@@ -34,7 +34,7 @@ from exo_cli.engine.log.reader import check_outside_log_dir
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
 from exo_cli.engine.replay.query import resolve_negative_indexes
 from exo_cli.engine.replay.source import STANDARD_INPUT, LogSource, SkipPolicy, fold_source
-from exo_cli.engine.system.files import check_new_file, open_atomic, quote_path
+from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, quote_path
 
 _MISMATCHED_HASH = "0" * 64
 _DEFAULT_HEADER = SegmentHeader(

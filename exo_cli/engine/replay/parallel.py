@@ -26,7 +26,7 @@ from exo_cli.engine.core.state import load
 from exo_cli.engine.log.reader import ScannedLine, TornTail, scan_log
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
 from exo_cli.engine.replay.source import LogSource
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 # Below this size, process startup costs more than parallelism saves.
 MIN_PARALLEL_BYTES = 48 << 20

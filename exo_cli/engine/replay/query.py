@@ -31,7 +31,7 @@ from exo_cli.engine.replay.journal import iter_unlogged_entries, read_journal_en
 from exo_cli.engine.replay.names import NAMED_TYPES, Names
 from exo_cli.engine.replay.source import is_pipe, read_last_index
 from exo_cli.engine.store.catalogue import shorten_model_name
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 FILTER_KEYS = ("type", "id", "node", "client", "term")
 _TASK_ID = re.compile(r"t(-|\d+$)")  # A redacted log numbers its tasks.

@@ -37,8 +37,8 @@ from exo_cli.engine.log.sources import (
     peek_head,
 )
 from exo_cli.engine.log.upstream import RawUpstreamEvent, read_upstream_events
-from exo_cli.engine.system.files import quote_path
-from exo_cli.engine.system.text import Utf8Reader
+from exo_cli.engine.system.filesystem.files import quote_path
+from exo_cli.engine.system.filesystem.text import Utf8Reader
 
 # Applies to each read, since downloading a large log can take longer.
 READ_TIMEOUT_SECONDS = 20.0

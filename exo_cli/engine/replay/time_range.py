@@ -7,7 +7,7 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.log.reader import ScannedLine
 from exo_cli.engine.replay.query import make_no_timestamps_error
 from exo_cli.engine.replay.source import LogSource, SkipPolicy, is_pipe
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 
 def find_first_index(path: str, since: datetime) -> int | None:

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from exo_cli.engine.log.contract import EventLog
     from exo_cli.engine.runner.protocol import Memory
     from exo_cli.engine.store.models import ModelStore
+    from exo_cli.engine.system.home.paths import Paths
     from exo_cli.engine.system.node_options import NodeOptions
-    from exo_cli.engine.system.paths import Paths
 
 
 class ModelHost(Protocol):

@@ -27,7 +27,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import log_size_bytes
 from exo_cli.engine.rpc.context import RpcContext
-from exo_cli.engine.system.remembered_options import format_options
+from exo_cli.engine.system.home.remembered_options import format_options
 
 
 def hello_item(node: RpcContext) -> rpc.Hello:

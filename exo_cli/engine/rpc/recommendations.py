@@ -18,7 +18,7 @@ from exo_cli.engine.core.scheduler.placement_request import plan_request
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.rpc.catalog_names import build_entry_request
 from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
-from exo_cli.engine.system.idle_gpus import advise, may_be_slow
+from exo_cli.engine.system.gpu.idle_gpus import advise, may_be_slow
 
 LAUNCH_CONTEXT_TOKENS, MIN_AGENT_CONTEXT_TOKENS = 65_536, 40_960
 """What `exo launch` asks for by default, and the least with which all of its agents work."""

@@ -33,7 +33,7 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.protocol.rpc.request import EventT, ParamsT, ResultT
 from exo_cli.engine.core.protocol.rpc.validation import validate_params
-from exo_cli.engine.system.paths import ensure_private_dir
+from exo_cli.engine.system.home.paths import ensure_private_dir
 from exo_cli.engine.system.random_ids import random_id
 
 RpcMethod = Callable[[JsonObject, rpc.Emit[JsonObject]], Awaitable[JsonObject]]

@@ -17,9 +17,9 @@ from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
-from exo_cli.engine.system.files import create_once
+from exo_cli.engine.system.filesystem.files import create_once
 from exo_cli.engine.system.node_options import CPU_KERNELS_ENV
-from exo_cli.engine.system.openblas_wheel import PACKAGE, SYMBOL_PREFIX, find_wheel_library
+from exo_cli.engine.system.software.openblas_wheel import PACKAGE, SYMBOL_PREFIX, find_wheel_library
 
 _LOG = logging.getLogger(__name__)
 _PATCHELF_TIMEOUT_SECONDS = 60

@@ -81,8 +81,8 @@ from exo_cli.engine.runner.worker import (
     format_exception,
     select_exit_code,
 )
+from exo_cli.engine.system.machine.numa import interleave_memory
 from exo_cli.engine.system.node_options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
-from exo_cli.engine.system.numa import interleave_memory
 
 CACHE_VARIABLE = "EXO_RUNNER_CACHE"
 

@@ -12,11 +12,11 @@ from exo_cli.engine.core.failure_causes import FailureCause, find_shortage
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED, PERMANENT_EXIT_CODES, Load
 from exo_cli.engine.store.file_faults import FileFault, find_file_fault, identify_model_files
-from exo_cli.engine.system.pressure import describe_oom_kill, read_oom_kills
-from exo_cli.engine.system.resources import ROOT
+from exo_cli.engine.system.machine.pressure import describe_oom_kill, read_oom_kills
+from exo_cli.engine.system.machine.resources import ROOT
 
 if TYPE_CHECKING:
-    from exo_cli.engine.system.file_identity import FileIdentity
+    from exo_cli.engine.system.filesystem.file_identity import FileIdentity
 
 EXTERNAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
 _KILL_COUNT_SAMPLES = 8

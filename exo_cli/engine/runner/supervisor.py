@@ -44,10 +44,10 @@ from exo_cli.engine.runner.protocol import (
     encode_command,
 )
 from exo_cli.engine.runner.watchdog import Liveness, StallTimeouts, Watchdog
-from exo_cli.engine.system.build import BUILD_VARIABLE, Package
-from exo_cli.engine.system.installation import backend_install_command
-from exo_cli.engine.system.log_files import RotatingFile
+from exo_cli.engine.system.filesystem.log_files import RotatingFile
 from exo_cli.engine.system.runner_processes import RUNNER_ID_ENV
+from exo_cli.engine.system.software.build import BUILD_VARIABLE, Package
+from exo_cli.engine.system.software.installation import backend_install_command
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

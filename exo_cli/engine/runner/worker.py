@@ -43,7 +43,7 @@ from exo_cli.engine.runner.protocol import (
     Stop,
     encode,
 )
-from exo_cli.engine.system.cpu_threads import thread_limit
+from exo_cli.engine.system.machine.cpu_threads import thread_limit
 
 _CHUNK_BYTES = 1 << 16
 _RESOURCE_ERROR = re.compile(r"malloc\]|out of memory|Failed to open|Unable to read|\(os error")

@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from exo_cli.engine.system.file_identity import FileIdentity, identify_file
-from exo_cli.engine.system.files import atomic_write
+from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file
+from exo_cli.engine.system.filesystem.files import atomic_write
 
 SMALL_FILE_BYTES = 1 << 21
 """Files up to this size are hashed on every use."""

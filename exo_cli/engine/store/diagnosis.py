@@ -29,7 +29,7 @@ from exo_cli.engine.store.files import (
     weight_files,
 )
 from exo_cli.engine.store.manifest import read_manifest
-from exo_cli.engine.system.files import editor_command, quote_path, read_json
+from exo_cli.engine.system.filesystem.files import editor_command, quote_path, read_json
 
 MODEL_NAME_HINT = Hint("exo place smollm2", "or org/name[@revision], ./folder, /a/file.gguf")
 _JSON_FILES = (CONFIG, INDEX, TOKENIZER, "generation_config.json", "special_tokens_map.json")

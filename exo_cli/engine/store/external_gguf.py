@@ -12,7 +12,7 @@ from exo_cli.engine.core.models.hub_names import (
     normalize_hub_name,
     parse_hub_name,
 )
-from exo_cli.engine.system.files import read_json
+from exo_cli.engine.system.filesystem.files import read_json
 
 _OLLAMA_WEIGHTS, _OLLAMA_ADAPTER = "application/vnd.ollama.image.model", "application/vnd.ollama.image.adapter"
 _OLLAMA_PROJECTOR = "application/vnd.ollama.image.projector"

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.store.files import gguf_parts
-from exo_cli.engine.system.file_identity import FileIdentity, identify_file, identify_folder
+from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file, identify_folder
 
 
 class FileFault(NamedTuple):

@@ -15,8 +15,8 @@ from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG, is_adapter
 from exo_cli.engine.core.models.config_fields import as_mapping
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file, requires_remote_code
 from exo_cli.engine.store import diffusers_layout
-from exo_cli.engine.system.file_identity import FileIdentity, identify_file
-from exo_cli.engine.system.files import create_once, parse_json_object, read_json
+from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file
+from exo_cli.engine.system.filesystem.files import create_once, parse_json_object, read_json
 
 CONFIG = "config.json"
 TOKENIZER = "tokenizer_config.json"

@@ -4,7 +4,7 @@ import hashlib
 import re
 from pathlib import Path
 
-from exo_cli.engine.system.file_identity import identify_file
+from exo_cli.engine.system.filesystem.file_identity import identify_file
 
 _FORMAT_VERSION = 3
 """Part of the cache key. Increment it when the converter's output changes."""

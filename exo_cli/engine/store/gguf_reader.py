@@ -6,7 +6,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from exo_cli.engine.core.models.gguf_header import Header, ShortHeaderError, parse_header
-from exo_cli.engine.system.file_identity import FileIdentity, identify_file
+from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file
 
 _FIRST_READ_BYTES, MAX_HEADER_BYTES = 1 << 22, 1 << 26
 

@@ -14,7 +14,7 @@ from exo_cli.engine.store.files import is_weight_file
 from exo_cli.engine.store.lookup import ModelLookup, file_selection
 from exo_cli.engine.store.manifest import read_manifest
 from exo_cli.engine.store.pinned import list_pinned_files, stored_name
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 _LOG = logging.getLogger(__name__)
 

@@ -43,7 +43,7 @@ from exo_cli.engine.store.manifest import (
     lock_model_folder,
     read_manifest,
 )
-from exo_cli.engine.system.files import read_json
+from exo_cli.engine.system.filesystem.files import read_json
 
 # An allowlist, because a user's directory may also hold training data, notes or credentials.
 _METADATA_FILE = re.compile(

@@ -62,7 +62,7 @@ from exo_cli.engine.store.manifest import (
     read_manifest,
     total_weight_bytes,
 )
-from exo_cli.engine.system.files import read_json
+from exo_cli.engine.system.filesystem.files import read_json
 
 _GGUF_NOT_CAUSAL = b".attention.causal\x07\0\0\0\0"
 """The end of a GGUF key, the boolean type and the value false. It precedes the vocabulary, which is slow to parse."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from exo_cli.engine.store.files import CONFIG, MANIFEST, read_safetensors_header
-from exo_cli.engine.system.files import read_json
+from exo_cli.engine.system.filesystem.files import read_json
 
 WARNING = "may be corrupt (converted from GGUF by exo 0.1.0); import the GGUF file again"
 # Exactly what that version wrote. Later conversions also have `head_dim`.

@@ -13,9 +13,9 @@ from pathlib import Path, PurePosixPath
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.system.files import atomic_path
-from exo_cli.engine.system.llama_server import CURRENT_LINK
-from exo_cli.engine.system.paths import Paths, PidLock, ensure_dir
+from exo_cli.engine.system.filesystem.files import atomic_path
+from exo_cli.engine.system.home.paths import Paths, PidLock, ensure_dir
+from exo_cli.engine.system.software.llama_server import CURRENT_LINK
 
 _PREVIOUS_LINK = "previous"
 _ARCHIVE_HINT = Hint.advice("download the archive from llama.cpp's own release page")

@@ -21,7 +21,7 @@ from exo_cli import __version__
 from exo_cli.engine.core.errors import BadDataError, FailedError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.store.hub.retry import Retrier, RetryPolicy, TransientError
-from exo_cli.engine.system.files import parse_json_object
+from exo_cli.engine.system.filesystem.files import parse_json_object
 
 METADATA_FILE = "release.json"
 RETRY_POLICY = RetryPolicy()

@@ -43,7 +43,7 @@ from exo_cli.engine.store.manifest import (
 from exo_cli.engine.store.name_suggestions import unknown_model_error
 from exo_cli.engine.store.pinned import PinnedModels, stored_name
 from exo_cli.engine.store.presets import PresetStore
-from exo_cli.engine.system.files import quote_path
+from exo_cli.engine.system.filesystem.files import quote_path
 
 _MAX_PATH_LENGTH = 4096
 

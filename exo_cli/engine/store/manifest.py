@@ -26,7 +26,7 @@ from exo_cli.engine.store.files import (
     relative_name,
     weight_files,
 )
-from exo_cli.engine.system.files import atomic_write, exclusive_lock, read_json
+from exo_cli.engine.system.filesystem.files import atomic_write, exclusive_lock, read_json
 
 _SAFE_FILENAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
 

@@ -25,8 +25,8 @@ from exo_cli.engine.core.models.split_report import SplitReport
 from exo_cli.engine.store.diagnosis import diagnose_folder
 from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, SPLIT_REPORT_FLAG, run_check
-from exo_cli.engine.system.file_identity import identify_folder
-from exo_cli.engine.system.files import atomic_write, quote_path
+from exo_cli.engine.system.filesystem.file_identity import identify_folder
+from exo_cli.engine.system.filesystem.files import atomic_write, quote_path
 from exo_cli.engine.system.hardware import install_fingerprint
 
 WAIT_SECONDS = 8.0

@@ -31,7 +31,7 @@ from exo_cli.engine.store.manifest import (
     prepare_download,
     read_manifest,
 )
-from exo_cli.engine.system.file_identity import FileIdentity, identify_file
+from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file
 
 TRANSFER_CHUNK_BYTES = 1 << 21
 # Bounds the unsynced data when a download finishes or is cancelled.

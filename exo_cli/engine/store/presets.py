@@ -21,7 +21,7 @@ from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement_options import PresetOptions
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import MAX_STOP_STRINGS, Bias, ChatMessage, ChatParams, StopString
-from exo_cli.engine.system.paths import ensure_dir
+from exo_cli.engine.system.home.paths import ensure_dir
 
 _MAX_FILE_BYTES = 1 << 20
 

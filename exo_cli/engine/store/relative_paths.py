@@ -6,7 +6,7 @@ from pathlib import Path
 from exo_cli.engine.store.files import CONFIG, is_gguf_file, missing_files
 from exo_cli.engine.store.locations import find_snapshot
 from exo_cli.engine.store.models import ModelStore
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 
 
 def is_model_path(argument: str) -> bool:

@@ -31,18 +31,18 @@ from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.rdma import JACCL_BACKEND
 from exo_cli.engine.core.topology import NodeFacts, address_host
-from exo_cli.engine.system.cpu_threads import default_thread_count
-from exo_cli.engine.system.device_inventory import discover_devices
-from exo_cli.engine.system.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
-from exo_cli.engine.system.files import atomic_write
-from exo_cli.engine.system.llama_server import locate_program
-from exo_cli.engine.system.macos_memory import wired_limit_mb
-from exo_cli.engine.system.memory_monitor import MemoryMonitor, RunnerProcess
-from exo_cli.engine.system.model_libraries import find_implementation, list_model_types
+from exo_cli.engine.system.filesystem.files import atomic_write
+from exo_cli.engine.system.gpu.device_inventory import discover_devices
+from exo_cli.engine.system.gpu.nvidia import VISIBLE_DEVICES_ENV, has_nvidia_driver
+from exo_cli.engine.system.machine.cpu_threads import default_thread_count
+from exo_cli.engine.system.machine.macos_memory import wired_limit_mb
+from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerProcess
+from exo_cli.engine.system.machine.resources import memory_bytes, usable_cpu_count
+from exo_cli.engine.system.machine.thunderbolt import detect_rdma
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV, NodeOptions, emulates_gpu
-from exo_cli.engine.system.nvidia import VISIBLE_DEVICES_ENV, has_nvidia_driver
-from exo_cli.engine.system.resources import memory_bytes, usable_cpu_count
-from exo_cli.engine.system.thunderbolt import detect_rdma
+from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
+from exo_cli.engine.system.software.llama_server import locate_program
+from exo_cli.engine.system.software.model_libraries import find_implementation, list_model_types
 
 PROBE_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")
 PROBE_TIMEOUT_SECONDS = 20.0
@@ -176,7 +176,7 @@ def _has_cpu_kernels(capabilities: Backends) -> bool:
 
 @lru_cache
 def _has_int8_dot_products() -> bool:
-    """Return whether Linux lists the least of the instruction sets in `mlx.cpu.dot_products`."""
+    """Return whether Linux lists the least of the instruction sets in `mlx.cpu.codegen.dot_products`."""
     with suppress(OSError):
         return not {"avx2", "asimddp"}.isdisjoint(Path("/proc/cpuinfo").read_text().split())
     return False

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import psutil
 
-from exo_cli.engine.system.resources import ROOT, is_frozen
+from exo_cli.engine.system.machine.resources import ROOT, is_frozen
 
 _STOPPED_STATUSES = frozenset({psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP})
 

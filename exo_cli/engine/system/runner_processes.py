@@ -14,7 +14,7 @@ from math import inf
 import psutil
 
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.system.paths import Paths
+from exo_cli.engine.system.home.paths import Paths
 
 HOME_ID_ENV, RUNNER_ID_ENV = "EXO_RUNNER_HOME_ID", "EXO_RUNNER_ID"
 

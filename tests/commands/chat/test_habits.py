@@ -4,7 +4,7 @@ import pytest
 
 from exo_cli.commands.chat.images import find_image_paths
 from exo_cli.engine.core.errors import NotFoundError
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from tests.commands.chat.test_session import start_session  # noqa: F401 - a fixture
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat
 

@@ -25,7 +25,7 @@ from exo_cli.engine.replay.query import ReplayQuery
 from exo_cli.engine.replay.source import LogSource
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.presets import Preset, PresetStore
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from tests.support.builders import make_card, make_download, make_instance, make_node_facts, make_status, make_task
 
 MODEL = resolve_short_name("qwen3-4b")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from exo_cli.app import main
 from exo_cli.engine.core.hints import format_hint
 from exo_cli.engine.core.scheduler import planner
-from exo_cli.engine.system.installation import upgrade_command
+from exo_cli.engine.system.software.installation import upgrade_command
 from tests.engine.node.test_recorder import open_recorder, run_scenario
 
 

@@ -10,8 +10,8 @@ import psutil
 import pytest
 
 from exo_cli.engine.client import daemon
-from exo_cli.engine.system.cluster_files import generate_secret, write_secret
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
+from exo_cli.engine.system.home.paths import find_paths
 
 
 @pytest.fixture

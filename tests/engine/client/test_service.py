@@ -18,7 +18,7 @@ from exo_cli.engine.client.service import (
     withheld_variables,
 )
 from exo_cli.engine.core.errors import FailedError
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 
 ARGS_NEEDING_ESCAPES = ["--name=50% \"my\" $HOME\\ 'desk'; reboot", "--peer=10.0.0.5:7101"]
 

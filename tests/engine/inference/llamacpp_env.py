@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.engine.system.llama_server import find_rpc_server
+from exo_cli.engine.system.software.llama_server import find_rpc_server
 
 LLAMACPP_DIR = Path(__file__).parents[3] / ".venv" / "llamacpp"
 CONDA_PREFIX = Path(__file__).parents[3] / "build" / "llama.cpp"

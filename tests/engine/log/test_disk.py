@@ -29,7 +29,7 @@ from exo_cli.engine.core.protocol.log_format import (
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.reader import ScannedLine, SkippedLine, TornTail, list_segments, scan_log
-from exo_cli.engine.system.installation import upgrade_command
+from exo_cli.engine.system.software.installation import upgrade_command
 
 FIRST_SEGMENT = f"{0:020}.log"
 

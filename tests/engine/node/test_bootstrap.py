@@ -4,7 +4,7 @@ import pytest
 
 from exo_cli.engine.core.state import Node
 from exo_cli.engine.node.bootstrap import create_replica
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from tests.support.builders import make_node_facts, make_state
 
 

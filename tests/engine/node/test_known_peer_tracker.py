@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.events import NodeTimedOut
 from exo_cli.engine.node.discovery import KnownPeerTracker, merge_known_peers
-from exo_cli.engine.system.known_peers import KnownPeers
+from exo_cli.engine.system.home.known_peers import KnownPeers
 from tests.support.builders import make_record, make_state
 
 

@@ -14,8 +14,8 @@ from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.facts import FactsProbe
 from exo_cli.engine.node.node import Node
 from exo_cli.engine.rpc.node_json import local_node_item
+from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.node_options import NodeOptions
-from exo_cli.engine.system.paths import find_paths
 from tests.support.builders import make_node_facts
 from tests.support.ports import free_port
 

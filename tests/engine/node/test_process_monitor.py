@@ -19,7 +19,7 @@ from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler.pause import pause_events
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.process_monitor import CHECKS_TO_REPORT, ProcessMonitor, find_mismatches, kill_orphaned_runners
-from exo_cli.engine.system.paths import HomeLock, find_paths, load_or_create_node_id
+from exo_cli.engine.system.home.paths import HomeLock, find_paths, load_or_create_node_id
 from exo_cli.engine.system.runner_processes import HOME_ID_ENV, RUNNER_ID_ENV, read_home_id
 from tests.support.builders import make_instance, make_record, make_state
 from tests.support.replica_harness import ReplicaHarness

@@ -9,7 +9,7 @@ import trio
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.node.speed_probe import SpeedProbe
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers, list_unmeasured_nodes
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 
 SPEED = NodeSpeed(float16=1, int8=2, int4=3)

@@ -73,7 +73,7 @@ def test_kernels_need_no_preload(has_wheel):
     script = f"""
 import mlx.core as mx, mlx.nn
 from exo_cli.engine.inference.mlx import blas_symbols, device
-from exo_cli.engine.inference.mlx.cpu.encoder_ops import install_encoder_kernels
+from exo_cli.engine.inference.mlx.cpu.layers.encoder_ops import install_encoder_kernels
 if not {has_wheel}:
     blas_symbols.find_wheel_library = lambda: None
 model, x = mlx.nn.Sequential(mlx.nn.Linear(64, 64)), mx.random.normal((1, 40, 64))

@@ -8,8 +8,8 @@ from exo_cli.commands.node.options import check_node_options
 from exo_cli.engine.client.service import build_service_spec
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.system.graph_options import read_graph_options
+from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.node_options import NodeOptions
-from exo_cli.engine.system.paths import find_paths
 
 
 def test_a_service_keeps_both_variables():

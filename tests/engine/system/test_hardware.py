@@ -21,7 +21,7 @@ from exo_cli.engine.system.hardware import (
     probe_backends,
     probe_node,
 )
-from exo_cli.engine.system.memory_monitor import RunnerProcess
+from exo_cli.engine.system.machine.memory_monitor import RunnerProcess
 from tests.support.builders import make_card, make_place_command, make_state
 
 
@@ -197,7 +197,7 @@ def test_loaded_metal_buffers_count_towards_the_model_budget(monkeypatch):
     monkeypatch.setattr(probe, "probe_backends", lambda _: Backends(("mlx_metal",), ("mlx",), 56 << 30))
     monkeypatch.setattr(probe, "memory_bytes", lambda: (64 << 30, 10 << 30))
     monkeypatch.setattr(
-        "exo_cli.engine.system.memory_monitor.physical_footprint_bytes",
+        "exo_cli.engine.system.machine.memory_monitor.physical_footprint_bytes",
         lambda pid: 40 << 30 if pid == os.getpid() else 0,
     )
     assert probe_node("studio", runners=[RunnerProcess(os.getpid())]).model_memory_bytes >> 30 == 50

@@ -10,7 +10,7 @@ from pathlib import Path
 from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.llamacpp.slot_table import SavedState, StateKind, find_best_entry, match_prompt
 from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, RESTORE_SPEEDUP, PrefixEntry, common_prefix_length
-from exo_cli.engine.system.file_identity import identify_file
+from exo_cli.engine.system.filesystem.file_identity import identify_file
 
 _GROWTH_DIVISOR = 25
 """A file holds a whole conversation, so one is written only after this fraction of it is new."""

@@ -48,10 +48,10 @@ from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetada
 from exo_cli.engine.inference.llamacpp.wheel import WheelBackend
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
-from exo_cli.engine.system.llama_server import find_llama_server
+from exo_cli.engine.system.machine.resources import memory_bytes
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV
 from exo_cli.engine.system.private_network import SharedNetwork
-from exo_cli.engine.system.resources import memory_bytes
+from exo_cli.engine.system.software.llama_server import find_llama_server
 
 _READ_BYTES = 16 << 20
 _POLL_SECONDS_RANGE = (0.01, 0.08)

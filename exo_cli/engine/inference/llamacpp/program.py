@@ -25,8 +25,8 @@ from exo_cli.engine.inference.llamacpp.settings import (
     server_arguments,
 )
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
-from exo_cli.engine.system.llama_server import VERSION_MARKERS, build_command
 from exo_cli.engine.system.private_network import SharedNetwork
+from exo_cli.engine.system.software.llama_server import VERSION_MARKERS, build_command
 
 OLDEST_BUILD = 7880
 _LAUNCH_ATTEMPTS = 5

@@ -31,7 +31,7 @@ from exo_cli.engine.core.protocol.self_test import (
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import Engine, EngineConfig, EngineError, GenerationResult, TextDelta, create_engine
 from exo_cli.engine.inference.model_files import read_gguf_headers
-from exo_cli.engine.system.llama_server import choose_build
+from exo_cli.engine.system.software.llama_server import choose_build
 
 LIMIT = 0.15
 """The largest RMS logprob error that passes."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
-from exo_cli.engine.system.resources import memory_bytes
+from exo_cli.engine.system.machine.resources import memory_bytes
 
 _FILE_NAME = "slot"
 _ROOM_FACTOR = 3

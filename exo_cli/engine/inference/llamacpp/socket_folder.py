@@ -8,7 +8,7 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from exo_cli.engine.system.paths import SOCKETS_VARIABLE
+from exo_cli.engine.system.home.paths import SOCKETS_VARIABLE
 
 _REAPER_SCRIPT = 'trap "" HUP INT TERM; read -r _; rm -rf -- "$@" || rm -rf -- "$@"; kill -s KILL 0'
 """The second attempt removes a socket that was bound during the first."""

@@ -1,4 +1,4 @@
-"""Print the GPUs of the xllamacpp wheel as one JSON line, in the form of `system.llama_server.LlamaDevice`.
+"""Print the GPUs of the xllamacpp wheel as one JSON line, in the form of `system.software.llama_server.LlamaDevice`.
 
 Listing them loads GPU drivers, so the node runs this module as a subprocess.
 """

@@ -4,7 +4,7 @@ import ctypes
 from contextlib import suppress
 from typing import cast
 
-from exo_cli.engine.system.openblas_wheel import SYMBOL_PREFIX, find_wheel_library
+from exo_cli.engine.system.software.openblas_wheel import SYMBOL_PREFIX, find_wheel_library
 
 
 def find_blas_function(name: str) -> "ctypes._NamedFuncPointer | None":

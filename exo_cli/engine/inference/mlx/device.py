@@ -13,9 +13,9 @@ from importlib.util import find_spec
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.blas_symbols import find_blas_function
-from exo_cli.engine.system.installation import backend_install_command
+from exo_cli.engine.system.machine.resources import memory_bytes
 from exo_cli.engine.system.node_options import CPU_KERNELS_ENV, CPU_ONLY_ENV, MAX_MEMORY_ENV, emulates_gpu
-from exo_cli.engine.system.resources import memory_bytes
+from exo_cli.engine.system.software.installation import backend_install_command
 
 _MIN_GLIBC = (2, 35)
 _BANDWIDTH_TRIALS, _BANDWIDTH_ELEMENTS = 5, 1 << 23
@@ -117,7 +117,7 @@ def openblas_preloaded() -> bool:
 
 
 def has_cpu_kernels() -> bool:
-    """Whether the JIT-compiled kernels in `cpu.linear` can be used."""
+    """Whether the JIT-compiled kernels in `cpu.layers.linear` can be used."""
     return wants_cpu_kernels() and not on_gpu() and find_kernel_fault() is None
 
 
@@ -133,7 +133,7 @@ def find_kernel_fault() -> str | None:
     if find_spec("llvmlite") is None:
         return "llvmlite is not installed"
     try:
-        from exo_cli.engine.inference.mlx.cpu.jit import check_jit
+        from exo_cli.engine.inference.mlx.cpu.codegen.jit import check_jit
 
         check_jit()
     except (ImportError, OSError, RuntimeError) as error:

@@ -9,8 +9,8 @@ from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.inference import EngineConfig
 from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.cpu import saturation
-from exo_cli.engine.system.installation import cpu_kernels_install_command
+from exo_cli.engine.inference.mlx.cpu.codegen import saturation
+from exo_cli.engine.system.software.installation import cpu_kernels_install_command
 
 _MIN_MISSED_FRACTION = 0.02
 """MLX takes many times longer per weight, so even this much shows in the speed."""
@@ -53,7 +53,7 @@ def check_matmul_kernels(model: Any) -> None:
 
 def check_instruction_set() -> None:
     """Report a CPU that is too old for the integer matmul kernels."""
-    from exo_cli.engine.inference.mlx.cpu.dot_products import host_instruction_set
+    from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
 
     if host_instruction_set() is None:
         cause = "this CPU has neither AVX2 nor Arm's dot product instructions"

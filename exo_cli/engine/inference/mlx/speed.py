@@ -31,7 +31,7 @@ def measure_speed(threads: int, *, int8_activations: bool) -> dict[str, int]:
     for name, bits in _FORMAT_BITS.items():
         layer = _build_layer(bits)
         if device.has_cpu_kernels():
-            from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+            from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 
             install_matmul_kernels(layer, threads, int8=int8_activations, precompile=False)
         _multiply(layer)  # Compile the kernel.

@@ -8,8 +8,8 @@ from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.state import State
-from exo_cli.engine.system.host import read_host_id
-from exo_cli.engine.system.idle_gpus import advise
+from exo_cli.engine.system.gpu.idle_gpus import advise
+from exo_cli.engine.system.machine.host import read_host_id
 
 
 def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarning]:

@@ -17,7 +17,7 @@ from exo_cli.engine.rpc.names import match_runners, resolve_model_name, resolve_
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.runner.supervisor import log_path
-from exo_cli.engine.system.log_files import LogCursor, read_lines_after
+from exo_cli.engine.system.filesystem.log_files import LogCursor, read_lines_after
 
 UNREACHABLE_TIMEOUT_SECONDS = 60.0
 _LOCAL_POLL_SECONDS, _REMOTE_POLL_SECONDS = 0.25, 1.0

@@ -48,11 +48,11 @@ from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 from exo_cli.engine.store.ollama_files import read_format_warning
 from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.system.concurrency import run_with_background
-from exo_cli.engine.system.engine_plugins import discover_engine_plugins
-from exo_cli.engine.system.files import clean_up_partial
+from exo_cli.engine.system.filesystem.files import clean_up_partial
 from exo_cli.engine.system.hardware import probe_node
-from exo_cli.engine.system.paths import Paths, find_paths
-from exo_cli.engine.system.power import prevent_idle_sleep
+from exo_cli.engine.system.home.paths import Paths, find_paths
+from exo_cli.engine.system.machine.power import prevent_idle_sleep
+from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins
 from exo_cli.engine.system.waits import waiting_for
 
 if TYPE_CHECKING:

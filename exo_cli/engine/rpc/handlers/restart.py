@@ -10,7 +10,7 @@ from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import resolve_node
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, peer_address
-from exo_cli.engine.system.remembered_options import merge_options
+from exo_cli.engine.system.home.remembered_options import merge_options
 
 
 class RestartHandlers:

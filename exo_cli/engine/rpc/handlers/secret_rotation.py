@@ -21,8 +21,8 @@ from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import call_peer
-from exo_cli.engine.system.cluster_files import generate_secret, read_secret, write_secret
-from exo_cli.engine.system.known_peers import peers_file, read_peers
+from exo_cli.engine.system.home.cluster_files import generate_secret, read_secret, write_secret
+from exo_cli.engine.system.home.known_peers import peers_file, read_peers
 from exo_cli.engine.system.random_ids import random_id
 
 COMMIT_TIMEOUT_SECONDS, RECONNECT_TIMEOUT_SECONDS = 1.0, 10.0

@@ -32,7 +32,7 @@ from exo_cli.engine.store.files import CONFIG, INDEX, TOKENIZER, is_auxiliary_fi
 from exo_cli.engine.store.hub.endpoint import HubEndpoint, content_range
 from exo_cli.engine.store.hub.gguf import fetch_gguf_header, select_gguf_paths
 from exo_cli.engine.store.manifest import Manifest, is_safe_filename
-from exo_cli.engine.system.files import parse_json_object
+from exo_cli.engine.system.filesystem.files import parse_json_object
 
 if TYPE_CHECKING:
     from huggingface_hub.hf_api import HfApi, ModelInfo, RepoSibling

@@ -14,7 +14,7 @@ from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.store.diffusers_layout import TOKENIZER_FOLDER
 from exo_cli.engine.store.files import CONFIG, TOKENIZER, is_adapter_folder, is_diffusion_folder, read_diffusion_config
-from exo_cli.engine.system.files import read_json
+from exo_cli.engine.system.filesystem.files import read_json
 
 _LOG = logging.getLogger(__name__)
 HEADERS_ONLY_FLAG = "--headers-only"

@@ -8,7 +8,7 @@ from exo_cli.engine.store.hub.download import FileDownload, ProgressTracker, dow
 from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from exo_cli.engine.store.hub.metadata import list_files
 from exo_cli.engine.store.hub.retry import TransientError
-from exo_cli.engine.system.files import parse_json_object
+from exo_cli.engine.system.filesystem.files import parse_json_object
 
 _FIRST_READ_BYTES = 1 << 18
 """Enough for the headers of 2,000 tensors, so that a weight file nearly always takes one request."""

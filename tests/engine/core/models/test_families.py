@@ -15,7 +15,7 @@ CORRECTIONS = ROOT / "exo_cli/engine/inference/mlx_lm_fixes/families"
 # llama.cpp names its tokenizers after the models that introduced them.
 TOKENIZER_NAMES = ROOT / "exo_cli/engine/core/models/gguf_vocabulary.py"
 GENERATED_NAMES = ROOT / "exo_cli/engine/core/models/gguf_names.py"
-PROGRAM_NAMES = ROOT / "exo_cli/engine/system/llama_server.py"
+PROGRAM_NAMES = ROOT / "exo_cli/engine/system/software/llama_server.py"
 
 
 @pytest.mark.parametrize(

@@ -18,10 +18,11 @@ from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_ran
 from exo_cli.engine.inference.llamacpp.rpc.server import RpcRelay, ServerDisconnectedError
 from exo_cli.engine.inference.llamacpp.rpc.tensor_cache import BLOCK_BYTES, TensorCache, digest_block
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import Frame, Tunnel, open_tunnel
-from exo_cli.engine.system import llama_rpc, private_network
+from exo_cli.engine.system import private_network
 from exo_cli.engine.system.node_options import TRUST_LOCAL_USERS_ENV
 from exo_cli.engine.system.private_network import LOOPBACK, PrivateNetwork, SharedNetwork, has_private_networks
 from exo_cli.engine.system.ring_sockets import Connection
+from exo_cli.engine.system.software import llama_rpc
 from tests.e2e.cluster import TIMEOUT_SECONDS, wait_until
 from tests.engine.inference.llamacpp_env import find_program, require_rpc_env
 from tests.support.fake_llama_rpc import DEVICE_COUNT, GET_TENSOR, SET_TENSOR, RpcConnection, write_build

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
-from exo_cli.engine.system.paths import SOCKETS_VARIABLE
+from exo_cli.engine.system.home.paths import SOCKETS_VARIABLE
 
 
 @pytest.mark.parametrize(("name", "is_usable"), [("a b", True), ("a,b", False), ("x" * 100, False), ("file/x", False)])

@@ -11,7 +11,7 @@ from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import ConflictError, UnavailableError
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
 from exo_cli.engine.rpc.handlers.logs import UNREACHABLE_TIMEOUT_SECONDS, LogFileHandlers
-from exo_cli.engine.system.log_files import NodeLogFile, read_lines_after, rotated_path
+from exo_cli.engine.system.filesystem.log_files import NodeLogFile, read_lines_after, rotated_path
 from tests.support.builders import make_node_facts, make_state
 
 

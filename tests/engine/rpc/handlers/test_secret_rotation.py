@@ -11,8 +11,8 @@ from exo_cli.engine.core.errors import ConflictError, UnavailableError
 from exo_cli.engine.core.protocol.messages import ControlResponse, ErrorResponse
 from exo_cli.engine.rpc.handlers.secret_rotation import PREPARE_LEASE_SECONDS, SecretRotationHandlers
 from exo_cli.engine.rpc.methods import build_method_table
-from exo_cli.engine.system.cluster_files import generate_secret, read_secret
-from exo_cli.engine.system.paths import find_paths
+from exo_cli.engine.system.home.cluster_files import generate_secret, read_secret
+from exo_cli.engine.system.home.paths import find_paths
 from tests.support.builders import make_node_facts, make_state
 
 OK = ControlResponse(result={})

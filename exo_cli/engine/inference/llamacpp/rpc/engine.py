@@ -17,9 +17,9 @@ from exo_cli.engine.inference.llamacpp.rpc.tunnel import Tunnel, open_tunnel
 from exo_cli.engine.inference.llamacpp.server_log import load_error
 from exo_cli.engine.inference.llamacpp.settings import limit_spinning, list_served_devices
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
-from exo_cli.engine.system.llama_rpc import create_rpc_network
-from exo_cli.engine.system.llama_server import find_llama_server, find_rpc_server
 from exo_cli.engine.system.private_network import LOOPBACK, SharedNetwork
+from exo_cli.engine.system.software.llama_rpc import create_rpc_network
+from exo_cli.engine.system.software.llama_server import find_llama_server, find_rpc_server
 
 
 class RpcServerEngine:

@@ -1,4 +1,4 @@
-"""The format of a quantized KV cache, in MLX operations. `cpu/kv_quantization.py` has the same steps as kernels.
+"""The format of a quantized KV cache, in MLX operations. `cpu/sdpa/kv_quantization.py` has the same steps as kernels.
 
 Keys and values are rotated by a Hadamard matrix, which spreads outlying features over all the others (Ashkboos et al.,
 "QuaRot", 2024). Each group of features is then stored as unsigned levels and a float16 scale, and stands for
@@ -14,7 +14,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.core.models.layout import KV_GROUP_SIZE
-from exo_cli.engine.inference.mlx.cpu.saturation import MAX_FLOAT16
+from exo_cli.engine.inference.mlx.cpu.codegen.saturation import MAX_FLOAT16
 
 EXTREME_LEVELS = {4: (-7.0, -7.5, -8.0, -8.5), 8: (-125.0, -126.0, -127.0, -128.0)}
 """By bits: where a group's feature of largest magnitude may fall. The choice with the least squared error wins."""

@@ -42,7 +42,7 @@ def quantized_attention(
 ) -> mx.array:
     """Compute `mx.fast.scaled_dot_product_attention` for queries [B, H, L, D] that are not yet rotated."""
     if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu import attention, kv_quantization
+        from exo_cli.engine.inference.mlx.cpu.sdpa import attention, kv_quantization
 
         out = attention.quantized_attention(
             kv_quantization.rotate(queries), keys, values, scale=scale, mask=mask, sinks=sinks

@@ -23,7 +23,8 @@ def quantize_kv_cache(model: Any, bits: int) -> None:
 
 def _quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
     if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu import jit, kv_quantization
+        from exo_cli.engine.inference.mlx.cpu.codegen import jit
+        from exo_cli.engine.inference.mlx.cpu.sdpa import kv_quantization
 
         if jit.converts_float16():
             return kv_quantization.quantize(x, bits)

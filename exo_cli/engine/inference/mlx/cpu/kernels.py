@@ -14,8 +14,8 @@ from typing import Any
 import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
-from exo_cli.engine.inference.mlx.cpu.jit import (
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
     FLOAT,
     FLOAT_VECTOR,
     INT,

@@ -40,7 +40,7 @@ def install_cpu_ops() -> None:
     patches.replace_function(mx.fast, "scaled_dot_product_attention", attention)
     patches.replace_function(import_model_module("activations"), "swiglu", swiglu)
     if has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu.recurrence import install_recurrence_kernels
+        from exo_cli.engine.inference.mlx.cpu.layers.recurrence import install_recurrence_kernels
 
         install_recurrence_kernels()
     # Warm up the OpenBLAS buffer. Prefetching from its untouched pages is slow, so small matmuls take up to twice as
@@ -137,7 +137,7 @@ def attention(
     Shapes: queries [B, n_heads, L, D], keys and values [B, n_kv_heads, S, D].
     """
     if queries.dtype == mx.float32 and has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu import attention as kernels
+        from exo_cli.engine.inference.mlx.cpu.sdpa import attention as kernels
 
         return kernels.attention(queries, keys, values, scale=scale, mask=mask, sinks=options.get("sinks"))
     if queries.dtype != mx.float32 or options.get("sinks") is not None:

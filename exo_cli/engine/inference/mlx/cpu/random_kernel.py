@@ -7,8 +7,8 @@ from functools import cache
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
-from exo_cli.engine.inference.mlx.cpu.jit import FLOAT, INT, Array, CompiledKernel, buffer_address
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, Array, CompiledKernel, buffer_address
 
 _LANES = 16
 _ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))

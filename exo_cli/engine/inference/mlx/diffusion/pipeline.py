@@ -17,7 +17,7 @@ from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.store.diffusers_layout import TOKENIZER_FOLDER
 from exo_cli.engine.store.files import CONFIG, TOKENIZER, read_diffusion_config
-from exo_cli.engine.system.files import read_json
+from exo_cli.engine.system.filesystem.files import read_json
 
 _BLOCK_CLASSES = (
     "Flux2ResnetBlock2D", "Flux2SingleTransformerBlock", "Flux2TransformerBlock", "Qwen3VLDecoderLayer",
@@ -62,7 +62,7 @@ class DiffusionPipeline:
 
     def use_cpu_kernels(self, threads: int) -> None:
         """Compute in float32, because MLX has no fast 16-bit or quantized matmul on a CPU."""
-        from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+        from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 
         for component in (self._pipeline.text_encoder, self._pipeline.transformer):
             install_matmul_kernels(component, threads)

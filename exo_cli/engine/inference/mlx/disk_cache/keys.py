@@ -9,7 +9,7 @@ from typing import Literal
 
 from exo_cli.engine.core.models.settings_support import may_need_correction
 from exo_cli.engine.inference.model_files import load_optional_model_json
-from exo_cli.engine.system.file_identity import identify_file, identify_folder
+from exo_cli.engine.system.filesystem.file_identity import identify_file, identify_folder
 
 BLOCK_TOKENS = 256
 _REPLACED_FILES = ".replaced.json"

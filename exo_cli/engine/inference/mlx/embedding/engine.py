@@ -71,8 +71,11 @@ class EmbeddingEngine:
         if cancelled():
             raise OperationCancelledError("loading")
         if device.has_cpu_kernels():
-            from exo_cli.engine.inference.mlx.cpu.encoder_ops import install_encoder_attention, install_encoder_kernels
-            from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+            from exo_cli.engine.inference.mlx.cpu.layers.encoder_ops import (
+                install_encoder_attention,
+                install_encoder_kernels,
+            )
+            from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 
             device.set_blas_threads(1)
             install_encoder_attention()

@@ -19,8 +19,8 @@ from exo_cli.engine.inference.model_files import load_model_json, read_gguf_head
 from exo_cli.engine.store.files import CONFIG, INDEX
 from exo_cli.engine.store.gguf_cache import cache_names
 from exo_cli.engine.store.gguf_reader import read_header
-from exo_cli.engine.system.files import create_once
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.filesystem.files import create_once
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 _EXACT_VERSION = 2
 """The cache format of 0.2.0, whose saved prefixes remain valid. Format 1 decoded Q4_K incorrectly."""

@@ -18,13 +18,13 @@ from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.gguf_mlx import Weight, plan_conversion
 from exo_cli.engine.core.models.weight_files import is_needed_by
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.cpu import dot_products
-from exo_cli.engine.inference.mlx.cpu.ggml_formats import BLOCK_FORMATS
-from exo_cli.engine.inference.mlx.cpu.ggml_matrix import GgmlMatrix
-from exo_cli.engine.inference.mlx.cpu.jit import aligned_zeros
-from exo_cli.engine.inference.mlx.cpu.panel_format import PANEL_ROWS
+from exo_cli.engine.inference.mlx.cpu.codegen import dot_products
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import aligned_zeros
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BLOCK_FORMATS
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matrix import GgmlMatrix
+from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS
 from exo_cli.engine.inference.mlx.gguf_import.reader import Array, TensorReader
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 _CHUNK_BYTES, _MAX_THREADS = 1 << 20, 8
 """Each thread's heap keeps a chunk, which placement does not reserve. Eight threads outpace an SSD."""

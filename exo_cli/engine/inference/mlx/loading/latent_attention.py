@@ -25,7 +25,7 @@ def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
             vars(module).update(argument_names=argument_names, has_kernels=has_kernels)
             patches.override_method(module, "__call__", _select_form)
             if has_kernels and "indexer" in module:
-                from exo_cli.engine.inference.mlx.cpu.sparse_attention import install_indexer
+                from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import install_indexer
 
                 install_indexer(module.indexer)
 
@@ -43,7 +43,7 @@ def _select_form(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kw
 def _uses_sparse_kernels(module: Any, layer_cache: Any) -> bool:
     if not module.has_kernels or not hasattr(module, "indexer") or layer_cache is None:
         return False
-    from exo_cli.engine.inference.mlx.cpu.sparse_attention import has_sparse_kernels
+    from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import has_sparse_kernels
 
     return has_sparse_kernels(layer_cache[1])
 
@@ -77,12 +77,12 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
         rope_queries, rope_keys = module.rope(rope_queries, offset), module.rope(rope_keys, offset)
     queries, latents = module.embed_q(queries), module.kv_a_layernorm(latents)
     if is_sparse:
-        from exo_cli.engine.inference.mlx.cpu.sparse_attention import attend_to_selected
+        from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import attend_to_selected
 
         queries = mx.concatenate([queries, rope_queries], axis=-1)
         out = attend_to_selected(queries, latents, rope_keys, selected, caches, scale=module.scale)
     elif module.has_kernels:
-        from exo_cli.engine.inference.mlx.cpu.attention_layers import attend
+        from exo_cli.engine.inference.mlx.cpu.layers.attention_layers import attend
 
         queries = mx.concatenate([queries, rope_queries], axis=-1)
         out = attend(queries, latents, rope_keys, cache, mask, scale=module.scale, is_latent=True)

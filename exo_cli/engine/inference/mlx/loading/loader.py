@@ -39,8 +39,8 @@ from exo_cli.engine.inference.mlx_lm_imports import (
 )
 from exo_cli.engine.inference.model_files import load_model_config, load_optional_model_json
 from exo_cli.engine.inference.text.generation_config import parse_generation_config, parse_gguf_sampling
-from exo_cli.engine.system.installation import cpu_kernels_install_command
 from exo_cli.engine.system.node_options import emulates_gpu
+from exo_cli.engine.system.software.installation import cpu_kernels_install_command
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.gguf_import.native import NativeWeights
@@ -82,7 +82,7 @@ def has_gguf_kernels(precision: Precision) -> bool:
     """Return whether a rank that holds whole layers multiplies by the blocks of a GGUF file as they are stored."""
     if not precision.fast_kernels:
         return False
-    from exo_cli.engine.inference.mlx.cpu.dot_products import host_instruction_set
+    from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
 
     return host_instruction_set() is not None
 

@@ -19,8 +19,8 @@ from exo_cli.engine.inference.mlx.loading.loader import load_with_mlx_lm, open_m
 from exo_cli.engine.inference.mlx.loading.mixed_precision import BASE_FORMAT, choose_formats
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.store.files import CONFIG, INDEX, MANIFEST, is_auxiliary_file
-from exo_cli.engine.system.files import create_once
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.filesystem.files import create_once
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 # These describe the source's weights, not the quantized ones.
 _NOT_COPIED = (CONFIG, INDEX, MANIFEST)

@@ -50,8 +50,8 @@ from exo_cli.engine.inference.mlx.spec_decode.speculation import SpeculationConf
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, load_tokenizer
-from exo_cli.engine.system.cpu_threads import rank_thread_count
-from exo_cli.engine.system.model_libraries import runs_on_mlx_vlm
+from exo_cli.engine.system.machine.cpu_threads import rank_thread_count
+from exo_cli.engine.system.software.model_libraries import runs_on_mlx_vlm
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.parallel import StrategyModule
@@ -299,7 +299,7 @@ class ShardLoader:
         self.model_bytes += loader.model_bytes(head)
         absorb_latent_attention(head, has_kernels=self._is_eager)
         if self._is_eager:
-            from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+            from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 
             install_matmul_kernels(head, self._kernel_thread_count(), int8=self.precision.fast_kernels)
         return MtpDrafter(head, self._model, self._config.instance.context_tokens)
@@ -335,9 +335,9 @@ class ShardLoader:
             if adapter is not None:
                 adapter.attach(model)
             return False, compute_mode
-        from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
-        from exo_cli.engine.inference.mlx.cpu.layer_kernels import install_layer_kernels
-        from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+        from exo_cli.engine.inference.mlx.cpu.layers.layer_kernels import install_layer_kernels
+        from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
+        from exo_cli.engine.inference.mlx.cpu.sdpa.kv_buffers import use_float16_caches
 
         device.set_blas_threads(1)
         absorb_latent_attention(model, has_kernels=True)

@@ -35,10 +35,10 @@ from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, posit
 from exo_cli.engine.inference.mlx.parallel.channels import Channel, MlxChannel, init_tcp_group
 from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
 from exo_cli.engine.inference.mlx.vision.inputs import SHARED_FIELDS, ImageInputs
-from exo_cli.engine.system.resources import usable_cpu_count
+from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 if TYPE_CHECKING:
-    from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
+    from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce
 
 HiddenFuture = Callable[[], mx.array]
 """Blocks until the final hidden states [N, 1, D] of the positions that need logits are available."""
@@ -214,7 +214,7 @@ class Ring:
         """Connect a direct all-reduce, if the ring uses TCP and every rank can use one. All ranks must call this."""
         if self._tcp_addresses is None or not self.all_agree(is_usable):
             return None
-        from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
+        from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce
 
         with self.guard_communication():
             return SocketAllReduce.connect(self._tcp_addresses, self.rank, key, self.channel.all_agree)

@@ -20,7 +20,7 @@ from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.parallel.channels import Channel, derive_hop_keys, join_error, split_ring_address
 from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
 from exo_cli.engine.system import ring_sockets
-from exo_cli.engine.system.resources import is_cpu_throttled
+from exo_cli.engine.system.machine.resources import is_cpu_throttled
 
 _mlx_all_sum: Callable[..., mx.array] = patches.get_original(mx.distributed, "all_sum")
 MAX_GATHER_BYTES = 1 << 16

@@ -189,8 +189,8 @@ def _prepare_for_cpu(model: Any, threads: int) -> None:
     compute_in_float32(model)
     mx.eval(model.parameters())
     if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu.encoder_ops import install_encoder_kernels
-        from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+        from exo_cli.engine.inference.mlx.cpu.layers.encoder_ops import install_encoder_kernels
+        from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 
         install_encoder_kernels(model)
         install_matmul_kernels(model, threads, precompile=False)
@@ -200,7 +200,7 @@ def _blocked_attention() -> AbstractContextManager[None]:
     """Compute unfused attention in blocks of queries. All scores of one large image would take gigabytes."""
     attention: Callable[..., mx.array] = mx.fast.scaled_dot_product_attention
     if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu import encoder_ops
+        from exo_cli.engine.inference.mlx.cpu.layers import encoder_ops
 
         attention = encoder_ops.attention
 

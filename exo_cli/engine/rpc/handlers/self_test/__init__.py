@@ -32,7 +32,7 @@ from exo_cli.engine.rpc.node_json import no_master_error
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
-from exo_cli.engine.system.installation import backend_install_command
+from exo_cli.engine.system.software.installation import backend_install_command
 
 _JOB_SECONDS = 300.0
 _LLAMACPP_SECONDS = 900.0

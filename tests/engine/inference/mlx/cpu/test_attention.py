@@ -5,10 +5,11 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu import attention_blocks, prefill_attention, strided
-from exo_cli.engine.inference.mlx.cpu.attention import attention, key_ranges
-from exo_cli.engine.inference.mlx.cpu.decode_attention import compile_decode_attention, compile_merge_parts
-from exo_cli.engine.inference.mlx.cpu.jit import host_features
+from exo_cli.engine.inference.mlx.cpu.codegen import strided
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features
+from exo_cli.engine.inference.mlx.cpu.sdpa import attention_blocks, prefill_attention
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention import attention, key_ranges
+from exo_cli.engine.inference.mlx.cpu.sdpa.decode_attention import compile_decode_attention, compile_merge_parts
 from tests.support.tiers import sample
 
 SCALE = 0.2

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.attention_layers import install_capped_attention
+from exo_cli.engine.inference.mlx.cpu.layers.attention_layers import install_capped_attention
 from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
 from tests.engine.inference.tiny_models import CONFIGS

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.cached_attention import cached_attention
+from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import cached_attention
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.engine.inference.mlx.cpu.test_attention import INT16_TOLERANCE, SCALE, attend, normal
 from tests.support.tiers import sample

@@ -10,15 +10,15 @@ import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.core.models.gguf_formats import NATIVE_TYPES
-from exo_cli.engine.inference.mlx.cpu import dot_products, jit
-from exo_cli.engine.inference.mlx.cpu.emitter import Value
-from exo_cli.engine.inference.mlx.cpu.ggml_formats import BLOCK_FORMATS
-from exo_cli.engine.inference.mlx.cpu.ggml_matmul import compile_ggml_matmul
-from exo_cli.engine.inference.mlx.cpu.ggml_matrix import GgmlMatrix
-from exo_cli.engine.inference.mlx.cpu.ggml_panels import select_sum_limit
-from exo_cli.engine.inference.mlx.cpu.grouped_matmul import gather_matmul
-from exo_cli.engine.inference.mlx.cpu.matmul import matmul
-from exo_cli.engine.inference.mlx.cpu.thread_pool import pool
+from exo_cli.engine.inference.mlx.cpu.codegen import dot_products, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Value
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BLOCK_FORMATS
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matmul import compile_ggml_matmul
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matrix import GgmlMatrix
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_panels import select_sum_limit
+from exo_cli.engine.inference.mlx.cpu.gemm.grouped_matmul import gather_matmul
+from exo_cli.engine.inference.mlx.cpu.gemm.matmul import matmul
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
 from tests.engine.inference.mlx.cpu.test_panel_matmul import HOST, emulate_arm, interleave, make_module, normal
 from tests.engine.inference.mlx.test_gguf_conversion import random_blocks
 

@@ -7,10 +7,10 @@ import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference.mlx.cpu.graph import program
-from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
-from exo_cli.engine.inference.mlx.cpu.thread_pool import pool
+from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
-from exo_cli.engine.system.cpu_threads import thread_limit
+from exo_cli.engine.system.machine.cpu_threads import thread_limit
 from tests.engine.inference.mlx.cpu.test_graph_primitives import replay
 
 ROPE = {"traditional": False, "base": 1e4, "scale": 1.0, "offset": 0}

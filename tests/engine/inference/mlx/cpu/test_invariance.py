@@ -3,8 +3,8 @@
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.dot_products import INSTRUCTION_SETS
-from exo_cli.engine.inference.mlx.cpu.jit import host_features
+from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import INSTRUCTION_SETS
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features
 from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference import invariance_worker
 from tests.engine.inference.rank_groups import compute_sharded_logits

@@ -8,7 +8,9 @@ import pytest
 from tests.engine.inference.mlx.cpu.test_ops import make_random_array
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu import emitter, jit, kernels, matmul
+from exo_cli.engine.inference.mlx.cpu import kernels
+from exo_cli.engine.inference.mlx.cpu.codegen import emitter, jit
+from exo_cli.engine.inference.mlx.cpu.gemm import matmul
 from tests.support.tiers import sample
 
 

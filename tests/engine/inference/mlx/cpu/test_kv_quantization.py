@@ -10,11 +10,12 @@ pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linu
 from exo_cli.engine.inference.mlx.caches import quantization
 from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache
-from exo_cli.engine.inference.mlx.cpu import attention_blocks, decode_attention, prefill_attention, strided
-from exo_cli.engine.inference.mlx.cpu.attention import quantized_attention
-from exo_cli.engine.inference.mlx.cpu.cached_attention import cached_attention
-from exo_cli.engine.inference.mlx.cpu.jit import host_features
-from exo_cli.engine.inference.mlx.cpu.kv_quantization import quantize, rotate
+from exo_cli.engine.inference.mlx.cpu.codegen import strided
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features
+from exo_cli.engine.inference.mlx.cpu.sdpa import attention_blocks, decode_attention, prefill_attention
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention import quantized_attention
+from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import cached_attention
+from exo_cli.engine.inference.mlx.cpu.sdpa.kv_quantization import quantize, rotate
 from tests.engine.inference.mlx.cpu.test_attention import INT16_TOLERANCE, SCALE, attend, make_mask, normal
 from tests.engine.inference.mlx.test_quantized_cache import CACHE, decode_features, relative_error
 from tests.support.tiers import sample

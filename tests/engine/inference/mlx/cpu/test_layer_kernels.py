@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
-from exo_cli.engine.inference.mlx.cpu.thread_pool import pool
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
+from exo_cli.engine.inference.mlx.cpu.sdpa.kv_buffers import use_float16_caches
 from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from tests.engine.inference.mlx.cpu import test_graph_replay as replay_tests

@@ -20,7 +20,8 @@ import mlx.core as mx
 import mlx.nn as nn
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.mlx.loading.loader import to_float32
-from exo_cli.engine.inference.mlx.cpu import linear, matmul
+from exo_cli.engine.inference.mlx.cpu.layers import linear
+from exo_cli.engine.inference.mlx.cpu.gemm import matmul
 
 matmul._MIN_TASK_MULTIPLIES = 1 << 12  # Split even small matrices across threads.
 switch_layers = import_model_module("switch_layers")
@@ -114,7 +115,7 @@ import json, sys
 from pathlib import Path
 import mlx.core as mx
 from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory
-from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
+from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS
 from tests.support.tiny_architectures import write_tiny_model

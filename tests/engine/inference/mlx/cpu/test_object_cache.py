@@ -9,9 +9,9 @@ import pytest
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.cpu import emitter, jit
-from exo_cli.engine.system.build import BUILD_VARIABLE, running_package
-from exo_cli.engine.system.paths import KERNEL_CACHE_VARIABLE, find_paths
+from exo_cli.engine.inference.mlx.cpu.codegen import emitter, jit
+from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE, find_paths
+from exo_cli.engine.system.software.build import BUILD_VARIABLE, running_package
 
 
 @pytest.fixture

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu import dot_products, jit
-from exo_cli.engine.inference.mlx.cpu.emitter import Value
-from exo_cli.engine.inference.mlx.cpu.grouped_matmul import gather_matmul, gather_scratch_bytes, plan_gather_matmul
-from exo_cli.engine.inference.mlx.cpu.linear import install_matmul_kernels
-from exo_cli.engine.inference.mlx.cpu.matmul import WeightMatrix, matmul
-from exo_cli.engine.inference.mlx.cpu.panel_format import InputFormat
-from exo_cli.engine.inference.mlx.cpu.panel_matmul import compile_panel_matmul
-from exo_cli.engine.inference.mlx.cpu.thread_pool import pool
+from exo_cli.engine.inference.mlx.cpu.codegen import dot_products, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Value
+from exo_cli.engine.inference.mlx.cpu.gemm.grouped_matmul import gather_matmul, gather_scratch_bytes, plan_gather_matmul
+from exo_cli.engine.inference.mlx.cpu.gemm.matmul import WeightMatrix, matmul
+from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import InputFormat
+from exo_cli.engine.inference.mlx.cpu.gemm.panel_matmul import compile_panel_matmul
+from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 HOST = dot_products.host_instruction_set()

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu import recurrence
+from exo_cli.engine.inference.mlx.cpu.layers import recurrence
 from tests.engine.inference.mlx.cpu.test_attention import normal
 
 ROWS, LENGTH, HEADS, KEY_HEADS, KEY_WIDTH, VALUE_WIDTH = 2, 7, 4, 2, 32, 48

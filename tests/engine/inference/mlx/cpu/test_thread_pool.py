@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.jit import LONG, compile_kernel, compile_task, ir, llvm
-from exo_cli.engine.inference.mlx.cpu.thread_pool import _SCHEDULER_IR, ThreadPool, _Worker, build_tasks
-from exo_cli.engine.system.cpu_threads import thread_limit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import LONG, compile_kernel, compile_task, ir, llvm
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import _SCHEDULER_IR, ThreadPool, _Worker, build_tasks
+from exo_cli.engine.system.machine.cpu_threads import thread_limit
 
 ROUNDS = 3000
 

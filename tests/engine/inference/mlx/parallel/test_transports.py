@@ -48,7 +48,7 @@ def connect_tls(size, own):
 
 
 def prepare_sum(all_reduce, buffer, repeats=1):
-    from exo_cli.engine.inference.mlx.cpu.thread_pool import ThreadPool
+    from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import ThreadPool
 
     pool, rounds = ThreadPool(), all_reduce.plan(buffer) * repeats
     return lambda: pool.run(*rounds) or all_reduce.finish()
@@ -56,7 +56,7 @@ def prepare_sum(all_reduce, buffer, repeats=1):
 
 def connect_all_reduce(addresses):
     pytest.importorskip("llvmlite")
-    from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce
+    from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce
 
     barrier, votes = threading.Barrier(len(addresses)), []
 
@@ -201,7 +201,7 @@ def test_tensor_channel_hides_arrays_and_rejects_a_repeated_message(own):
 
 def prepare_sealed_sum(channel, buffer, repeats=1):
     pytest.importorskip("llvmlite")
-    from exo_cli.engine.inference.mlx.cpu import all_reduce
+    from exo_cli.engine.inference.mlx.cpu.runtime import all_reduce
 
     if (library := all_reduce.load_openssl()) is None:
         pytest.skip("this Python does not export OpenSSL")

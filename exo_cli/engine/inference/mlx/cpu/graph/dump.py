@@ -10,7 +10,7 @@ import mlx.core as mx
 from exo_cli.engine.inference.fallbacks import log_note
 from exo_cli.engine.inference.mlx.cpu.graph.program import GraphProgram
 from exo_cli.engine.inference.mlx.cpu.graph.views import Buffer, View
-from exo_cli.engine.inference.mlx.cpu.operation import Step
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Step
 
 _serial_numbers = itertools.count(1)
 

@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, Variable
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, CompiledKernel
 from exo_cli.engine.inference.mlx.cpu.graph import views
 from exo_cli.engine.inference.mlx.cpu.graph.ranges import Domain, RangeOperation, Split
 from exo_cli.engine.inference.mlx.cpu.graph.rows import (
@@ -21,8 +22,7 @@ from exo_cli.engine.inference.mlx.cpu.graph.rows import (
     vector_lanes,
 )
 from exo_cli.engine.inference.mlx.cpu.graph.scalar_functions import FUNCTIONS, load, round_to, store
-from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel
-from exo_cli.engine.inference.mlx.cpu.operation import Step
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Step
 
 REDUCTION_IDENTITIES = {"Add": 0.0, "Multiply": 1.0, "Maximum": -math.inf, "Minimum": math.inf}
 _RANGE_COLUMNS = 64

@@ -9,13 +9,13 @@ from functools import cache, lru_cache
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, CompiledKernel, buffer_address
 from exo_cli.engine.inference.mlx.cpu.graph.ranges import Domain, RangeOperation, Split
 from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call
 from exo_cli.engine.inference.mlx.cpu.graph.views import Buffer
-from exo_cli.engine.inference.mlx.cpu.jit import Array, CompiledKernel, buffer_address
-from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step
-from exo_cli.engine.inference.mlx.cpu.thread_pool import MAX_TASK_ARGS, build_tasks, pool
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import MAX_TASK_ARGS, build_tasks, pool
 
 _MIN_TASK_WORK, _MAX_TASK_WORK, _BARRIER_WORK = 1 << 10, 1 << 16, 1 << 12
 """Work counts each element once per operation. A barrier is assumed to take a few microseconds at most."""

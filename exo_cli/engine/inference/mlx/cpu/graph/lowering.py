@@ -9,7 +9,7 @@ from exo_cli.engine.inference.mlx.cpu.graph.scalar_functions import DTYPES, FLOA
 from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call, Schedule
 from exo_cli.engine.inference.mlx.cpu.graph.tracing import Graph, Node, Variable
 from exo_cli.engine.inference.mlx.cpu.graph.views import Value, View
-from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, Operation
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError, Operation
 
 
 class Lowering:

@@ -8,14 +8,14 @@ from typing import Any
 import mlx.core as mx
 import mlx.nn
 
-from exo_cli.engine.inference.mlx.cpu import grouped_matmul, matmul
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array
+from exo_cli.engine.inference.mlx.cpu.gemm import grouped_matmul, matmul
+from exo_cli.engine.inference.mlx.cpu.gemm.matmul import WeightMatrix
+from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import InputFormat
 from exo_cli.engine.inference.mlx.cpu.graph.ranges import Domain, RangeOperation, Split
 from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call, Schedule
 from exo_cli.engine.inference.mlx.cpu.graph.views import Expression, Value, View
-from exo_cli.engine.inference.mlx.cpu.jit import Array
-from exo_cli.engine.inference.mlx.cpu.matmul import WeightMatrix
-from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step, apply
-from exo_cli.engine.inference.mlx.cpu.panel_format import InputFormat
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step, apply
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 

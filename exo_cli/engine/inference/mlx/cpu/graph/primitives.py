@@ -16,7 +16,7 @@ from exo_cli.engine.inference.mlx.cpu.graph.matmuls import project_constant
 from exo_cli.engine.inference.mlx.cpu.graph.schedule import Schedule
 from exo_cli.engine.inference.mlx.cpu.graph.tracing import Node
 from exo_cli.engine.inference.mlx.cpu.graph.views import Value, View, map_views
-from exo_cli.engine.inference.mlx.cpu.operation import CaptureError
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError
 
 RESHAPES = ("ExpandDims", "Flatten", "Reshape", "Squeeze", "Unflatten")
 _REDUCTIONS = {2: "Add", 3: "Multiply", 4: "Minimum", 5: "Maximum"}

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import mlx.core as mx
 import numpy as np
 
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, aligned_zeros
 from exo_cli.engine.inference.mlx.cpu.graph.fusion import fuse_calls
 from exo_cli.engine.inference.mlx.cpu.graph.lowering import Lowering
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers
@@ -17,9 +18,8 @@ from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call
 from exo_cli.engine.inference.mlx.cpu.graph.stand_ins import CacheBinding
 from exo_cli.engine.inference.mlx.cpu.graph.tracing import Graph
 from exo_cli.engine.inference.mlx.cpu.graph.views import Buffer, View
-from exo_cli.engine.inference.mlx.cpu.jit import Array, aligned_zeros
-from exo_cli.engine.inference.mlx.cpu.operation import Operation, Step, from_numpy, numpy_view
-from exo_cli.engine.inference.mlx.cpu.thread_pool import Program, pool
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step, from_numpy, numpy_view
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import Program, pool
 
 _ALIGNMENT_BYTES = 64
 _ARENA_SLACK_BYTES = 4096

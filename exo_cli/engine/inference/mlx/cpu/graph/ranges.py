@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array
 from exo_cli.engine.inference.mlx.cpu.graph.views import View
-from exo_cli.engine.inference.mlx.cpu.jit import Array
-from exo_cli.engine.inference.mlx.cpu.operation import Operation
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation
 
 
 class Domain(NamedTuple):

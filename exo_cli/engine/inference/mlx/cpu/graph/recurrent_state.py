@@ -11,7 +11,7 @@ from typing import Any
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.cpu.operation import from_numpy, numpy_view
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import from_numpy, numpy_view
 
 StateSpec = tuple[tuple[int, ...], mx.Dtype] | None
 """The shape and type of an array that may be absent."""

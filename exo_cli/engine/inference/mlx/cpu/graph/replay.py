@@ -22,15 +22,15 @@ from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.fallbacks import log_note, report_fallback
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
 from exo_cli.engine.inference.mlx.caches.quantized_cache import get_plain_cache
-from exo_cli.engine.inference.mlx.cpu.all_reduce import SocketAllReduce, all_sum
-from exo_cli.engine.inference.mlx.cpu.decode_attention import MAX_DECODE_POSITIONS
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import converts_float16
 from exo_cli.engine.inference.mlx.cpu.graph.dump import dump_program
 from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
 from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers, describe, get_states
 from exo_cli.engine.inference.mlx.cpu.graph.tracing import Forward, trace
-from exo_cli.engine.inference.mlx.cpu.jit import converts_float16
-from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, numpy_view
+from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce, all_sum
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError, numpy_view
+from exo_cli.engine.inference.mlx.cpu.sdpa.decode_attention import MAX_DECODE_POSITIONS
 from exo_cli.engine.inference.mlx.model_runner import Stage
 from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
 from exo_cli.engine.inference.mlx.self_checks import compare_arrays, describe_exception

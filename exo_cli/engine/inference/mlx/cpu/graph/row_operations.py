@@ -4,7 +4,8 @@ import operator
 from collections.abc import Sequence
 from functools import cache
 
-from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Value, Variable
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, Variable
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, Array, CompiledKernel
 from exo_cli.engine.inference.mlx.cpu.graph.ranges import Domain, RangeOperation, Split
 from exo_cli.engine.inference.mlx.cpu.graph.rows import (
     Row,
@@ -16,8 +17,7 @@ from exo_cli.engine.inference.mlx.cpu.graph.rows import (
     vector_lanes,
 )
 from exo_cli.engine.inference.mlx.cpu.graph.views import View
-from exo_cli.engine.inference.mlx.cpu.jit import FLOAT, INT, Array, CompiledKernel
-from exo_cli.engine.inference.mlx.cpu.operation import Step
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Step
 
 
 class RowOperation(RangeOperation):

@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.emitter import Emitter, Pointer, Value, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import LANES, Array, CompiledKernel, host_features
 from exo_cli.engine.inference.mlx.cpu.graph.ranges import Domain, Split
 from exo_cli.engine.inference.mlx.cpu.graph.views import Shape, View
-from exo_cli.engine.inference.mlx.cpu.jit import LANES, Array, CompiledKernel, host_features
-from exo_cli.engine.inference.mlx.cpu.operation import CaptureError
-from exo_cli.engine.inference.mlx.cpu.thread_pool import MAX_TASK_ARGS, build_tasks, pool
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import MAX_TASK_ARGS, build_tasks, pool
 
 MAX_ARRAYS = MAX_TASK_ARGS - 3
 _OUTER_AXES, _AXES = 4, 6

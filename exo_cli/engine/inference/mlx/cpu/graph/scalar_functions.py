@@ -7,8 +7,8 @@ from typing import Any
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx.cpu.emitter import Pointer, Value, vector_type
-from exo_cli.engine.inference.mlx.cpu.jit import FLOAT, INT, IR_TYPES, LONG, ir
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Pointer, Value, vector_type
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, IR_TYPES, LONG, ir
 
 FLOAT_TYPES = {mx.float32: "float32", mx.float16: "float16", mx.bfloat16: "bfloat16"}
 _SIGNED_TYPES = (mx.int8, mx.int16, mx.int32, mx.int64)

@@ -19,7 +19,7 @@ from exo_cli.engine.inference.mlx.cpu.graph.views import (
     map_views,
     replace_axis,
 )
-from exo_cli.engine.inference.mlx.cpu.operation import CaptureError, Operation
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError, Operation
 
 _MAX_EXPRESSION_SIZE = 64
 _MAX_SORT_LENGTH = 2048

@@ -15,7 +15,7 @@ from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx.caches.quantized_cache import get_plain_cache
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import set_states
-from exo_cli.engine.inference.mlx.cpu.operation import CaptureError
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError
 
 KV_CACHE_TYPES = ("KVCache", "BatchKVCache", "RotatingKVCache", "BatchRotatingKVCache", "ChunkedKVCache")
 

@@ -16,7 +16,6 @@ from mlx.nn.layers import distributed
 
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
-from exo_cli.engine.inference.mlx.cpu.cached_attention import cached_attention
 from exo_cli.engine.inference.mlx.cpu.graph.matmuls import record_lookup, record_matmul
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateSpec, describe, get_states
 from exo_cli.engine.inference.mlx.cpu.graph.row_operations import RowOperation, compile_rms_norm, compile_rope
@@ -28,9 +27,10 @@ from exo_cli.engine.inference.mlx.cpu.graph.stand_ins import (
     create_recurrent_stand_in,
     replace_leaves,
 )
-from exo_cli.engine.inference.mlx.cpu.linear import ModuleMatmul
-from exo_cli.engine.inference.mlx.cpu.operation import ArraySpec, CaptureError, Operation, apply, capture
+from exo_cli.engine.inference.mlx.cpu.layers.linear import ModuleMatmul
 from exo_cli.engine.inference.mlx.cpu.ops import inverse_frequencies
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import ArraySpec, CaptureError, Operation, apply, capture
+from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import cached_attention
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 Forward = Callable[[Sequence[Any], PromptCache], mx.array]

@@ -9,8 +9,8 @@ from typing import NamedTuple, Self
 import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.jit import Array
-from exo_cli.engine.inference.mlx.cpu.operation import numpy_dtype
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import numpy_dtype
 
 Shape = tuple[int, ...]
 

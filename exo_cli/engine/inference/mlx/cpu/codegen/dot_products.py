@@ -1,0 +1,192 @@
+"""The int8 dot product instructions of each CPU family, behind one interface.
+
+A weight vector holds four unsigned codes in each 32-bit lane, and a lane is one output row. An activation word holds
+the four matching int8 values. The sums are exact, so every instruction set gives the same result.
+"""
+
+import itertools
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Pointer, Value, vector_type
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import BYTE, INT, LONG, SHORT, host_features, ir
+
+Tile = list[list[Value]]
+"""Values by vector of rows, then by position."""
+WeightLoader = Callable[[int], list[Value]]
+"""Returns the weight vectors for an activation word. Loading them late keeps few registers live."""
+
+
+class SumLimit(NamedTuple):
+    """A bound on activations, which lets a CPU without a dot product instruction add more products in an int16.
+
+    An int16 lane takes the lower or the upper two values of each word. Over `words` aligned words, those of one sign
+    add up to at most `total` in magnitude.
+    """
+
+    words: int
+    total: int
+
+    def count_int16_words(self, max_code: int) -> int:
+        """Return how many words' products fit into an int16, which is 0 if even one word's may not."""
+        return max(32767 // (max_code * limit.total) * limit.words for limit in (self, NO_LIMIT))
+
+    def select_scale(self, values: Value) -> Value:
+        """Return the scale that rounds float32 values, in the order of their words, to int8 within this bound."""
+        magnitudes = values.math("fabs")
+        scale = magnitudes.reduce(Value.at_least).at_least(1e-30) * (1 / 127)
+        if self == NO_LIMIT:
+            return scale
+        doubled_sums = self._sum_lanes(magnitudes) + self._sum_lanes(values).math("fabs")
+        # Rounding adds up to half a step for each of a word's two values.
+        return scale.at_least(doubled_sums.reduce(Value.at_least) * (0.5 / (self.total - self.words)))
+
+    def _sum_lanes(self, values: Value) -> Value:
+        """Add up the values that share an int16 lane."""
+        for distance in (*(4 * self.words >> level for level in range(1, self.words.bit_length())), 1):
+            firsts = [index for index in range(values.lanes) if not index & distance]
+            values = values.shuffle(firsts) + values.shuffle([index + distance for index in firsts])
+        return values
+
+
+NO_LIMIT = SumLimit(1, 2 * 127)
+
+
+class InstructionSet(NamedTuple):
+    """`features` are LLVM's names. `accumulators` is the number of vector registers left for sums."""
+
+    features: tuple[str, ...]
+    lanes: int
+    accumulators: int
+
+    @property
+    def is_arm(self) -> bool:
+        return "dotprod" in self.features
+
+    @property
+    def has_dot_product(self) -> bool:
+        """Whether products of bytes go straight into int32 sums."""
+        return self.is_arm or any(feature.endswith("vnni") for feature in self.features)
+
+    def zero_point(self, max_code: int) -> int:
+        """Return what `multiply` subtracts from each code. Arm multiplies signed bytes."""
+        return 128 if self.is_arm and max_code > 127 else 0
+
+    def look_up(self, table: Value, indices: Value) -> Value:
+        """Replace each byte of `indices` with that entry of a 16-byte table."""
+        name = {4: "aarch64.neon.tbl1.v16i8", 8: "x86.avx2.pshuf.b", 16: "x86.avx512.pshuf.b.512"}[self.lanes]
+        tables = table.shuffle([*range(16)] * (self.lanes // 4))
+        return tables.call(f"llvm.{name}", tables.ir.type, _as_bytes(indices)).view(INT, self.lanes)
+
+    def multiply(
+        self,
+        sums: Tile,
+        load: WeightLoader,
+        x: Sequence[Pointer],
+        words: int,
+        max_code: int,
+        limit: SumLimit = NO_LIMIT,
+    ) -> Tile:
+        """Add to int32 `sums` the dot products of codes up to `max_code` with `words` words at each position of x."""
+        if self.is_arm:
+            flip = 0x80808080 if self.zero_point(max_code) else 0
+            if "i8mm" in self.features and len(x) % 2 == 0:
+                return _multiply_pairs(sums, lambda word: [w ^ flip for w in load(word)], x, words)
+            return accumulate(sums, lambda word: [w ^ flip for w in load(word)], x, range(words), _sdot)
+        if self.has_dot_product:
+            return accumulate(sums, load, x, range(words), _vpdpbusd)
+        run = limit.count_int16_words(max_code)
+        assert run, "the limit keeps one word's products within an int16"
+        return _multiply_in_int16(sums, load, x, words, run)
+
+
+INSTRUCTION_SETS = (
+    InstructionSet(("avx512bw", "avx512vnni", "avx512bf16"), 16, 16),
+    InstructionSet(("avx512bw", "avx512vnni"), 16, 16),
+    InstructionSet(("avx512bw",), 16, 16),
+    InstructionSet(("avx2", "avxvnni"), 8, 8),
+    InstructionSet(("avx2",), 8, 8),
+    InstructionSet(("dotprod", "i8mm"), 4, 16),
+    InstructionSet(("dotprod",), 4, 16),
+)
+"""In order of preference."""
+
+
+def host_instruction_set() -> InstructionSet | None:
+    """Return the best instruction set that this CPU supports, if any."""
+    return next((isa for isa in INSTRUCTION_SETS if host_features().issuperset(isa.features)), None)
+
+
+def accumulate(
+    sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: range, step: Callable[[Value, Value, Value], Value]
+) -> Tile:
+    """Apply `sum = step(sum, weights, broadcast activation word)` across a tile, for each word."""
+    sums = [list(row) for row in sums]
+    for word in words:
+        vectors = load(word)
+        for position, pointer in enumerate(x):
+            values = (pointer + word).load().broadcast(vectors[0].lanes)
+            for row, weights in zip(sums, vectors, strict=True):
+                row[position] = step(row[position], weights, values)
+    return sums
+
+
+def _as_bytes(words: Value) -> Value:
+    return words.view(BYTE, 4 * words.lanes)
+
+
+def pin(value: Value) -> Value:
+    """Pass an x86 vector through empty assembly. LLVM would otherwise reorder the sums and spill their terms."""
+    signature = ir.FunctionType(value.ir.type, [value.ir.type])
+    return Value(value.builder, value.builder.asm(signature, "", "=v,0", [value.ir], side_effect=True))
+
+
+def _vpdpbusd(total: Value, weights: Value, x: Value) -> Value:
+    return total.call(f"llvm.x86.avx512.vpdpbusd.{32 * total.lanes}", total.ir.type, weights, x)
+
+
+def _sdot(total: Value, weights: Value, x: Value) -> Value:
+    return total.call("llvm.aarch64.neon.sdot.v4i32.v16i8", total.ir.type, _as_bytes(weights), _as_bytes(x))
+
+
+def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int, run: int) -> Tile:
+    """Multiply without VNNI, widening the int16 sums after each `run` words."""
+    lanes = sums[0][0].lanes
+    multiply_bytes, multiply_shorts = {
+        8: ("llvm.x86.avx2.pmadd.ub.sw", "llvm.x86.avx2.pmadd.wd"),
+        16: ("llvm.x86.avx512.pmaddubs.w.512", "llvm.x86.avx512.pmaddw.d.512"),
+    }[lanes]
+
+    def multiply(weights: Value, values: Value) -> Value:
+        return _as_bytes(weights).call(multiply_bytes, zero.ir.type, _as_bytes(values))
+
+    def widen(shorts: Value) -> Value:
+        return shorts.call(multiply_shorts, vector_type(INT, lanes), shorts.like(1))
+
+    zero = sums[0][0].view(SHORT, 2 * lanes).like(0)
+    if run == 1:  # Widening at once leaves the registers to the int32 sums.
+        return accumulate(sums, load, x, range(words), lambda total, *pair: pin(total + widen(multiply(*pair))))
+    for start in range(0, words, run):
+        zeros, span = [[zero] * len(x)] * len(sums), range(start, min(words, start + run))
+        shorts = accumulate(zeros, load, x, span, lambda total, *pair: pin(total + multiply(*pair)))
+        sums = [[a + widen(b) for a, b in zip(*rows, strict=True)] for rows in zip(sums, shorts, strict=True)]
+    return sums
+
+
+def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int) -> Tile:
+    """Multiply with Arm's SMMLA, which takes eight columns of two positions and two rows, and gives a 2 x 2 block."""
+    firsts, halves = range(0, len(x), 2), ((0, 1, 4, 5), (2, 3, 6, 7))
+    blocks = [[[row[p].shuffle(half, row[p + 1]) for half in halves] for p in firsts] for row in sums]
+    for word in range(0, words, 2):
+        pairs = zip(load(word), load(word + 1), strict=True)
+        weights = [[a.shuffle(order, b) for order in ((0, 4, 1, 5), (2, 6, 3, 7))] for a, b in pairs]
+        for pair, first in enumerate(firsts):
+            upper, lower = ((pointer + word).load(2).view(LONG, 1) for pointer in x[first : first + 2])
+            values = upper.shuffle((0, 1), lower).view(BYTE, 16)
+            for vector, half in itertools.product(range(len(sums)), range(2)):
+                total, rows = blocks[vector][pair][half], _as_bytes(weights[vector][half])
+                blocks[vector][pair][half] = total.call(_SMMLA, total.ir.type, values, rows)
+    return [[left.shuffle(half, right) for left, right in row for half in halves] for row in blocks]
+
+
+_SMMLA = "llvm.aarch64.neon.smmla.v4i32.v16i8"

@@ -1,0 +1,46 @@
+"""Identifies a kernel by the function that generates it, because generating IR takes far longer than loading code.
+
+A generator's output may depend only on exo's source, the host CPU and the variables that the generator closes over.
+"""
+
+import hashlib
+import io
+import os
+import pickle
+from types import FunctionType
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.system.software.build import BUILD_VARIABLE, running_package
+
+
+def identify_generator(*values: object) -> str | None:
+    """Return a key for functions and their arguments, or None if there is none or no node has named the build."""
+    if not (build := os.environ.get(BUILD_VARIABLE)):
+        return None
+    pickler = _ClosurePickler(stream := io.BytesIO())
+    pickler.fast = True  # Otherwise the result depends on which equal values are the same object.
+    try:
+        pickler.dump((build, values))
+    except (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError):
+        return None
+    return hashlib.sha256(stream.getvalue()).hexdigest()
+
+
+def is_build_installed() -> bool:
+    """Return whether the source is still that of the keys. After an upgrade, a late import gets the new code."""
+    return running_package().read_build() == os.environ.get(BUILD_VARIABLE)
+
+
+class _ClosurePickler(pickle.Pickler):
+    """Writes a function as its code's position and its variables. The result is only hashed, never loaded."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, FunctionType):
+            code, cells = obj.__code__, [cell.cell_contents for cell in obj.__closure__ or ()]
+            position = obj.__module__, code.co_qualname, code.co_firstlineno, code.co_linetable  # Lambdas share lines.
+            return tuple, (position, cells, obj.__defaults__, obj.__kwdefaults__)
+        if isinstance(obj, mx.Dtype):
+            return mx.Dtype, (str(obj),)
+        return NotImplemented

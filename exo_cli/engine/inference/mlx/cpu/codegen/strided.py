@@ -1,0 +1,52 @@
+"""Strided arrays as kernel arguments.
+
+A task has room for only a few integers, so it holds the address of a table with each array's address and strides.
+Pointing the tasks at other buffers, such as those of another KV cache, changes only the table.
+"""
+
+from collections.abc import Sequence
+from functools import lru_cache
+
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, host_features, ir
+
+_AXES = 3
+
+
+def describe_arrays(*arrays: Array | None) -> Array:
+    """Return the table. Each last axis must be contiguous, and other axes of length 1 broadcast."""
+    table = np.zeros((len(arrays), 1 + _AXES), np.int64)
+    for row, array in zip(table, arrays, strict=True):
+        if array is not None:
+            strides = (stride * (size > 1) for size, stride in zip(array.shape[:-1], array.strides, strict=False))
+            row[: array.ndim] = array.ctypes.data, *strides
+    return table
+
+
+class StridedArray:
+    """A kernel's view of the array at `index` in the table, which is its first argument."""
+
+    def __init__(self, emitter: Emitter, index: int, dtype: str = "float32") -> None:
+        row, builder = emitter.pointers[0].cast("int64") + (1 + _AXES) * index, emitter.builder
+        self._bytes, self._dtype = Pointer(builder, builder.load(row.ir, typ=ir.PointerType()), "int8"), dtype
+        self._strides = [(row + 1 + axis).load() for axis in range(_AXES)]
+
+    def at(self, *indices: Value | int) -> Pointer:
+        """Return the address of the vector at these leading indices."""
+        pointer = self._bytes
+        for stride, index in zip(self._strides, indices, strict=False):
+            pointer += stride * index
+        return pointer.cast(self._dtype)
+
+
+@lru_cache(maxsize=256)
+def index_grid(*axes: Sequence[int]) -> Array:
+    """Return every combination of indices, [len(axes), N], with the last axis varying fastest."""
+    return np.stack(np.meshgrid(*axes, indexing="ij")).reshape(len(axes), -1)
+
+
+def vector_lanes(*widths: int) -> int:
+    """Return the most float32 lanes that fit in a register and divide all `widths`."""
+    return int(np.gcd.reduce([16 if "avx512bw" in host_features() else 8, *widths]))

@@ -1,0 +1,1 @@
+"""Matrix multiplication on the CPU: the layouts of weights and the kernels that multiply them."""

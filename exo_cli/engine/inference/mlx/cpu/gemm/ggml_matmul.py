@@ -1,0 +1,194 @@
+"""Matmul of ggml blocks in panels (see `ggml_panels`) with int8 activations, for any number of positions.
+
+A few positions unpack the weights in registers. For many, each panel is first unpacked into the scratch buffer. Both
+compute every output by the same operations in the same order, whatever the batch size or thread count.
+"""
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from functools import cache
+
+from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import InstructionSet, Tile
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, CompiledKernel
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BlockFormat
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_panels import (
+    HALF_SUM_WORDS,
+    INPUT_WORDS,
+    RUN_WORDS,
+    SCALE_WORD,
+    SUM_FACTORS,
+    SUM_WORD,
+    VALUE_WORDS,
+    BlockReader,
+    PackedRun,
+    Scaling,
+    select_sum_limit,
+)
+from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS, RUN_COLUMNS
+
+_PACKED_TILE_SIZES = (8, 4, 3, 2, 1)
+"""Positions that share each load of packed weights. The largest that fits is used first."""
+_MIN_UNPACKED_POSITIONS = 16
+_CACHE_LINE_BYTES = 64
+_PREFETCH_BYTES, _PREFETCH_LEVEL = 8192, 2
+
+
+@cache
+def compile_ggml_matmul(block_format: BlockFormat, isa: InstructionSet) -> CompiledKernel:
+    """Compile a task with the arguments of `compile_panel_matmul`, of which it ignores the scales and biases.
+
+    The weights must be padded to whole panels, but the output need not be.
+    """
+    return jit(5, 4)(lambda emitter: _GgmlEmitter(emitter, block_format, isa).emit())
+
+
+@dataclass(frozen=True, slots=True)
+class _UnpackedRun:
+    """32 columns in the scratch buffer, as `_GgmlEmitter._unpack_panel` stores them."""
+
+    words: Pointer
+    rows: Sequence[Value]
+    lanes: int
+    has_bias: bool
+
+    def locate(self, vector: int, word: int) -> Pointer:
+        return self.words + word * PANEL_ROWS + self.rows[vector]
+
+    def load_values(self, vector: int, word: int) -> Value:
+        return self.locate(vector, word).cast("int32").load(self.lanes)
+
+    def load_scaling(self, vector: int, group: int) -> Scaling:
+        scale = self.locate(vector, RUN_WORDS + (1 + self.has_bias) * group)
+        return Scaling(scale.load(self.lanes), (scale + PANEL_ROWS).load(self.lanes) if self.has_bias else None)
+
+
+_Run = PackedRun | _UnpackedRun
+_RunLoop = Callable[[Value, Sequence[Value], Value], AbstractContextManager[tuple[Value, _Run]]]
+"""Given a panel, vectors of its rows and a tile's first position, emits a loop that yields each run with its index."""
+
+
+class _GgmlEmitter:
+    def __init__(self, emitter: Emitter, block_format: BlockFormat, isa: InstructionSet) -> None:
+        self._emitter, self._format, self._isa = emitter, block_format, isa
+        weights, _, _, self._x, self._out = emitter.pointers
+        self._rows, columns, self._positions, self._out_stride = emitter.integers
+        self._weights, self._block_bytes = weights.cast("int8"), PANEL_ROWS * block_format.type.block_bytes
+        self._n_blocks, self._n_runs = columns // block_format.type.block_size, columns // RUN_COLUMNS
+        self._run_groups = RUN_COLUMNS // block_format.group_size
+        self._has_bias = block_format.minimum is not None
+        self._unpacked_words = PANEL_ROWS * (RUN_WORDS + (1 + self._has_bias) * self._run_groups)
+        self._unpacked_tile_size = isa.accumulators // 2
+
+    def emit(self) -> None:
+        emitter, positions = self._emitter, self._positions
+        n_unpacked = positions - positions % self._unpacked_tile_size
+        n_unpacked = n_unpacked.replace(positions.less_than(_MIN_UNPACKED_POSITIONS), 0)
+        with emitter.loop(self._rows, PANEL_ROWS) as first_row, self._open_output(first_row) as output:
+            panel, start = first_row // PANEL_ROWS, n_unpacked
+            with emitter.when(emitter.integer(0).less_than(n_unpacked)):
+                self._unpack_panel(panel)
+                with emitter.loop(n_unpacked, self._unpacked_tile_size) as first:
+                    self._emit_tile(self._loop_unpacked, panel, first, self._unpacked_tile_size, *output)
+            for size in (size for size in _PACKED_TILE_SIZES if size <= self._unpacked_tile_size):
+                end = positions - (positions - start) % size
+                with emitter.loop_between(start, end, size) as first:
+                    self._emit_tile(self._loop_packed, panel, first, size, *output)
+                start = end
+
+    @contextmanager
+    def _open_output(self, first_row: Value) -> Iterator[tuple[Pointer, Value]]:
+        """Yield where a panel's results go, and their stride. Those of a padded panel pass through scratch."""
+        emitter, out, n_rows = self._emitter, self._out + first_row, self._rows - first_row
+        is_padded, staging = n_rows.less_than(PANEL_ROWS), emitter.scratch + self._n_runs * self._unpacked_words
+        target = Pointer(emitter.builder, emitter.builder.select(is_padded.ir, staging.ir, out.ir))
+        yield target, self._out_stride.replace(is_padded, PANEL_ROWS)
+        with emitter.when(is_padded), emitter.loop(self._positions) as position:
+            (out + position * self._out_stride).copy_from(staging + position * PANEL_ROWS, n_rows * 4)
+
+    def _unpack_panel(self, panel: Value) -> None:
+        """Store each run's values, and then its groups' scales and any biases, as words [N, PANEL_ROWS]."""
+        rows = [self._emitter.integer(row) for row in range(0, PANEL_ROWS, self._isa.lanes)]
+        with self._loop_packed(panel, rows, self._emitter.integer(0)) as (index, run):
+            target = self._open_unpacked(index, rows)
+            for vector in range(len(rows)):
+                values = [run.load_values(vector, word) for word in range(RUN_WORDS)]
+                scalings = (run.load_scaling(vector, group) for group in range(self._run_groups))
+                for word, value in enumerate(filter(None, itertools.chain(values, *scalings))):
+                    target.locate(vector, word).store(value)
+
+    def _open_unpacked(self, index: Value, rows: Sequence[Value]) -> _UnpackedRun:
+        words = self._emitter.scratch + index * self._unpacked_words
+        return _UnpackedRun(words, rows, self._isa.lanes, self._has_bias)
+
+    @contextmanager
+    def _loop_packed(self, panel: Value, rows: Sequence[Value], _first: Value) -> Iterator[tuple[Value, _Run]]:
+        emitter, n_runs = self._emitter, self._format.type.block_size // RUN_COLUMNS
+        run_bytes = self._block_bytes // n_runs
+        with emitter.loop(self._n_blocks) as block:
+            start = self._weights + (panel * self._n_blocks + block) * self._block_bytes
+            reader = BlockReader(emitter, self._format, self._isa, start, rows)
+            with emitter.loop(n_runs) as run:
+                for offset in range(0, run_bytes, _CACHE_LINE_BYTES):
+                    (start + run * run_bytes + (_PREFETCH_BYTES + offset)).prefetch(_PREFETCH_LEVEL)
+                yield block * n_runs + run, reader.open_run(run)
+
+    @contextmanager
+    def _loop_unpacked(self, panel: Value, rows: Sequence[Value], first: Value) -> Iterator[tuple[Value, _Run]]:
+        """The first tiles also fetch the next panel, a cache line per run."""
+        panel_bytes, n_parts = self._n_blocks * self._block_bytes, PANEL_ROWS // (len(rows) * self._isa.lanes)
+        n_passes = first // self._unpacked_tile_size * n_parts + rows[0] // (PANEL_ROWS // n_parts)
+        ahead = self._weights + (panel + 1) * panel_bytes
+        ahead += (n_passes * self._n_runs * _CACHE_LINE_BYTES).at_most(panel_bytes)
+        with self._emitter.loop(self._n_runs) as index:
+            (ahead + index * _CACHE_LINE_BYTES).prefetch(_PREFETCH_LEVEL)
+            yield index, self._open_unpacked(index, rows)
+
+    def _emit_tile(self, loop: _RunLoop, panel: Value, first: Value, size: int, out: Pointer, stride: Value) -> None:
+        """Compute a panel's outputs for `size` positions from `first`."""
+        emitter, lanes = self._emitter, self._isa.lanes
+        n_vectors = min(PANEL_ROWS // lanes, 1 << (self._isa.accumulators // size).bit_length() - 1)
+        with emitter.loop(PANEL_ROWS, n_vectors * lanes) as first_row:
+            rows = [first_row + vector * lanes for vector in range(n_vectors)]
+            totals = [[emitter.accumulator(lanes) for _ in range(size)] for _ in rows]
+            with loop(panel, rows, first) as (index, run):
+                x = [self._x + ((first + position) * self._n_runs + index) * INPUT_WORDS for position in range(size)]
+                sums = [[total.value for total in row] for row in totals]
+                for group in range(self._run_groups):
+                    self._add_group(sums, run, x, group)
+                for variables, values in zip(totals, sums, strict=True):
+                    for total, value in zip(variables, values, strict=True):
+                        total.value = value
+            for row, variables in zip(rows, totals, strict=True):
+                for position, total in enumerate(variables):
+                    (out + (first + position) * stride + row).store(total.value)
+
+    def _add_group(self, sums: Tile, run: _Run, x: Sequence[Pointer], group: int) -> None:
+        """Add `scale * (values . x - zero_point * sum(x)) + bias * sum(x)` of one group of a run."""
+        isa, dots = self._isa, self._multiply_group(len(sums), run, x, group)
+        sum_word = SUM_WORD if self._run_groups == 1 else HALF_SUM_WORDS + group
+        zero_point = self._format.zero_point - isa.zero_point(self._format.max_value)
+        offset = -zero_point / SUM_FACTORS[self._format.group_size]
+        scalings = [run.load_scaling(vector, group) for vector in range(len(sums))]
+        for position, pointer in enumerate(x):
+            x_scale, x_sum = ((pointer + word).load().broadcast(isa.lanes) for word in (SCALE_WORD, sum_word))
+            for totals, row_dots, (scale, bias) in zip(sums, dots, scalings, strict=True):
+                dot, total = row_dots[position].convert("sitofp", FLOAT), totals[position]
+                product = dot.multiply_add(x_scale, x_sum * offset) if offset else dot * x_scale
+                totals[position] = scale.multiply_add(
+                    product, total if bias is None else bias.multiply_add(x_sum, total)
+                )
+
+    def _multiply_group(self, n_vectors: int, run: _Run, x: Sequence[Pointer], group: int) -> Tile:
+        """Return the exact dot products of a group's values."""
+        n_words = self._format.group_size // 4
+        return self._isa.multiply(
+            [[self._emitter.constant([0] * self._isa.lanes, INT)] * len(x)] * n_vectors,
+            lambda word: [run.load_values(vector, group * n_words + word) for vector in range(n_vectors)],
+            [pointer.cast("int32") + (VALUE_WORDS + group * n_words) for pointer in x],
+            n_words,
+            self._format.max_value,
+            select_sum_limit(self._format, self._isa),
+        )

@@ -1,0 +1,81 @@
+"""Weight matrices that keep the quantized blocks of a GGUF file."""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import InstructionSet
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, CompiledKernel, aligned_zeros
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BlockFormat
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matmul import compile_ggml_matmul
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_panels import (
+    INPUT_WORDS,
+    compile_dequantize,
+    compile_pack,
+    compile_round_input,
+    select_sum_limit,
+)
+from exo_cli.engine.inference.mlx.cpu.gemm.matmul import WeightMatrix
+from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS, InputFormat
+
+
+class _RunFormat(InputFormat):
+    """The activations of `compile_round_input`."""
+
+    @property
+    def block_words(self) -> int:
+        return INPUT_WORDS
+
+
+class GgmlMatrix(WeightMatrix):
+    """Panels of ggml blocks, [O, I] or [E, O, I], in memory of their own. The O of experts must fill whole panels."""
+
+    def __init__(
+        self,
+        block_format: BlockFormat,
+        shape: Sequence[int],
+        isa: InstructionSet,
+        allocate: Callable[[int], Array] = aligned_zeros,
+    ) -> None:
+        """Allocate the weights, as a number of float32 at the start of a cache line. `store_rows` fills them."""
+        *outer, self.rows, self.columns = shape
+        self.experts, self.descriptors = math.prod(outer), {}
+        self.input_format = _RunFormat("int8 runs", sum_limit=select_sum_limit(block_format, isa))
+        self._block_format, self._isa, self._pack = block_format, isa, compile_pack(block_format)
+        self.row_bytes = self.columns // block_format.type.block_size * block_format.type.block_bytes
+        n_rows = self.experts * self.rows + -self.rows % PANEL_ROWS
+        self._arrays = [allocate(n_rows * self.row_bytes // 4).view(np.uint8).reshape(n_rows, -1)]
+        self.bases, self.strides = np.array([self._arrays[0].ctypes.data, 0, 0]), np.array([self.row_bytes, 0, 0])
+
+    def store_rows(self, first_row: int, rows: Array) -> None:
+        """Store uint8 rows [N, row_bytes] as a file has them, from the start of a panel. Threads may share the work."""
+        rows = np.pad(rows, ((0, -len(rows) % PANEL_ROWS), (0, 0))) if len(rows) % PANEL_ROWS else rows
+        self._pack(rows.ctypes.data, self._arrays[0][first_row:].ctypes.data, *rows.shape)
+
+    @property
+    def is_interleaved(self) -> bool:
+        return True
+
+    def describe(self) -> str:
+        experts = f"{self.experts}x" if self.experts > 1 else ""
+        return f"{experts}{self.rows}x{self.columns} ({self._block_format.name}, panels, int8 input)"
+
+    def interleave(self, module: Any) -> None:
+        """Do nothing: the weights are stored in panels."""
+
+    def select_kernel(self, positions: int) -> CompiledKernel:
+        return compile_ggml_matmul(self._block_format, self._isa)
+
+    def select_input_kernel(self) -> CompiledKernel:
+        return compile_round_input(self.input_format.sum_limit)
+
+    def dequantize_rows(self, indices: Array) -> Array:
+        indices = np.ascontiguousarray(indices, np.int64)
+        if not 0 <= indices.min() <= indices.max() < self.experts * self.rows:
+            raise IndexError(f"a row index is outside a matrix with {self.rows} rows")
+        out = np.empty((len(indices), self.columns), np.float32)
+        addresses = (array.ctypes.data for array in (self._arrays[0], indices, out))
+        compile_dequantize(self._block_format, self._isa)(*addresses, *out.shape)
+        return out

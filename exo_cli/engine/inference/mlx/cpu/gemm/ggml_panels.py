@@ -1,0 +1,242 @@
+"""The memory layouts of the matmul on ggml blocks: panels of weights, and rounded activations.
+
+A panel holds one block of each of its 32 rows at a time, in as many bytes as the file does:
+
+    header   Each item of `BlockFormat.header`, for all rows.
+    runs     For each 32 columns, `bits` words for all rows. Byte k of these words is a little-endian stream of the
+             codes of columns k, k + 4, ..., k + 28, so a shift and a mask yield four consecutive columns.
+"""
+
+import itertools
+import operator
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache, reduce
+from typing import NamedTuple
+
+from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import InstructionSet, SumLimit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit, vector_type
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import BYTE, FLOAT, INT, LONG, CompiledKernel, ir
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BlockFormat, Field
+from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS, RUN_COLUMNS
+
+RUN_WORDS = RUN_COLUMNS // 4
+SCALE_WORD, SUM_WORD, HALF_SUM_WORDS, VALUE_WORDS, INPUT_WORDS = 0, 1, 2, 4, 4 + RUN_WORDS
+"""A run of activations is a float32 scale, the float32 sums of its rounded values and of each half, and 32 int8."""
+SUM_FACTORS = {32: -128.0, 16: -4.0}
+"""The factor of those sums, by their length. It saves IQ4, Q8_0 and Q3_K a multiplication by their zero point."""
+
+
+class Scaling(NamedTuple):
+    """For each row of a vector, a group's weights are `scale * (value - zero_point) + sum_factor * bias`."""
+
+    scale: Value
+    bias: Value | None
+
+
+def select_sum_limit(block_format: BlockFormat, isa: InstructionSet) -> SumLimit:
+    """Return the bound on the activations of a matrix.
+
+    The usual one suits 6-bit codes, and coarsens only runs of similar values. Whole bytes need a tighter one. Over one
+    word, it adds 4% to the KL divergence that rounding causes in SmolLM2-135M. Over four it adds 56%, which is for
+    blocks of 256 weights: llama.cpp gives their activations a single scale, and so adds 440%.
+    """
+    if isa.has_dot_product or block_format.max_value < 64:
+        return SumLimit(4, 32767 // 63)
+    return SumLimit(4 if block_format.type.block_size == 256 else 1, 32767 // block_format.max_value)
+
+
+@cache
+def compile_round_input(limit: SumLimit) -> CompiledKernel:
+    """Compile a task that rounds activations. It takes float32 x, the output and the number of values."""
+
+    @jit(2, 1)
+    def kernel(emitter: Emitter) -> None:
+        x, out = emitter.pointers
+        with emitter.loop(emitter.integers[0] // RUN_COLUMNS) as index:
+            values, run = (x + index * RUN_COLUMNS).load(RUN_COLUMNS), out + index * INPUT_WORDS
+            scale = limit.select_scale(values)
+            rounded = (values * (scale.like(1.0) / scale)).math("rint")
+            halves = [rounded.shuffle(range(start, start + 16)).reduce(operator.add) for start in (0, 16)]
+            total = halves[0] + halves[1]
+            (run + SCALE_WORD).store(scale + total * 0.0)  # Propagates NaN to the outputs.
+            (run + SUM_WORD).store(total * scale * SUM_FACTORS[32])
+            for word, half in enumerate(halves, HALF_SUM_WORDS):
+                (run + word).store(half * scale * SUM_FACTORS[16])
+            (run + VALUE_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE))
+
+    return kernel
+
+
+@cache
+def compile_pack(block_format: BlockFormat) -> CompiledKernel:
+    """Compile a kernel that packs stored rows into panels. It takes both addresses, a row count and a row's bytes."""
+    kind, bits, header = block_format.type, block_format.bits, _locate_header(block_format)
+
+    @jit(2, 2)
+    def kernel(emitter: Emitter) -> None:
+        (source, target), (rows, row_bytes) = (pointer.cast("int8") for pointer in emitter.pointers), emitter.integers
+        with (
+            emitter.loop(rows, PANEL_ROWS) as first_row,
+            emitter.loop(row_bytes, kind.block_bytes) as offset,
+            emitter.loop(PANEL_ROWS) as row,
+        ):
+            stored = source + (first_row + row) * row_bytes + offset
+            block = target + first_row * row_bytes + offset * PANEL_ROWS
+            for byte, size in block_format.header.items():
+                (block + header[byte] + row * size).store((stored + byte).load(size))
+            words = (block + _count_header_bytes(block_format)).cast("int32") + row
+            for run in range(kind.block_size // RUN_COLUMNS):
+                codes = _read_codes(emitter, block_format.codes, stored, run * RUN_COLUMNS)
+                packed = _pack_run(codes ^ 0x80 if block_format.is_signed else codes, bits)
+                for word in range(bits):
+                    (words + (run * bits + word) * PANEL_ROWS).store(packed.shuffle([word]))
+
+    return kernel
+
+
+def _read_codes(emitter: Emitter, field: Field, stored: Pointer, first_column: int) -> Value:
+    """Return the codes of a run of a stored block, one in each byte."""
+    parts, position = list[Value](), 0
+    for plane in zip(*(field(first_column + column) for column in range(RUN_COLUMNS)), strict=True):
+        offsets, shifts, (width, *_) = zip(*plane, strict=True)
+        start = min(offsets)
+        data = (stored + start).load(max(offsets) + 1 - start).shuffle([offset - start for offset in offsets])
+        shifted = Value(data.builder, data.builder.lshr(data.ir, emitter.constant(shifts, BYTE).ir))
+        parts.append((shifted & (1 << width) - 1) << position)
+        position += width
+    return reduce(operator.or_, parts)
+
+
+def _pack_run(codes: Value, bits: int) -> Value:
+    """Pack 32 codes into `bits` words."""
+    if bits == 8:
+        return codes.view(INT, bits)
+    streams = codes.shuffle([4 * word + byte for byte in range(4) for word in range(RUN_WORDS)]).view(LONG, 4)
+    for n_codes in (1, 2, 4):  # Close the gaps between neighbors, then between pairs, then between halves.
+        low = sum((1 << 8 * n_codes) - 1 << start for start in range(0, 64, 16 * n_codes))
+        streams = streams & low | (streams >> 8 * n_codes & low) << bits * n_codes
+    order = [8 * byte + word for word in range(bits) for byte in range(4)]
+    return streams.view(BYTE, RUN_COLUMNS).shuffle(order).view(INT, bits)
+
+
+def _locate_header(block_format: BlockFormat) -> dict[int, int]:
+    """Return the offset of each header item in a panel's block, by its offset in a stored block."""
+    starts = itertools.accumulate((PANEL_ROWS * size for size in block_format.header.values()), initial=0)
+    return dict(zip(block_format.header, starts, strict=False))
+
+
+def _count_header_bytes(block_format: BlockFormat) -> int:
+    return PANEL_ROWS * sum(block_format.header.values())
+
+
+class BlockReader:
+    """Emits the loads from one block of a panel, for the vectors of rows that start at `rows`."""
+
+    def __init__(
+        self, emitter: Emitter, block_format: BlockFormat, isa: InstructionSet, block: Pointer, rows: Sequence[Value]
+    ) -> None:
+        """Decode the block's header."""
+        self.emitter, self.format, self.isa, self.rows = emitter, block_format, isa, rows
+        self._block, self._header = block, _locate_header(block_format)
+        self._scales = [self._load_scale(block_format.scale, row) for row in rows]
+        offset = block_format.minimum
+        factor = (-1 if block_format.group_minimums else 1) / SUM_FACTORS[block_format.group_size]
+        self._minimums = [] if offset is None else [self._load_scale(offset, row) * factor for row in rows]
+        scales, minimums = block_format.group_scales, block_format.group_minimums
+        self._group_scales = self._decode_groups(scales, block_format.group_zero_point) if scales else None
+        self._group_minimums = self._decode_groups(minimums, 0) if minimums else None
+
+    def open_run(self, run: Value) -> "PackedRun":
+        words = (self._block + _count_header_bytes(self.format)).cast("int32") + run * (self.format.bits * PANEL_ROWS)
+        return PackedRun(self, words, run * (RUN_COLUMNS // self.format.group_size))
+
+    def load_scaling(self, vector: int, group: Value) -> Scaling:
+        def load(values: Pointer) -> Value:
+            return (values + group * PANEL_ROWS + self.rows[vector]).load(self.isa.lanes).convert("sitofp", FLOAT)
+
+        scale = self._scales[vector] * load(self._group_scales) if self._group_scales else self._scales[vector]
+        if self._group_minimums:
+            return Scaling(scale, self._minimums[vector] * load(self._group_minimums))
+        return Scaling(scale, self._minimums[vector] if self._minimums else None)
+
+    def _load_scale(self, offset: int, row: Value) -> Value:
+        item, lanes = self._block + self._header[offset], self.isa.lanes
+        if self.format.has_exponent_scale:  # The table's values are doubled.
+            return ((item + row).load(lanes).convert("zext", INT) << 23).view(FLOAT, lanes) * 0.5
+        return (item.cast("float16") + row).load(lanes)
+
+    def _decode_groups(self, field: Field, zero_point: int) -> Pointer:
+        """Return int8 values [groups, PANEL_ROWS] on the stack, which a loop can index."""
+        builder = self.emitter.builder
+        with builder.goto_entry_block():
+            slot = builder.alloca(vector_type(BYTE, PANEL_ROWS), self.format.n_groups)
+        values = Pointer(builder, builder.bitcast(slot, ir.PointerType()), "int8")
+        for group in range(self.format.n_groups):
+            parts, position = [], 0
+            for byte, shift, width in field(group):
+                part = (self._block + self._header[byte]).load(PANEL_ROWS).view(INT, PANEL_ROWS // 4)
+                parts.append(_move_bits(part, shift, position, width))
+                position += width
+            (values + group * PANEL_ROWS).store(reduce(operator.or_, parts).view(BYTE, PANEL_ROWS) - zero_point)
+        return values
+
+
+@dataclass(frozen=True, slots=True)
+class PackedRun:
+    """32 columns of a block."""
+
+    reader: BlockReader
+    words: Pointer
+    first_group: Value
+
+    def load_values(self, vector: int, word: int) -> Value:
+        """Return `table[code]` of four columns in the bytes of each lane."""
+        reader, bits = self.reader, self.reader.format.bits
+        first, shift = divmod(word * bits, 8)
+        words, low_bits = self.words + first * PANEL_ROWS + reader.rows[vector], min(bits, 8 - shift)
+        codes = _move_bits(words.load(reader.isa.lanes), shift, 0, low_bits)
+        if low_bits < bits:
+            codes |= _move_bits((words + PANEL_ROWS).load(reader.isa.lanes), 0, low_bits, bits - low_bits)
+        if table := reader.format.table:
+            return reader.isa.look_up(reader.emitter.constant(table, BYTE), codes)
+        return codes
+
+    def load_scaling(self, vector: int, group: int) -> Scaling:
+        return self.reader.load_scaling(vector, self.first_group + group)
+
+
+def _move_bits(words: Value, source: int, target: int, width: int) -> Value:
+    """Move `width` bits of each byte from bit `source` to bit `target`, and clear the others."""
+    if source != target:
+        words = words >> source - target if source > target else words << target - source
+    return words if width == 8 else words & ((1 << width) - 1 << target) * 0x01010101
+
+
+@cache
+def compile_dequantize(block_format: BlockFormat, isa: InstructionSet) -> CompiledKernel:
+    """Compile a kernel that takes panels, int64 row indices, a float32 output, the number of indices and of columns."""
+    kind, sum_factor = block_format.type, SUM_FACTORS[block_format.group_size]
+
+    @jit(3, 2)
+    def kernel(emitter: Emitter) -> None:
+        (weights, indices, out), (count, columns) = emitter.pointers, emitter.integers
+        n_blocks = columns // kind.block_size
+        with emitter.loop(count) as position, emitter.loop(n_blocks) as block:
+            row = (indices.cast("int64") + position).load()
+            start = weights.cast("int8") + (row // PANEL_ROWS * n_blocks + block) * (PANEL_ROWS * kind.block_bytes)
+            reader = BlockReader(emitter, block_format, isa, start, [row % PANEL_ROWS // isa.lanes * isa.lanes])
+
+            def select(vector: Value) -> Value:
+                return Value(vector.builder, vector.builder.extract_element(vector.ir, (row % isa.lanes).ir))
+
+            with emitter.loop(kind.block_size // RUN_COLUMNS) as index:
+                run = reader.open_run(index)
+                target = out + position * columns + block * kind.block_size + index * RUN_COLUMNS
+                for word in range(RUN_WORDS):
+                    scale, bias = run.load_scaling(0, 4 * word // block_format.group_size)
+                    values = select(run.load_values(0, word)).view(BYTE, 4).convert("uitofp", FLOAT)
+                    values = (values - float(block_format.zero_point)) * select(scale)
+                    (target + 4 * word).store(values if bias is None else values + select(bias) * sum_factor)
+
+    return kernel

@@ -1,0 +1,40 @@
+"""Move loaded weights into transparent huge pages. Streaming them through 4 KiB pages is up to a third slower."""
+
+import ctypes
+from collections.abc import Iterable
+from pathlib import Path
+
+from exo_cli.engine.system.machine.numa import spread_pages
+
+_SETTINGS = Path("/sys/kernel/mm/transparent_hugepage")
+_MADV_HUGEPAGE, _MADV_COLLAPSE = 14, 25
+_MAX_GAP_BYTES = 64 << 10
+"""Allocations this close together are separated by the allocator's headers and padding."""
+
+
+def use_huge_pages(extents: Iterable[range]) -> None:
+    """Ask Linux to back these address ranges with huge pages. It may refuse, which only costs speed."""
+    try:
+        if "[never]" in (_SETTINGS / "enabled").read_text():
+            return
+        page_bytes = int((_SETTINGS / "hpage_pmd_size").read_text())
+    except OSError:
+        return
+    madvise = ctypes.CDLL(None).madvise
+    for pages in find_whole_pages(extents, page_bytes):
+        # Linux 6.1 collapses the pages at once. Earlier versions do so in the background.
+        for advice in (_MADV_HUGEPAGE, _MADV_COLLAPSE):
+            madvise(ctypes.c_void_p(pages.start), ctypes.c_size_t(len(pages)), advice)
+        spread_pages(pages[::page_bytes])  # Collapsing prefers one NUMA node.
+
+
+def find_whole_pages(extents: Iterable[range], page_bytes: int) -> list[range]:
+    """Return the aligned ranges that the extents fill. A partly used page would add to the resident memory."""
+    merged: list[range] = []
+    for extent in sorted(extents, key=lambda extent: extent.start):
+        if merged and extent.start <= merged[-1].stop + _MAX_GAP_BYTES:
+            merged[-1] = range(merged[-1].start, max(merged[-1].stop, extent.stop))
+        else:
+            merged.append(extent)
+    aligned = (range(run.start + -run.start % page_bytes, run.stop - run.stop % page_bytes) for run in merged)
+    return [pages for pages in aligned if pages]

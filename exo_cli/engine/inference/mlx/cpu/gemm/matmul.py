@@ -1,0 +1,269 @@
+"""Weight matrices, and the thread pool tasks that multiply them.
+
+Shapes: P = positions, I = input features, O = output features, E = experts. Interleaved matrices use the panel
+kernel. Others use the row kernels for small batches, and the block kernel or OpenBLAS for large ones.
+"""
+
+import itertools
+import math
+from collections.abc import Sequence
+from functools import lru_cache, partial
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.codegen import dot_products
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
+    Array,
+    CompiledKernel,
+    WeightFormat,
+    aligned_zeros,
+    buffer_address,
+)
+from exo_cli.engine.inference.mlx.cpu.gemm.block_matmul import compile_block_matmul
+from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import (
+    PANEL_ROWS,
+    RUN_COLUMNS,
+    InputFormat,
+    Interleaving,
+    compile_convert,
+    compile_interleave,
+    select_input_format,
+    select_interleaving,
+)
+from exo_cli.engine.inference.mlx.cpu.gemm.panel_matmul import compile_panel_matmul
+from exo_cli.engine.inference.mlx.cpu.kernels import (
+    BLOCK_ROWS,
+    COLUMN_MULTIPLE,
+    TILE_SIZES,
+    compile_blas_matmul,
+    compile_matmul,
+    select_tile_size,
+)
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import SCRATCH_FLOATS, build_tasks, pool
+
+MAX_JIT_POSITIONS = 16
+"""Up to this many positions, the row kernels are faster than those that dequantize blocks of rows."""
+_MIN_TASK_MULTIPLIES, _CONVERSION_TASK_VALUES, _INTERLEAVE_TASK_ROWS = 1 << 15, 1 << 15, 8 * PANEL_ROWS
+_MIN_PANELS_PER_THREAD, _MIN_BATCH_POSITIONS, _BATCH_MULTIPLE = 8, 32, 8
+_MIN_PANEL_SIZE = 512
+"""Matrices with fewer rows or columns gain little from rounded inputs, and include MoE routers, which are sensitive."""
+_MIN_EXPERT_PANEL_SIZE = 128
+_INPUT_SLOT, _OUTPUT_SLOT = 4, 5
+"""Columns of a task row that hold addresses."""
+_TENSOR_NAMES = ("weight", "scales", "biases")
+
+
+class WeightMatrix:
+    """A zero-copy view of a module's weights: [O, I], or [E, O, I] for experts."""
+
+    uses_blas = False
+    """OpenBLAS is a quarter faster than the block kernel, but its rounding depends on the number of positions."""
+
+    def __init__(self, module: Any) -> None:
+        """Make the module's weights contiguous and record their addresses. It must pass `supports_module`."""
+        tensors = {name: mx.contiguous(module[name]) for name in _TENSOR_NAMES if name in module}
+        mx.eval(tensors)
+        module.update(tensors)
+        self._arrays = [_numpy_view(array).reshape(-1, array.shape[-1]) for array in tensors.values()]
+        bases_and_strides = [(array.ctypes.data, array.shape[-1] * array.itemsize) for array in self._arrays]
+        self.bases, self.strides = np.transpose([*bases_and_strides, (0, 0), (0, 0)][:3])
+        self.rows, self.columns, self._format = module.weight.shape[-2], _input_dims(module), _weight_format(module)
+        self.experts, self.input_format = math.prod(module.weight.shape[:-2]), InputFormat()
+        self.descriptors: dict[bool, Array] = {}  # Constants that the tasks of `grouped_matmul` point to.
+        self._layouts: list[Interleaving] = []
+
+    @property
+    def is_interleaved(self) -> bool:
+        return bool(self._layouts)
+
+    @property
+    def extents(self) -> list[range]:
+        """The addresses of each tensor."""
+        return [range(array.ctypes.data, array.ctypes.data + array.nbytes) for array in self._arrays]
+
+    def describe(self) -> str:
+        """Return the shape, the weight format and the layout, for a dump of a program."""
+        experts = f"{self.experts}x" if self.experts > 1 else ""
+        weights = f"{self._format.bits}-bit {self._format.mode}" if self._format.bits else self._format.dtype
+        layout = f"panels, {self.input_format.dtype} input" if self.is_interleaved else "rows"
+        return f"{experts}{self.rows}x{self.columns} ({weights}, {layout})"
+
+    def interleave(self, module: Any) -> None:
+        """Interleave the weights in place, if they suit the panel kernel. No other module may share their memory."""
+        isa = dot_products.host_instruction_set()
+        is_large = min(self.rows, self.columns) >= (_MIN_PANEL_SIZE if self.experts == 1 else _MIN_EXPERT_PANEL_SIZE)
+        if isa is None or not is_large or self.rows % PANEL_ROWS or self.columns % RUN_COLUMNS:
+            return
+        if (input_format := select_input_format(self._format, isa)) is None:
+            return
+        weights, *scaling = self._arrays
+        self._layouts = [select_interleaving(self._format, input_format, weights.itemsize)]
+        self._layouts += [Interleaving(1, 1, array.itemsize) for array in scaling]
+        self.input_format = input_format
+        self._compile_panel_kernel = partial(compile_panel_matmul, self._format, input_format, isa)
+        first_rows = np.arange(0, len(weights), _INTERLEAVE_TASK_ROWS)
+        counts = np.minimum(_INTERLEAVE_TASK_ROWS, len(weights) - first_rows)
+        for name, layout, base, stride in zip(_TENSOR_NAMES, self._layouts, self.bases, self.strides, strict=False):
+            pool.run(build_tasks(compile_interleave(layout), base + stride * first_rows, counts, stride))
+            module[name] = layout.restore(module[name])  # Takes memory only in a model that reads the weights directly.
+
+    def select_kernel(self, positions: int) -> CompiledKernel:
+        """Return the matmul kernel for this number of input positions, compiling it on first use."""
+        if self.is_interleaved:
+            return self._compile_panel_kernel()
+        if positions > MAX_JIT_POSITIONS:
+            return (compile_blas_matmul if self.uses_blas else compile_block_matmul)(self._format)
+        return compile_matmul(self._format, select_tile_size(positions))
+
+    def select_input_kernel(self) -> CompiledKernel:
+        """Return the kernel that converts float32 activations to `input_format`."""
+        return compile_convert(self.input_format)
+
+    def row_multiple(self, positions: int) -> int:
+        """Return the alignment of a task's rows. With unaligned BLAS blocks, rounding would depend on the split."""
+        return BLOCK_ROWS if self.uses_blas and positions > MAX_JIT_POSITIONS else PANEL_ROWS
+
+    def dequantize_rows(self, indices: Array) -> Array:
+        """Return the rows at `indices` [N] as float32, [N, I]."""
+        if self.is_interleaved:
+            rows = [layout.take_rows(array, indices) for layout, array in zip(self._layouts, self._arrays, strict=True)]
+        else:
+            rows = [array[indices] for array in self._arrays]
+        out = np.empty((len(indices), self.columns), np.float32)
+        addresses = [*map(buffer_address, rows), 0, 0][:3]
+        compile_matmul(self._format, 0)(*addresses, None, buffer_address(out), len(indices), self.columns, 0, 0)
+        return out
+
+
+def padded_positions(positions: int) -> int:
+    """Round up to whole tiles of the row kernels, which matmul inputs and outputs must have room for."""
+    return positions + -positions % select_tile_size(positions)
+
+
+def scratch_floats(positions: int, columns: int) -> int:
+    """Return the room that `plan_conversion` needs for x in every input format at once."""
+    return positions * columns * 5 // 4
+
+
+def input_floats(positions: int, columns: int) -> int:
+    """Return the size of a matmul input buffer: x [P, I], then room for its rounded copies."""
+    return padded_positions(positions) * columns + scratch_floats(padded_positions(positions), columns)
+
+
+def plan_conversion(
+    matrices: Sequence[WeightMatrix], positions: int, x_address: int, scratch_address: int, bounds: Array | None = None
+) -> tuple[list[Array], list[int]]:
+    """Return the round, if any, that converts x [P, I] to the matrices' input formats, and each matrix's input.
+
+    Each format gets a task for each pair of `bounds`, which count values and lie between its blocks.
+    """
+    size, addresses, tasks = positions * matrices[0].columns, {InputFormat(): x_address}, []
+    if bounds is None:
+        bounds = np.append(np.arange(0, size, _CONVERSION_TASK_VALUES), size)
+    for matrix in matrices:
+        if (input_format := matrix.input_format) not in addresses:
+            addresses[input_format], starts, counts = scratch_address, bounds[:-1], np.diff(bounds)
+            targets = scratch_address + starts // input_format.block_columns * 4 * input_format.block_words
+            tasks.append(build_tasks(matrix.select_input_kernel(), x_address + 4 * starts, targets, counts))
+            scratch_address += input_format.size_bytes(size)
+    if sum(each.size_bytes(size) for each in addresses.keys() - {InputFormat()}) > 4 * scratch_floats(size, 1):
+        raise ValueError("the matrices that share an input have too many formats")
+    return [np.concatenate(tasks)] if tasks else [], [addresses[matrix.input_format] for matrix in matrices]
+
+
+def plan_matmul(
+    matrices: Sequence[WeightMatrix], positions: int, x_address: int, out_address: int, *, converts: bool = True
+) -> list[Array]:
+    """Return the rounds of tasks that multiply an input buffer by each matrix, concatenated as [P, sum of O].
+
+    Without `converts`, the caller must first run `plan_conversion` into the room after x.
+    """
+    rounds = _plan_rounds(tuple(matrices), positions, pool.thread_count)
+    rounds = [tasks.copy() for tasks in (rounds if converts else rounds[-1:])]
+    if len(rounds) > 1:  # The first round converts x.
+        rounds[0][:, 1:3] += x_address
+    rounds[-1][:, _INPUT_SLOT : _OUTPUT_SLOT + 1] += (x_address, out_address)
+    return rounds
+
+
+def matmul(matrices: Sequence[WeightMatrix], x: Array) -> list[Array]:
+    """Compute `x @ W.T` for each matrix, [P, I] to [P, O]."""
+    buffer = aligned_zeros(input_floats(*x.shape))
+    buffer[: x.size] = x.reshape(-1)
+    bounds = list(itertools.accumulate((matrix.rows for matrix in matrices), initial=0))
+    out = np.empty((padded_positions(len(x)), bounds[-1]), np.float32)
+    pool.run(*plan_matmul(matrices, len(x), buffer_address(buffer), buffer_address(out)))
+    return [out[: len(x), start:end] for start, end in itertools.pairwise(bounds)]
+
+
+@lru_cache(maxsize=2048)
+def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: int) -> list[Array]:
+    """Plan a matmul with its input and output at address 0."""
+    columns, total_rows = matrices[0].columns, sum(matrix.rows for matrix in matrices)
+    conversion, inputs = plan_conversion(matrices, positions, 0, 4 * padded_positions(positions) * columns)
+    batches = _split_positions(matrices, positions, threads)
+    row_threads, tasks, offset = -(-threads // (len(batches) - 1)), [], 0
+    for matrix, x in zip(matrices, inputs, strict=True):
+        bounds = [0]
+        while bounds[-1] < matrix.rows:
+            # Guided scheduling: long tasks stream memory well, and short ones at the end balance the threads.
+            size = max(
+                (total_rows - offset - bounds[-1]) // (2 * row_threads - 1),
+                _MIN_TASK_MULTIPLIES // (positions * columns),
+                1,
+            )
+            bounds.append(min(matrix.rows, bounds[-1] + size + -size % matrix.row_multiple(positions)))
+        block, batch = np.indices((len(bounds) - 1, len(batches) - 1)).reshape(2, -1)
+        first_rows, first_positions = np.array(bounds)[block], batches[batch]
+        weights = matrix.bases[:, None] + matrix.strides[:, None] * first_rows
+        source = x + first_positions * matrix.input_format.size_bytes(columns)
+        target = 4 * (first_positions * total_rows + offset + first_rows)
+        sizes = np.diff(bounds)[block], columns, np.diff(batches)[batch], total_rows
+        tasks.append(build_tasks(matrix.select_kernel(positions), *weights, source, target, *sizes))
+        offset += matrix.rows
+    return [*conversion, np.concatenate(tasks)[::-1].copy()]  # The pool starts with the last task.
+
+
+def _split_positions(matrices: Sequence[WeightMatrix], positions: int, threads: int) -> Array:
+    """Return the bounds of batches. There are several only if the panels are too few to balance the threads."""
+    n_panels = sum(-(-matrix.rows // PANEL_ROWS) for matrix in matrices)
+    count = min(-(-_MIN_PANELS_PER_THREAD * (threads - 1) // n_panels), positions // _MIN_BATCH_POSITIONS)
+    if count < 2 or any(matrix.uses_blas for matrix in matrices):
+        return np.array([0, positions])
+    return np.append(np.arange(count) * positions // count // _BATCH_MULTIPLE * _BATCH_MULTIPLE, positions)
+
+
+def precompile_kernels(matrices: Sequence[WeightMatrix]) -> None:
+    """Compile every kernel that the matrices can need, so that requests do not wait for the JIT."""
+    for matrix, positions in itertools.product(matrices, (*TILE_SIZES, MAX_JIT_POSITIONS + 1)):
+        matrix.select_kernel(positions)
+
+
+def supports_module(module: Any) -> bool:
+    """Return whether the CPU kernels support the module's weight shape and quantization.
+
+    A thread's scratch buffer must hold a block of rows, and for experts also a batch of inputs and outputs.
+    """
+    return hasattr(module, "ggml_matrix") or (
+        _input_dims(module) % COLUMN_MULTIPLE == 0
+        and _input_dims(module) <= SCRATCH_FLOATS // BLOCK_ROWS // (1 if module.weight.ndim == 2 else 3)
+        and getattr(module, "global_scale", None) is None
+    )
+
+
+def _input_dims(module: Any) -> int:
+    """Return the number of weights per row, accounting for quantization."""
+    return int(module.weight.shape[-1]) * 32 // (module.bits if "scales" in module else 32)
+
+
+def _weight_format(module: Any) -> WeightFormat:
+    is_quantized = "scales" in module
+    dtype = str((module.scales if is_quantized else module.weight).dtype).removeprefix("mlx.core.")
+    return WeightFormat(dtype, module.bits, module.group_size, module.mode) if is_quantized else WeightFormat(dtype)
+
+
+def _numpy_view(array: mx.array) -> Array:
+    """Return a zero-copy NumPy view. NumPy has no bfloat16, so that type is viewed as uint16."""
+    return np.asarray(array.view(mx.uint16) if array.dtype == mx.bfloat16 else array)

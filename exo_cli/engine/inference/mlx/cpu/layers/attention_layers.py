@@ -1,0 +1,55 @@
+"""Attention for the layers that MLX's own operation cannot express: latent attention and soft caps."""
+
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError, capture
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention import attention
+from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import cached_attention
+
+_CAPPED_MEMBERS = {"q_proj", "k_proj", "v_proj", "o_proj", "rope"}
+
+
+def attend(
+    queries: mx.array,
+    keys: mx.array,
+    values: mx.array,
+    layer_cache: Any,
+    mask: Any,
+    *,
+    scale: float,
+    softcap: float = 0.0,
+    is_latent: bool = False,
+) -> mx.array:
+    """Append new keys and values to a layer's cache, if it has one, and attend. See `cached_attention`."""
+    if capture.record is not None:
+        if not hasattr(mask, "window"):
+            raise CaptureError("attention with a mask that is not the cache's own")
+        return cached_attention(
+            queries, keys, values, layer_cache, scale=scale, window=mask.window, softcap=softcap, is_latent=is_latent
+        )
+    if layer_cache is not None:
+        keys, values = layer_cache.update_and_fetch(keys, values)
+    values, rope_keys = (keys, values) if is_latent else (values, None)
+    return attention(queries, keys, values, scale=scale, mask=mask, softcap=softcap, rope_keys=rope_keys)
+
+
+def install_capped_attention(model: Any) -> None:
+    """Switch attention modules with a soft cap to the kernels. MLX has no such operation, so they store all scores."""
+    for module in model.modules():
+        if set(module) == _CAPPED_MEMBERS and getattr(module, "attn_logit_softcapping", None):
+            # A correction that adds a sliding window must still run first.
+            patches.override_method(module, "__call__", _forward_capped, innermost=True)
+
+
+def _forward_capped(self: Any, _inner: patches.Method, x: mx.array, mask: Any = None, cache: Any = None) -> Any:
+    queries, keys, values = (
+        projection(x).reshape(*x.shape[:2], -1, self.head_dim).swapaxes(1, 2)
+        for projection in (self.q_proj, self.k_proj, self.v_proj)
+    )
+    offset = 0 if cache is None else cache.offset
+    queries, keys = self.rope(queries, offset=offset), self.rope(keys, offset=offset)
+    out = attend(queries, keys, values, cache, mask, scale=self.scale, softcap=self.attn_logit_softcapping)
+    return self.o_proj(out.swapaxes(1, 2).reshape(*x.shape[:2], -1))

@@ -1,0 +1,48 @@
+"""Llama 4's forward pass in a form that can be captured. mlx-lm's computes masks and scales from Python integers."""
+
+from typing import Any
+
+import mlx.core as mx
+
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu.graph.stand_ins import CausalMask
+from exo_cli.engine.inference.mlx.cpu.layers.attention_layers import attend
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import capture
+
+_GLOBAL_INTERVAL = 4
+"""Every fourth layer attends to all positions, and the others to those in the query's own chunk."""
+
+
+def install_chunked_attention(model: Any) -> None:
+    """Let a Llama 4 model be captured. Its ordinary path is unchanged."""
+    for module in model.modules():
+        if not type(module).__module__.endswith("mlx_lm.models.llama4"):
+            continue
+        if hasattr(module, "attention_chunk_size"):
+            patches.override_method(module, "__call__", _forward_layers, innermost=True)
+        elif getattr(module, "attn_temperature_tuning", False) and not module.use_rope:
+            patches.override_method(module, "__call__", _attend_with_temperature, innermost=True)
+
+
+def _forward_layers(self: Any, inner: patches.Method, inputs: mx.array, cache: Any = None) -> Any:
+    if capture.record is None or cache is None:
+        return inner(inputs, cache)
+    hidden, chunk_mask = self.embed_tokens(inputs), CausalMask(self.attention_chunk_size, is_chunked=True)
+    for number, (layer, layer_cache) in enumerate(zip(self.layers, cache, strict=True), 1):
+        hidden = layer(hidden, chunk_mask if number % _GLOBAL_INTERVAL else CausalMask(None), cache=layer_cache)
+    return self.norm(hidden)
+
+
+def _attend_with_temperature(self: Any, inner: patches.Method, x: mx.array, mask: Any = None, cache: Any = None) -> Any:
+    """A layer without RoPE scales its queries by the logarithm of their position (arXiv:2501.19399)."""
+    if capture.record is None:
+        return inner(x, mask, cache)
+    queries, keys, values = (
+        projection(x).reshape(*x.shape[:2], -1, self.head_dim).swapaxes(1, 2)
+        for projection in (self.q_proj, self.k_proj, self.v_proj)
+    )
+    # Fillers have negative positions.
+    positions = mx.maximum(cache.offset + mx.arange(1, x.shape[1] + 1), 0)
+    scales = mx.log(mx.floor(positions / self.floor_scale) + 1.0) * self.attn_scale + 1.0
+    out = attend(queries * scales[:, None], keys, values, cache, mask, scale=self.scale)
+    return self.o_proj(out.swapaxes(1, 2).reshape(*x.shape[:2], -1))

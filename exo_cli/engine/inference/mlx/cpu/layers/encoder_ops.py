@@ -1,0 +1,226 @@
+"""Multithreaded CPU kernels for encoders: LayerNorm, GELU, masked attention and float32 linear layers.
+
+An encoder's matrices are small and its batches large, so MLX's single-threaded elementwise operations would take as
+long as the matmuls. The kernels differ from MLX only in rounding.
+"""
+
+import math
+import operator
+from functools import cache
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn
+import numpy as np
+
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu import ops
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, Array, CompiledKernel, call_external, ir
+from exo_cli.engine.inference.mlx.cpu.kernels import CBLAS_NO_TRANS, CBLAS_ROW_MAJOR, CBLAS_TRANS
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import SCRATCH_FLOATS, build_tasks, pool
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import MASKED_SCORE, softmax_weight
+
+nn: Any = mlx.nn  # mlx.nn has no type annotations.
+Matrix = tuple[Pointer, Value | int]
+"""A row-major matrix and its row stride."""
+_LANES = 16
+_QUERY_BLOCK = 64
+_LOG2_E = 1 / math.log(2)
+_ERFC_SCALE, _ERFC_COEFFICIENTS = 0.3275911, (1.061405429, -1.453152027, 1.421413741, -0.284496736, 0.254829592)
+"""Abramowitz and Stegun 7.1.26, highest power first. The absolute error is below 1.5e-7."""
+
+
+def install_encoder_attention() -> None:
+    """Use the encoder's attention kernel for every model in this process."""
+    patches.replace_function(mx.fast, "scaled_dot_product_attention", attention)
+
+
+def install_encoder_kernels(model: Any) -> None:
+    """Switch the model's modules to these kernels, before `install_matmul_kernels`."""
+    for module in model.modules():
+        has_float32_weight = (
+            "weight" in module and module.weight.dtype == mx.float32 and len(module.weight) % _LANES == 0
+        )
+        if type(module) is nn.GELU and module._approx != "fast":
+            patches.replace_class(module, _GELU)
+        elif type(module) is nn.LayerNorm and has_float32_weight:
+            patches.replace_class(module, _LayerNorm)
+        elif type(module) is nn.Linear and has_float32_weight:
+            patches.replace_class(module, _Linear)
+
+
+class _GELU(nn.GELU):  # type: ignore[misc]
+    def __call__(self, x: mx.array) -> Any:
+        if x.size % _LANES:
+            return super().__call__(x)
+        source, out = _as_float32(x), np.empty(x.shape, np.float32)
+        starts, sizes = _partition(x.size, _LANES)
+        pool.run(
+            build_tasks(_compile_gelu(self._approx == "none"), _address(source, starts), _address(out, starts), sizes)
+        )
+        return mx.array(out)
+
+
+class _LayerNorm(nn.LayerNorm):  # type: ignore[misc]
+    def __call__(self, x: mx.array) -> mx.array:
+        source, out, (weight, bias) = _as_float32(x), np.empty(x.shape, np.float32), _get_parameters(self)
+        starts, sizes = _partition(x.size, len(weight))
+        pointers = _address(source, starts), _address(weight), _address(bias), _address(out, starts)
+        pool.run(build_tasks(_compile_layer_norm(len(weight), self.eps), *pointers, sizes))
+        return mx.array(out)
+
+
+class _Linear(nn.Linear):  # type: ignore[misc]
+    def __call__(self, x: mx.array) -> mx.array:
+        source, (weight, bias) = _as_float32(x), _get_parameters(self)
+        rows, columns = weight.shape
+        if x.shape[-1] != columns:
+            raise ValueError(f"a linear layer with {columns} inputs got {x.shape[-1]}")
+        out = np.empty((*x.shape[:-1], rows), np.float32)
+        starts, sizes = _partition(rows, _LANES)
+        pointers = _address(source), _address(weight, starts * columns), _address(bias, starts), _address(out, starts)
+        pool.run(build_tasks(_compile_linear(), *pointers, x.size // columns, sizes, columns, rows))
+        return mx.array(out)
+
+
+def attention(
+    queries: mx.array, keys: mx.array, values: mx.array, *, scale: float, mask: Any = None, **options: Any
+) -> mx.array:
+    """Compute `mx.fast.scaled_dot_product_attention`, holding the scores of only one block of queries per thread."""
+    (batch_size, n_heads, length, head_dim), (n_kv_heads, kv_len) = queries.shape, keys.shape[1:3]
+    width = kv_len + -kv_len % _LANES
+    if options.get("sinks") is not None or values.shape != keys.shape or width * _QUERY_BLOCK > SCRATCH_FLOATS:
+        return ops.attention(queries, keys, values, scale=scale, mask=mask, **options)
+    additive = np.zeros(1) if mask is None else _as_float32(ops.to_additive_mask(mask, length, kv_len))
+    padded = np.full((*additive.shape[:-1], width), -np.inf, np.float32)
+    padded[..., :kv_len] = additive
+    mask_strides = np.array(np.broadcast_to(padded, (batch_size, n_heads, length, width)).strides[:3]) // 4
+    # [B, L, n_heads, D] is the layout that the projections produce and consume.
+    mx.eval(queries, keys, values)
+    q, k, v = (np.ascontiguousarray(np.asarray(x.astype(mx.float32)).swapaxes(1, 2)) for x in (queries, keys, values))
+    out = np.empty_like(q)
+    row, head, start = grid = np.mgrid[:batch_size, :n_heads, :length:_QUERY_BLOCK].reshape(3, -1)
+    q_offset = ((row * length + start) * n_heads + head) * head_dim
+    kv_offset = (row * kv_len * n_kv_heads + head // (n_heads // n_kv_heads)) * head_dim
+    pointers = map(_address, (q, k, v, padded, out), (q_offset, kv_offset, kv_offset, mask_strides @ grid, q_offset))
+    kernel = _compile_attention(n_heads, n_kv_heads, head_dim, scale)
+    pool.run(build_tasks(kernel, *pointers, np.minimum(_QUERY_BLOCK, length - start), kv_len, width, mask_strides[2]))
+    return mx.array(out).swapaxes(1, 2)
+
+
+def _as_float32(x: mx.array) -> Array:
+    return np.ascontiguousarray(x.astype(mx.float32))
+
+
+def _get_parameters(module: Any) -> tuple[Array, Array]:
+    weight = _as_float32(module.weight)
+    return weight, _as_float32(module.bias) if "bias" in module else np.zeros(len(weight), np.float32)
+
+
+def _address(array: Array, offset: int | Array = 0) -> int | Array:
+    return array.ctypes.data + 4 * offset
+
+
+def _partition(total: int, unit: int) -> tuple[Array, Array]:
+    """Return the start and size of each thread's share of `total`, in multiples of `unit`."""
+    step = unit * -(-total // (unit * pool.thread_count))
+    starts = np.arange(0, total, step)
+    return starts, np.minimum(step, total - starts)
+
+
+def _emit_gemm(
+    a: Matrix, b: Matrix, out: Matrix, shape: tuple[Value | int, ...], *, transpose: bool, add: bool = False
+) -> None:
+    """Emit `out = a @ b`, or `+=` with `add`, for `shape` (M, N, K). `transpose` applies to `b`."""
+    m, n, k, a_stride, b_stride, out_stride = (
+        size.convert("trunc", INT).ir if isinstance(size, Value) else INT(size) for size in (*shape, a[1], b[1], out[1])
+    )
+    layout = map(INT, (CBLAS_ROW_MAJOR, CBLAS_NO_TRANS, CBLAS_TRANS if transpose else CBLAS_NO_TRANS))
+    operands = FLOAT(1.0), a[0].ir, a_stride, b[0].ir, b_stride, FLOAT(float(add)), out[0].ir, out_stride
+    call_external(a[0].builder, "cblas_sgemm", ir.VoidType(), *layout, m, n, k, *operands)
+
+
+@cache
+def _compile_linear() -> CompiledKernel:
+    @jit(4, 4)
+    def kernel(emitter: Emitter) -> None:
+        (x, weight, bias, out), (positions, rows, columns, stride) = emitter.pointers, emitter.integers
+        with emitter.loop(positions) as position, emitter.loop(rows, _LANES) as index:
+            (out + position * stride + index).store((bias + index).load(_LANES))
+        _emit_gemm((x, columns), (weight, columns), (out, stride), (positions, rows, columns), transpose=True, add=True)
+
+    return kernel
+
+
+@cache
+def _compile_gelu(is_exact: bool) -> CompiledKernel:
+    @jit(2, 1)
+    def kernel(emitter: Emitter) -> None:
+        source, out = emitter.pointers
+        with emitter.loop(emitter.integers[0], _LANES) as index:
+            x = (source + index).load(_LANES)
+            if is_exact:  # relu(x) - |x| * erfc(|x| / sqrt(2)) / 2
+                t, series = x.like(1.0) / (x.math("fabs") * (_ERFC_SCALE / math.sqrt(2)) + 1.0), x.like(0.0)
+                for coefficient in _ERFC_COEFFICIENTS:
+                    series = series.multiply_add(t, x.like(coefficient / 2))
+                result = x.at_least(0.0) - x.math("fabs") * series * t * softmax_weight(x * x * (-_LOG2_E / 2))
+            else:  # The tanh approximation, written as a sigmoid.
+                exponent = (x * x * 0.044715 + 1.0) * x * (-2 * math.sqrt(2 / math.pi) * _LOG2_E)
+                result = x / (exponent.at_most(64.0).exp2() + 1.0)
+            (out + index).store(result)
+
+    return kernel
+
+
+@cache
+def _compile_layer_norm(width: int, eps: float) -> CompiledKernel:
+    @jit(4, 1)
+    def kernel(emitter: Emitter) -> None:
+        x, weight, bias, out = emitter.pointers
+        with emitter.loop(emitter.integers[0], width) as row:
+            total, squares = emitter.accumulator(_LANES), emitter.accumulator(_LANES)
+            with emitter.loop(width, _LANES) as index:
+                total.value += (x + row + index).load(_LANES)
+            mean = total.value.reduce(operator.add) / float(width)
+            with emitter.loop(width, _LANES) as index:
+                centered = (x + row + index).load(_LANES) - mean
+                squares.value = centered.multiply_add(centered, squares.value)
+            scale = mean.like(1.0) / (squares.value.reduce(operator.add) / float(width) + eps).math("sqrt")
+            with emitter.loop(width, _LANES) as index:
+                normalized = ((x + row + index).load(_LANES) - mean) * scale
+                (out + row + index).store(normalized * (weight + index).load(_LANES) + (bias + index).load(_LANES))
+
+    return kernel
+
+
+@cache
+def _compile_attention(n_heads: int, n_kv_heads: int, head_dim: int, scale: float) -> CompiledKernel:
+    """Compile attention for a block of queries of one head. Mask rows are padded with -inf to `width`."""
+    q_stride, kv_stride = n_heads * head_dim, n_kv_heads * head_dim
+
+    @jit(5, 4)
+    def kernel(emitter: Emitter) -> None:
+        (queries, keys, values, mask, out), (count, kv_len, width, mask_stride) = emitter.pointers, emitter.integers
+        scores, zero = emitter.scratch, emitter.constant([0.0] * _LANES)
+        with emitter.loop(count) as query:  # The matmul does not write the padding.
+            (scores + ((query + 1) * width - _LANES)).store(zero)
+        _emit_gemm((queries, q_stride), (keys, kv_stride), (scores, width), (count, kv_len, head_dim), transpose=True)
+        with emitter.loop(count) as query:
+            row, highest, total = scores + query * width, Variable(zero.like(MASKED_SCORE)), Variable(zero)
+            with emitter.loop(width, _LANES) as index:
+                score = (row + index).load(_LANES) * scale + (mask + query * mask_stride + index).load(_LANES)
+                (row + index).store(score)
+                highest.value = highest.value.at_least(score)
+            max_score = highest.value.reduce(Value.at_least)
+            with emitter.loop(width, _LANES) as index:
+                weight = softmax_weight(((row + index).load(_LANES) - max_score) * _LOG2_E)
+                (row + index).store(weight)
+                total.value += weight
+            # The sum is below 1 only for a fully masked query, whose output is then zero.
+            inverse = max_score.like(1.0) / total.value.reduce(operator.add).at_least(1.0)
+            with emitter.loop(width, _LANES) as index:
+                (row + index).store((row + index).load(_LANES) * inverse)
+        _emit_gemm((scores, width), (values, kv_stride), (out, q_stride), (count, head_dim, kv_len), transpose=False)
+
+    return kernel

@@ -1,0 +1,204 @@
+"""JIT-compiled kernels for recurrent layers: the gated delta rule, Mamba-2's scan and the causal convolution.
+
+Both recurrences decay a state [Dv, Dk] per head, add the outer product of an update and a key, and multiply the state
+by a query. In Mamba-2 (Dao and Gu, 2024) the update is `beta * v`. The delta rule (Yang et al., "Gated Delta Networks",
+2024) first subtracts from v what the state holds for the key.
+"""
+
+from collections.abc import Sequence
+from functools import cache
+from types import MappingProxyType
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, CompiledKernel, buffer_address
+from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray, describe_arrays, index_grid, vector_lanes
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step, apply
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import sum_each
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+
+_CONV_TASK_OUTPUTS = 1 << 16
+_mlx_conv1d = patches.get_original(mx, "conv1d")
+_mlx_ssm = patches.get_original(import_model_module("ssm"), "ssm_attn")
+
+
+def install_recurrence_kernels() -> None:
+    """Patch the kernels into MLX and mlx-lm for this process."""
+    patches.replace_function(mx, "conv1d", conv1d)
+    patches.replace_function(import_model_module("gated_delta"), "gated_delta_ops", gated_delta)
+    patches.replace_function(import_model_module("ssm"), "ssm_attn", mamba_scan)
+
+
+def gated_delta(
+    q: mx.array,
+    k: mx.array,
+    v: mx.array,
+    decay: mx.array,
+    beta: mx.array,
+    state: mx.array | None = None,
+    mask: mx.array | None = None,
+) -> tuple[mx.array, mx.array]:
+    """Compute mlx-lm's `gated_delta_ops`. Positions outside `mask` [B, L] leave the state unchanged."""
+    decay = decay if decay.ndim == 4 else decay[..., None]
+    if mask is not None:
+        decay, beta = mx.where(mask[..., None, None], decay, 1), mx.where(mask[..., None], beta, 0)
+    out, state = _scan(q, k, v, decay, beta, state, is_delta=True)
+    return out.astype(q.dtype), state
+
+
+def mamba_scan(
+    x: mx.array,
+    log_rate: mx.array,
+    k: mx.array,
+    q: mx.array,
+    skip: mx.array,
+    dt: mx.array,
+    dt_bias: mx.array,
+    state: mx.array | None = None,
+    time_step_limit: tuple[float, float] = (0.001, 100.0),
+    mask: mx.array | None = None,
+    lengths: mx.array | None = None,
+) -> Any:
+    """Compute mlx-lm's `ssm_attn`, in which `log_rate`, `k`, `q` and `skip` are A_log, B, C and D."""
+    if lengths is not None:  # Only mlx-lm's own batching pads on the right.
+        return _mlx_ssm(x, log_rate, k, q, skip, dt, dt_bias, state, time_step_limit, mask, lengths)
+    dt = import_model_module("ssm").compute_dt(dt, dt_bias, time_step_limit)
+    if mask is not None:
+        dt = mx.where(mask[..., None], dt, 0)
+    out, state = _scan(q, k, x, mx.exp(-mx.exp(log_rate) * dt)[..., None], dt, state, is_delta=False)
+    return out.astype(x.dtype) + x * skip[:, None], state
+
+
+def _scan(
+    q: mx.array, k: mx.array, v: mx.array, decay: mx.array, beta: mx.array, state: mx.array | None, *, is_delta: bool
+) -> tuple[mx.array, mx.array]:
+    state = mx.zeros((v.shape[0], *v.shape[2:], k.shape[-1])) if state is None else state
+    inputs = [array.astype(mx.float32) for array in (q, k, v, decay, beta[..., None], state)]
+    out, state = apply(_Scan(is_delta), inputs, [(v.shape, mx.float32), (state.shape, mx.float32)])
+    return out, state
+
+
+class _Scan(Operation):
+    """Takes q and k [B, L, Hk, Dk], v [B, L, H, Dv], decay [B, L, H, 1 or Dk], beta [B, L, H, 1] and the state.
+
+    It returns an array like v, and the new state [B, H, Dv, Dk]. Consecutive heads share a query and key.
+    """
+
+    accepts_strides = True
+    in_place = MappingProxyType({1: 5})
+
+    def __init__(self, is_delta: bool) -> None:
+        self._is_delta = is_delta
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        _, k, v, decay, *_ = inputs
+        (batch_size, length, n_heads, value_width), (n_key_heads, key_width) = v.shape, k.shape[2:]
+        kernel = _compile_scan(key_width, value_width, is_delta=self._is_delta, has_vector_decay=decay.shape[-1] > 1)
+        self._table = describe_arrays(*inputs, *outputs)
+        row, head = index_grid(range(batch_size), range(n_heads))
+        return [build_tasks(kernel, buffer_address(self._table), row, head, head // (n_heads // n_key_heads), length)]
+
+
+@cache
+def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vector_decay: bool) -> CompiledKernel:
+    """Compile a kernel that takes the table, a batch row, a head, its key head and L."""
+    lanes = vector_lanes(key_width, value_width)
+
+    @jit(1, 4)
+    def kernel(emitter: Emitter) -> None:
+        row, head, key_head, length = emitter.integers
+        q, k, v, decay, beta, state, out, new_state = (StridedArray(emitter, index) for index in range(8))
+        # The rows of a state are independent. Those that one vector of v updates stay in the L1 cache for all steps.
+        block, updates = emitter.scratch, emitter.scratch + lanes * key_width
+        with emitter.loop(value_width, lanes) as first:
+            with emitter.loop(lanes) as feature, emitter.loop(key_width, lanes) as column:
+                source = state.at(row, head, first + feature) + column
+                (source + lanes * key_width).prefetch()
+                (block + feature * key_width + column).store(source.load(lanes))
+            with emitter.loop(length) as step:
+                query, key, gate = q.at(row, step, key_head), k.at(row, step, key_head), decay.at(row, step, head)
+                update = (v.at(row, step, head) + first).load(lanes)
+                for upcoming in (v.at(row, step + 4, head) + first, out.at(row, step + 4, head) + first):
+                    upcoming.prefetch()
+                if is_delta:
+                    totals = [emitter.accumulator(lanes) for _ in range(lanes)]
+                    with emitter.loop(key_width, lanes) as column:
+                        factor = (gate + column).load(lanes) if has_vector_decay else gate.load()
+                        decayed_key = (key + column).load(lanes) * factor
+                        for index, total in enumerate(totals):
+                            old = (block + index * key_width + column).load(lanes)
+                            total.value = old.multiply_add(decayed_key, total.value)
+                    update -= sum_each([total.value for total in totals])
+                updates.store(update * beta.at(row, step, head).load())
+                totals = [emitter.accumulator(lanes) for _ in range(lanes)]
+                with emitter.loop(key_width, lanes) as column:
+                    for array in (q, k):
+                        (array.at(row, step + 2, key_head) + column).prefetch()
+                    factor = (gate + column).load(lanes) if has_vector_decay else gate.load()
+                    key_part, query_part = (key + column).load(lanes), (query + column).load(lanes)
+                    for index, total in enumerate(totals):
+                        target = block + index * key_width + column
+                        new = key_part.multiply_add((updates + index).load(), target.load(lanes) * factor)
+                        target.store(new)
+                        total.value = new.multiply_add(query_part, total.value)
+                (out.at(row, step, head) + first).store(sum_each([total.value for total in totals]))
+            with emitter.loop(lanes) as feature, emitter.loop(key_width, lanes) as column:
+                target = new_state.at(row, head, first + feature) + column
+                target.store((block + feature * key_width + column).load(lanes))
+
+    return kernel
+
+
+def conv1d(
+    x: mx.array,
+    weight: mx.array,
+    stride: int = 1,
+    padding: int = 0,
+    dilation: int = 1,
+    groups: int = 1,
+    **options: Any,
+) -> Any:
+    """Compute `mx.conv1d`, using the kernel for a depthwise convolution of float32 input without padding."""
+    is_depthwise = x.ndim == 3 and x.shape[2] == groups == weight.shape[0] and x.shape[1] >= weight.shape[1]
+    if x.dtype != mx.float32 or not is_depthwise or (stride, padding, dilation) != (1, 0, 1):
+        return _mlx_conv1d(x, weight, stride, padding, dilation, groups, **options)
+    shape = x.shape[0], x.shape[1] - weight.shape[1] + 1, groups
+    return apply(_DepthwiseConv(), [x, weight.astype(mx.float32).reshape(-1)], [(shape, mx.float32)])[0]
+
+
+class _DepthwiseConv(Operation):
+    """Takes x [B, L + K - 1, C] and the weight [C * K], and returns [B, L, C]."""
+
+    accepts_strides = True
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        batch_size, length, channels = outputs[0].shape
+        self._table, step = describe_arrays(*inputs, *outputs), max(1, _CONV_TASK_OUTPUTS // channels)
+        row, first = index_grid(range(batch_size), range(0, length, step))
+        kernel = _compile_conv(inputs[1].size // channels, vector_lanes(channels))
+        return [
+            build_tasks(kernel, buffer_address(self._table), row, first, np.minimum(step, length - first), channels)
+        ]
+
+
+@cache
+def _compile_conv(size: int, lanes: int) -> CompiledKernel:
+    """Compile a kernel that takes the table, a batch row, a first position, their number and C."""
+
+    @jit(1, 4)
+    def kernel(emitter: Emitter) -> None:
+        row, first, count, channels = emitter.integers
+        x, weight, out = (StridedArray(emitter, index) for index in range(3))
+        with emitter.loop(count) as index, emitter.loop(channels, lanes) as channel:
+            taps, total = (weight.at() + channel * size).load(lanes * size), emitter.accumulator(lanes)
+            for tap in range(size):
+                inputs = (x.at(row, first + index + tap) + channel).load(lanes)
+                total.value = inputs.multiply_add(taps.shuffle(range(tap, lanes * size, size)), total.value)
+            (out.at(row, first + index) + channel).store(total.value)
+
+    return kernel

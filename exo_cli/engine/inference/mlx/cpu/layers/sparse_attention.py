@@ -1,0 +1,291 @@
+"""DeepSeek Sparse Attention (DeepSeek V3.2, GLM-5): an indexer selects the K cached positions that a query attends to.
+
+A query's score for a key is `sum over heads of weight * relu(query . key)`. Equal scores go to the earlier position.
+The selected latents are copied together, in order, and each query then attends to its copies as if it decoded alone.
+Shapes: B = batch size, L = new positions, H = heads, D = features.
+"""
+
+import operator
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, Variable, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
+    INT,
+    LONG,
+    Array,
+    CompiledKernel,
+    buffer_address,
+    converts_float16,
+)
+from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray, describe_arrays, index_grid, vector_lanes
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import ArraySpec, Step, apply, capture
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks, pool
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention import AttentionOperation, KeyRanges
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind
+from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import CachedAttention
+
+_SELECTING_QUERIES, _ATTENDING_QUERIES = 32, 4
+"""The queries of one round, which bounds the memory for their scores, and for their copies and partial results."""
+_TILE_KEYS, _TASK_COPIES, _TASKS_PER_THREAD = 4, 128, 4
+_MAX_LANES, _MIN_INT32 = 16, -(1 << 31)
+
+
+def has_sparse_kernels(leaf: Any) -> bool:
+    """Return whether a leaf cache can use these kernels, which store float16."""
+    if capture.record is not None:
+        return True
+    keys = getattr(leaf, "keys", None)
+    return (getattr(leaf, "is_float16", False) if keys is None else keys.dtype == mx.float16) and converts_float16()
+
+
+def install_indexer(indexer: Any) -> None:
+    """Make an indexer return its selection [B, L, K] for `attend_to_selected`, whenever `has_sparse_kernels`."""
+    patches.override_method(indexer, "__call__", _select_keys, innermost=True)
+
+
+def _select_keys(self: Any, inner: patches.Method, x: mx.array, latents: mx.array, mask: Any, cache: Any = None) -> Any:
+    if not has_sparse_kernels(cache):
+        return inner(x, latents, mask, cache)
+    batch_size, length, _ = x.shape
+    queries = self.wq_b(latents).reshape(batch_size, length, self.n_heads, self.head_dim).swapaxes(1, 2)
+    queries, keys = (self.rope(each, offset=cache.offset) for each in (queries, self.k_norm(self.wk(x))[:, None]))
+    # mlx-lm's cache has values too. A positive factor of the weights would not change the order.
+    inputs = [queries.transpose(0, 2, 3, 1), keys, keys, self.weights_proj(x)]
+    outputs = [((batch_size, length, self.index_topk), mx.int32), ((1,), mx.int32)]
+    return _Selection(AttentionKind(1, self.head_dim, 0, self.head_dim, "float16", 1.0)).run(inputs, outputs, cache)
+
+
+def attend_to_selected(
+    queries: mx.array, latents: mx.array, rope_keys: mx.array, selected: mx.array, caches: Any, *, scale: float
+) -> mx.array:
+    """Append latents and RoPE keys [B, 1, L, *] to the first of a layer's caches, and attend from [B, H, L, D]."""
+    if capture.record is not None and not caches[1].is_bound:  # A layer that reuses a selection stores only fillers.
+        keys, values = (array.new for array in caches[1].fetched)
+        _CacheReader(AttentionKind(1, 1, 0, 1, "float16", 1.0)).run(
+            [keys, keys, values], [((1,), mx.int32)] * 2, caches[1]
+        )
+    (batch_size, n_heads, length, _), width, top_k = queries.shape, latents.shape[3], selected.shape[2]
+    kind = AttentionKind(n_heads, width, rope_keys.shape[3], width, "float16", scale)
+    n_rows = min(_ATTENDING_QUERIES, batch_size * length)
+    outputs = [
+        ((batch_size, length, n_heads, width), mx.float32),
+        _CopyAttention(kind, top_k).output_specs(mx.zeros((n_rows, n_heads, 1, 1)))[1],
+    ]
+    scratch = [((n_rows, 1, top_k, kind.query_width), mx.float16), ((n_rows, 1, 4), mx.int32)]
+    inputs = [queries.swapaxes(1, 2), latents, rope_keys, selected]
+    return _SparseAttention(kind).run(inputs, outputs, caches[0], scratch).swapaxes(1, 2)
+
+
+class _CacheReader(CachedAttention):
+    """Appends to a cache like its base class. Subclasses replace the attention, and get a fourth input as `extra`.
+
+    `bind` puts the cache's keys in the fourth row from the end of `table`, and its values in the last.
+    """
+
+    accepts_strides = False
+
+    def __init__(self, kind: AttentionKind) -> None:
+        super().__init__(kind, 1)
+
+    def describe(self) -> str:
+        return type(self).__name__.lstrip("_")
+
+    def run(
+        self, inputs: Sequence[mx.array], outputs: Sequence[ArraySpec], leaf: Any, scratch: Sequence[ArraySpec] = ()
+    ) -> mx.array:
+        """Return the first of two `outputs`. The bounds [B, L, 4] come between those and `scratch`."""
+        batch_size, _, length, _ = inputs[1].shape
+        arrays = [array if array.dtype == mx.int32 else array.astype(mx.float32) for array in inputs]
+        return apply(self, arrays, [*outputs, ((batch_size, length, 4), mx.int32), *scratch], leaf)[0]
+
+    def plan_attention(
+        self, queries: Array, extra: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
+    ) -> list[Step]:
+        self.table = describe_arrays(queries, extra, *outputs, None, *kv)
+        return []
+
+
+class _Selection(_CacheReader):
+    """Takes queries [B, L, D, H], keys, values and weights [B, L, H].
+
+    It returns up to K positions per query, [B, L, K], in ascending order and counted from the query's first key.
+    """
+
+    def plan_attention(
+        self, queries: Array, extra: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
+    ) -> list[Step]:
+        rounds = super().plan_attention(queries, extra, outputs, visible, *kv)
+        (batch_size, length, width, n_heads), top_k = queries.shape, outputs[0].shape[2]
+        table, n_queries = buffer_address(self.table), batch_size * length
+        for first in range(0, n_queries, _SELECTING_QUERIES):
+            slots = np.arange(min(_SELECTING_QUERIES, n_queries - first))
+            n_splits = -(-_TASKS_PER_THREAD * pool.thread_count // len(slots))
+            slot, split = index_grid(range(len(slots)), range(n_splits))
+            positions = divmod(first + slot, length)
+            rounds += [
+                build_tasks(_compile_scores(width, n_heads), table, *positions, slot, top_k, split, n_splits),
+                build_tasks(_compile_top_k(), table, *divmod(first + slots, length), slots, top_k),
+            ]
+        return rounds
+
+    def bind(self, cache: Any, n_fillers: int = 0) -> None:
+        super().bind(cache, n_fillers)
+        self.table[5] = _allocate_scores(1 << (cache.buffers.capacity - 1).bit_length())[1]
+
+
+@cache
+def _allocate_scores(capacity: int) -> tuple[Array, Array]:
+    """Return the scores that all layers share, and their row of a table. Only the pages in use take memory."""
+    scores = np.empty((_SELECTING_QUERIES, capacity + _MAX_LANES), np.int32)
+    return scores, describe_arrays(scores)[0]
+
+
+def _load_key_range(bounds: StridedArray, row: Value, position: Value) -> tuple[Value, Value]:
+    """Return the index of a query's first key in the cache, and the number of its keys."""
+    first, end = ((bounds.at(row, position) + field).load().convert("sext", LONG) for field in (0, 1))
+    return first, (end - first).at_least(0)
+
+
+@cache
+def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
+    """Compile a kernel that takes the table, a batch row, a position, its row of scores, K, a split and their number.
+
+    It stores each score as an int32 that has the same order.
+    """
+    lanes, key_lanes = vector_lanes(n_heads), vector_lanes(width)
+    n_vectors = 1 if n_heads // lanes % 2 else 2
+
+    @jit(1, 6)
+    def kernel(emitter: Emitter) -> None:
+        row, position, slot, top_k, split, n_splits = emitter.integers
+        query, weights = (StridedArray(emitter, index).at(row, position) for index in (0, 1))
+        scores, keys = StridedArray(emitter, 5, "int32").at(slot), StridedArray(emitter, 6, "float16")
+        first, count = _load_key_range(StridedArray(emitter, 4, "int32"), row, position)
+        start, end = count * split // n_splits, count * (split + 1) // n_splits
+        with emitter.when(top_k.less_than(count)), emitter.loop_between(start, end, _TILE_KEYS) as tile:
+            indices = [(tile + offset).at_most(end - 1) for offset in range(_TILE_KEYS)]
+            rows = [emitter.scratch + offset * width for offset in range(_TILE_KEYS)]
+            with emitter.loop(width, key_lanes) as column:
+                for index, key in zip(indices, rows, strict=True):
+                    (key + column).store((keys.at(row, 0, first + index) + column).load(key_lanes))
+            totals = [emitter.accumulator(lanes) for _ in rows]
+            with emitter.loop(n_heads, n_vectors * lanes) as first_head:
+                heads = [first_head + vector * lanes for vector in range(n_vectors)]
+                products = [[emitter.accumulator(lanes) for _ in heads] for _ in rows]
+                with emitter.loop(width) as column:
+                    features = [(query + column * n_heads + head).load(lanes) for head in heads]
+                    for key, sums in zip(rows, products, strict=True):
+                        for feature, each in zip(features, sums, strict=True):
+                            each.value = feature.multiply_add((key + column).load(), each.value)
+                for total, sums in zip(totals, products, strict=True):
+                    for head, each in zip(heads, sums, strict=True):
+                        total.value = each.value.at_least(0.0).multiply_add((weights + head).load(lanes), total.value)
+            for index, total in zip(indices, totals, strict=True):
+                bits = total.value.reduce(operator.add).view(INT, 0)
+                (scores + index).store(bits.replace(bits.less_than(0), bits ^ 0x7FFFFFFF))
+
+    return kernel
+
+
+@cache
+def _compile_top_k() -> CompiledKernel:
+    """Compile a kernel that takes the table, a batch row, a position, its row of scores and K."""
+
+    @jit(1, 4)
+    def kernel(emitter: Emitter) -> None:
+        row, position, slot, top_k = emitter.integers
+        selected, scores = (
+            StridedArray(emitter, 2, "int32").at(row, position),
+            StridedArray(emitter, 5, "int32").at(slot),
+        )
+        _, count = _load_key_range(StridedArray(emitter, 4, "int32"), row, position)
+        zeros = emitter.constant([0] * _MAX_LANES, INT)
+
+        def count_above(threshold: Value) -> Value:
+            total = Variable(zeros)
+            with emitter.loop(count, _MAX_LANES) as index:
+                total.value += zeros.like(threshold).less_than((scores + index).load(_MAX_LANES)).convert("zext", INT)
+            return total.value.reduce(operator.add).convert("zext", LONG)
+
+        with emitter.when(count.less_than(top_k + 1)), emitter.loop_between(0, count) as index:
+            (selected + index).store(index.convert("trunc", INT))
+        with emitter.when(top_k.less_than(count)):
+            (scores + count).store(zeros.like(_MIN_INT32))
+            # Bisect for the K-th highest score. The first sum wraps around to 0.
+            lowest = Value(emitter.builder, INT(_MIN_INT32))
+            threshold, step = Variable(lowest), Variable(lowest)
+            with emitter.loop(32):
+                candidate = threshold.value + step.value
+                threshold.value = candidate.replace(count_above(candidate - 1).less_than(top_k), threshold.value)
+                step.value >>= 1
+            n_ties, n_selected = Variable(top_k - count_above(threshold.value)), Variable(emitter.integer(0))
+            with emitter.loop(count) as index:
+                score = (scores + index).load()
+                is_above = threshold.value.less_than(score)
+                is_tie = (score.less_than(threshold.value) | is_above) ^ 1
+                with emitter.when(is_above | (is_tie & emitter.integer(0).less_than(n_ties.value))):
+                    (selected + n_selected.value).store(index.convert("trunc", INT))
+                    n_selected.value += 1
+                    n_ties.value -= is_tie.convert("zext", LONG)
+
+    return kernel
+
+
+class _CopyAttention(AttentionOperation):
+    """Attention to at most K copies. More parts than blocks of them would only enlarge the partial results."""
+
+    def __init__(self, kind: AttentionKind, top_k: int) -> None:
+        super().__init__(kind, 1)
+        self._n_parts = min(self._n_parts, 1 << ((top_k - 1) // _TASK_COPIES).bit_length())
+
+
+class _SparseAttention(_CacheReader):
+    """Takes queries [B, L, H, D], latents, RoPE keys and the selection. Its scratch is the copies and their bounds."""
+
+    def plan_attention(
+        self, queries: Array, extra: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
+    ) -> list[Step]:
+        rounds = super().plan_attention(queries, extra, outputs, visible, *kv)
+        (out, partials, _, copies, bounds), kind, length = outputs, self.kind, queries.shape[1]
+        queries, out = queries.reshape(-1, kind.group_size, 1, kind.query_width), out.reshape(-1, 1, *out.shape[2:])
+        top_k, latents, rope_keys = copies.shape[2], copies[..., : kind.key_width], copies[..., kind.key_width :]
+        kernel, table = _compile_copy(kind.key_width, kind.rope_width), buffer_address(self.table)
+        self._attentions: list[AttentionOperation] = []  # Their tasks point to their tables.
+        for first in range(0, len(queries), len(copies)):
+            rows = slice(first, first + len(copies))
+            slot, start = index_grid(range(len(queries[rows])), range(0, top_k, _TASK_COPIES))
+            rounds.append(build_tasks(kernel, table, *divmod(first + slot, length), slot, top_k, start))
+            self._attentions.append(attention := _CopyAttention(kind, top_k))
+            results = out[rows], partials
+            rounds += attention.plan_attention(
+                queries[rows], None, results, (bounds, None), latents, latents, rope_keys
+            )
+        return rounds
+
+
+@cache
+def _compile_copy(latent_width: int, rope_width: int) -> CompiledKernel:
+    """Compile a kernel that takes the table, a batch row, a position, its row of copies, K and a first copy."""
+
+    @jit(1, 5)
+    def kernel(emitter: Emitter) -> None:
+        row, position, slot, top_k, start = emitter.integers
+        selected, bounds, copy_bounds = (StridedArray(emitter, index, "int32") for index in (1, 4, 6))
+        copies, latents, rope_keys = (StridedArray(emitter, index, "int16") for index in (5, 8, 11))
+        first, count = _load_key_range(bounds, row, position)
+        count = count.at_most(top_k)
+        with emitter.when(start.less_than(1)):
+            for field, value in enumerate((emitter.integer(0), count, top_k, emitter.integer(0))):
+                (copy_bounds.at(slot) + field).store(value.convert("trunc", INT))
+        with emitter.loop_between(start, count.at_most(start + _TASK_COPIES)) as index:
+            source = first + (selected.at(row, position) + index).load().convert("zext", LONG)
+            for array, offset, width in ((latents, 0, latent_width), (rope_keys, latent_width, rope_width)):
+                (copies.at(slot, 0, index) + offset).copy_from(array.at(row, 0, source), emitter.integer(2 * width))
+
+    return kernel

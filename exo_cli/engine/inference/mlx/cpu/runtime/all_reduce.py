@@ -1,0 +1,283 @@
+"""An all-reduce over TCP that runs inside a thread pool program, for tensor-parallel decode on CPUs.
+
+MLX's ring passes each all-reduce through several threads and needs 2 (N - 1) hops. This one stays on the calling thread
+and needs N - 1, because it gathers every rank's whole buffer.
+"""
+
+import ctypes
+import errno
+import os
+import select
+import socket
+import time
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import Any, Self
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.core.fallbacks import FallbackKind
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.inference.fallbacks import report_fallback
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
+    Array,
+    TaskFunction,
+    aligned_zeros,
+    buffer_address,
+    compile_task,
+)
+from exo_cli.engine.inference.mlx.cpu.graph.elementwise import plan_function
+from exo_cli.engine.inference.mlx.cpu.runtime.cipher_tasks import NativeCipher, load_openssl
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step, apply
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks
+from exo_cli.engine.inference.mlx.parallel import tensor_channel
+from exo_cli.engine.inference.mlx.parallel.channels import derive_hop_keys, split_ring_address
+from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
+from exo_cli.engine.system import ring_sockets
+
+_EXCHANGE_IR = f"""
+declare i64 @send(i32, ptr, i64, i32)
+declare i64 @recv(i32, ptr, i64, i32)
+declare i32 @poll(ptr, i64, i32)
+declare i32 @sched_yield()
+declare i32 @clock_gettime(i32, ptr)
+declare ptr @__errno_location()
+
+define internal i64 @now() {{
+  %timespec = alloca [2 x i64]
+  call i32 @clock_gettime(i32 {time.CLOCK_MONOTONIC}, ptr %timespec)
+  %time = load [2 x i64], ptr %timespec
+  %seconds = extractvalue [2 x i64] %time, 0
+  %fraction = extractvalue [2 x i64] %time, 1
+  %whole = mul i64 %seconds, 1000000000
+  %nanoseconds = add i64 %whole, %fraction
+  ret i64 %nanoseconds
+}}
+
+; Call send or recv on the `left` bytes before `end`, and return how many remain. A failure stores its errno.
+define internal i64 @transfer(ptr %call, i32 %flags, i64 %socket, ptr %end, i64 %left, ptr %error) {{
+  %is_done = icmp eq i64 %left, 0
+  br i1 %is_done, label %unchanged, label %try
+try:
+  %fd = trunc i64 %socket to i32
+  %offset = sub i64 0, %left
+  %data = getelementptr i8, ptr %end, i64 %offset
+  %count = call i64 %call(i32 %fd, ptr %data, i64 %left, i32 %flags)
+  switch i64 %count, label %progress [i64 0, label %fail  i64 -1, label %check]
+progress:
+  %rest = sub i64 %left, %count
+  ret i64 %rest
+check:
+  %location = call ptr @__errno_location()
+  %errno = load i32, ptr %location
+  %wide = zext i32 %errno to i64
+  switch i32 %errno, label %fail [i32 {errno.EAGAIN}, label %unchanged  i32 {errno.EINTR}, label %unchanged]
+fail:
+  %code = phi i64 [{errno.ECONNRESET}, %try], [%wide, %check]
+  store i64 %code, ptr %error
+  br label %unchanged
+unchanged:
+  ret i64 %left
+}}
+
+; Store a little-endian struct pollfd, with the ignored descriptor -1 if no bytes are left.
+define internal void @watch(ptr %pollfd, i64 %socket, i64 %events, i64 %left) {{
+  %is_done = icmp eq i64 %left, 0
+  %active = or i64 %socket, %events
+  %value = select i1 %is_done, i64 {(1 << 32) - 1}, i64 %active
+  store i64 %value, ptr %pollfd
+  ret void
+}}
+
+; Send and receive together, since the ranks would deadlock on a buffer that is larger than the socket's.
+; Arguments: status, outgoing and incoming socket, end of the source and of the target, size in bytes, and the
+; nanoseconds to poll before sleeping. After a failure nothing is sent, or the other ranks would accept wrong sums.
+%Args = type {{ptr, i64, i64, ptr, ptr, i64, i64}}
+define void @task(ptr %args_ptr, ptr %scratch) {{
+entry:
+  %pollfds = alloca [2 x i64]
+  %args = load %Args, ptr %args_ptr
+  %status = extractvalue %Args %args, 0
+  %outgoing = extractvalue %Args %args, 1
+  %incoming = extractvalue %Args %args, 2
+  %source = extractvalue %Args %args, 3
+  %target = extractvalue %Args %args, 4
+  %size = extractvalue %Args %args, 5
+  %spin_time = extractvalue %Args %args, 6
+  %start = call i64 @now()
+  %earlier_error = load i64, ptr %status
+  %is_intact = icmp eq i64 %earlier_error, 0
+  br i1 %is_intact, label %loop, label %skip
+skip:
+  ret void
+loop:
+  %to_send = phi i64 [%size, %entry], [%unsent, %spin], [%unsent, %sleep]
+  %to_fill = phi i64 [%size, %entry], [%unfilled, %spin], [%unfilled, %sleep]
+  %unsent = call i64 @transfer(ptr @send, i32 {socket.MSG_NOSIGNAL}, i64 %outgoing, ptr %source, i64 %to_send,
+                               ptr %status)
+  %unfilled = call i64 @transfer(ptr @recv, i32 0, i64 %incoming, ptr %target, i64 %to_fill, ptr %status)
+  %time = call i64 @now()
+  %elapsed = sub i64 %time, %start
+  %left = or i64 %unsent, %unfilled
+  %is_done = icmp eq i64 %left, 0
+  %error = load i64, ptr %status
+  %has_failed = icmp ne i64 %error, 0
+  %stops = or i1 %is_done, %has_failed
+  br i1 %stops, label %end, label %wait
+wait:
+  %is_short = icmp ult i64 %elapsed, %spin_time
+  br i1 %is_short, label %spin, label %sleep
+spin:
+  call i32 @sched_yield()
+  br label %loop
+sleep:
+  %second = getelementptr i64, ptr %pollfds, i64 1
+  call void @watch(ptr %pollfds, i64 %outgoing, i64 {select.POLLOUT << 32}, i64 %unsent)
+  call void @watch(ptr %second, i64 %incoming, i64 {select.POLLIN << 32}, i64 %unfilled)
+  call i32 @poll(ptr %pollfds, i64 2, i32 -1)
+  br label %loop
+end:
+  %waited = getelementptr i64, ptr %status, i64 1
+  atomicrmw add ptr %waited, i64 %elapsed monotonic
+  ret void
+}}
+"""
+
+
+@cache
+def _compile_exchange() -> TaskFunction:
+    return compile_task(_EXCHANGE_IR)
+
+
+class SocketAllReduce:
+    """Sums float32 buffers in rank order, so that all ranks get the same bits."""
+
+    def __init__(self, rank: int, size: int, incoming: socket.socket, outgoing: socket.socket) -> None:
+        """Take ownership of the non-blocking connections from the previous rank and to the next."""
+        self._rank, self._size, self._incoming, self._outgoing = rank, size, incoming, outgoing
+        self._status = np.zeros(2, np.int64)  # errno, and nanoseconds waited
+        self._scratch = cache(aligned_zeros)
+        self._spin_nanoseconds = round(1e9 * tensor_channel.select_spin_seconds())
+
+    @classmethod
+    def connect(
+        cls, addresses: Sequence[str], rank: int, key: Secret | None, all_agree: Callable[[bool], bool]
+    ) -> Self | None:
+        """Connect on the ring's ports, which MLX no longer listens on. Return None if a rank cannot bind its port."""
+        size = len(addresses)
+        own, following = (split_ring_address(addresses[index % size]) for index in (rank, rank + 1))
+        try:
+            listener = ring_sockets.listen(own)
+        except OSError as error:
+            report_fallback(FallbackKind.ALL_REDUCE, f"cannot listen on {addresses[rank]}: {error.strerror or error}")
+            all_agree(False)
+            return None
+        with listener:
+            if not all_agree(True):
+                return None
+            keys = derive_hop_keys(key, addresses, rank) if key else None
+            incoming, outgoing = ring_sockets.connect_neighbors(listener, following, rank, size, keys)
+            return cls(rank, size, incoming.socket, outgoing.socket)
+
+    def is_efficient(self, size_bytes: int) -> bool:
+        """Return whether to prefer this to MLX's ring, which sends fewer bytes among three or more ranks."""
+        return self._size == 2 or size_bytes <= tensor_channel.MAX_GATHER_BYTES
+
+    def plan(self, buffer: Array) -> list[Array]:
+        """Return the rounds of tasks that replace a contiguous vector with its sum."""
+        rank = self._rank
+        scratch = self._scratch(self._size << (buffer.size - 1).bit_length())
+        parts = list(scratch[: self._size * buffer.size].reshape(self._size, -1))
+        parts[rank] = buffer
+        hops = range(rank, rank - self._size + 1, -1)
+        gather = [tasks for source in hops for tasks in self._plan_hop(parts[source], parts[source - 1])]
+        # The running sum starts in part 0 and moves to this rank's part, which is exact because addition commutes.
+        sums = [(0, other) if other < rank else (rank, 0 if other == rank else other) for other in range(1, self._size)]
+        return gather + [plan_function("Add", [parts[x], parts[y]], parts[x]) for x, y in sums]
+
+    def _plan_hop(self, source: Array, target: Array) -> list[Array]:
+        sockets = self._outgoing.fileno(), self._incoming.fileno()
+        ends = (buffer_address(part) + source.nbytes for part in (source, target))
+        arguments = buffer_address(self._status), *sockets, *ends, source.nbytes, self._spin_nanoseconds
+        return [build_tasks(_compile_exchange(), *arguments)]
+
+    def finish(self) -> float:
+        """Return the seconds spent exchanging data since the last call. Raises OSError if a sum is invalid."""
+        error, nanoseconds = map(int, self._status)
+        if error:
+            raise OSError(error, os.strerror(error))
+        self._status[1] = 0
+        return nanoseconds / 1e9
+
+    def close(self) -> None:
+        self._incoming.close()
+        self._outgoing.close()
+
+
+class SealedAllReduce(SocketAllReduce):
+    """Sends the same messages as a `TensorChannel` for small vectors, so ranks need not agree on using it."""
+
+    def __init__(self, channel: tensor_channel.TensorChannel, library: ctypes.CDLL) -> None:
+        super().__init__(channel.rank, channel.size, channel.incoming, channel.outgoing)
+        self._sealer = NativeCipher(library, channel.sealer, seals=True)
+        self._opener = NativeCipher(library, channel.opener, seals=False)
+        self._messages = np.zeros((2, tensor_channel.MAX_GATHER_BYTES + tensor_channel.TAG_BYTES), np.uint8)
+
+    def is_efficient(self, size_bytes: int) -> bool:
+        return size_bytes <= tensor_channel.MAX_GATHER_BYTES
+
+    def _plan_hop(self, source: Array, target: Array) -> list[Array]:
+        sent, received = self._messages[:, : source.nbytes + tensor_channel.TAG_BYTES]
+        return [
+            self._sealer.plan(self._status, source, sent, source.nbytes),
+            *super()._plan_hop(sent, received),
+            self._opener.plan(self._status, received, target, source.nbytes),
+        ]
+
+
+@cache
+def _open_sealed(channel: tensor_channel.TensorChannel) -> SealedAllReduce | None:
+    if (library := load_openssl()) is None:
+        remedy = Hint.advice("use --strategy pipeline, or install exo with a Python that links OpenSSL dynamically")
+        report_fallback(FallbackKind.ALL_REDUCE, "this Python does not export OpenSSL's ciphers", remedy)
+        return None
+    return SealedAllReduce(channel, library)
+
+
+class _AllSum(Operation):
+    """Sums a float32 array across a group: natively if that is possible, else through its channel."""
+
+    is_collective = True
+
+    def __init__(self, all_reduce: SocketAllReduce | None, group: Any) -> None:
+        self._all_reduce, self._group = all_reduce, group
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        [x], [out] = inputs, outputs
+        if self._all_reduce is not None and self._all_reduce.is_efficient(x.nbytes):
+            return [plan_function("AsType", [x], out), *self._all_reduce.plan(out.reshape(-1))]
+        if isinstance(self._group, tensor_channel.TensorChannel):
+            return [self.finish, self._group.plan_all_reduce(x.reshape(-1), out.reshape(-1))]
+
+        def sum_with_mlx() -> None:
+            with rank_timer.waiting():
+                total = tensor_channel.all_sum(mx.array(x), group=self._group)
+                mx.eval(total)
+            out[...] = np.asarray(total)
+
+        return [self.finish, sum_with_mlx]
+
+    def finish(self) -> None:
+        if self._all_reduce is not None:
+            rank_timer.add_wait(self._all_reduce.finish())
+
+
+def all_sum(x: mx.array, *, group: Any, all_reduce: SocketAllReduce | None) -> mx.array:
+    """Compute `mx.distributed.all_sum` as a native operation, so that ranks with and without a program match."""
+    if x.dtype != mx.float32:
+        return tensor_channel.all_sum(x, group=group)
+    if isinstance(group, tensor_channel.TensorChannel):
+        all_reduce = _open_sealed(group)
+    return apply(_AllSum(all_reduce, group), [x], [(x.shape, x.dtype)])[0]

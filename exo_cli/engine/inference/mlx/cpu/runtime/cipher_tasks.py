@@ -1,0 +1,78 @@
+"""AES-256-GCM as thread pool tasks, through the OpenSSL that Python is linked to.
+
+The weights evict the interpreter from the caches between all-reduces, so returning to it costs more than the cipher.
+"""
+
+import ctypes
+import errno
+import importlib
+from functools import cache
+
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, TaskFunction, buffer_address, compile_task
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks
+from exo_cli.engine.inference.mlx.parallel.tensor_channel import TAG_BYTES, Cipher
+
+_EVP_CTRL_GCM_GET_TAG, _EVP_CTRL_GCM_SET_TAG = 0x10, 0x11
+_TASK_FUNCTIONS = ("EVP_CipherInit_ex", "EVP_CipherUpdate", "EVP_CipherFinal_ex", "EVP_CIPHER_CTX_ctrl")
+
+
+@cache
+def load_openssl() -> ctypes.CDLL | None:
+    """Return OpenSSL, or None if this Python does not export it."""
+    try:
+        library = ctypes.CDLL(getattr(importlib.import_module("_ssl"), "__file__", None))
+        library.EVP_CIPHER_CTX_new.restype = library.EVP_aes_256_gcm.restype = ctypes.c_void_p
+    except (OSError, AttributeError):
+        return None
+    return library if all(hasattr(library, name) for name in _TASK_FUNCTIONS) else None
+
+
+@cache
+def _compile(*, seals: bool) -> TaskFunction:
+    """Arguments: status, context, nonce, source, target, plaintext size, `_TASK_FUNCTIONS`. The tag comes last."""
+    tag_command = _EVP_CTRL_GCM_GET_TAG if seals else _EVP_CTRL_GCM_SET_TAG
+    transfer_tag = f"%tag_ok = call i32 %control(ptr %context, i32 {tag_command}, i32 {TAG_BYTES}, ptr %tag)"
+    names = "status", "context", "nonce", "source", "target", "size", "init", "update", "final", "control"
+    unpack = "\n  ".join(f"%{name} = extractvalue %Args %args, {index}" for index, name in enumerate(names))
+    return compile_task(f"""
+%Args = type {{ptr, ptr, ptr, ptr, ptr, i64, ptr, ptr, ptr, ptr}}
+define void @task(ptr %args_ptr, ptr %scratch) {{
+  %written = alloca i32
+  %args = load %Args, ptr %args_ptr
+  {unpack}
+  %length = trunc i64 %size to i32
+  %tag = getelementptr i8, ptr {"%target" if seals else "%source"}, i64 %size
+  %init_ok = call i32 %init(ptr %context, ptr null, ptr null, ptr null, ptr %nonce, i32 -1)
+  atomicrmw add ptr %nonce, i64 1 monotonic
+  %update_ok = call i32 %update(ptr %context, ptr %target, ptr %written, ptr %source, i32 %length)
+  {"" if seals else transfer_tag}
+  %final_ok = call i32 %final(ptr %context, ptr %scratch, ptr %written)
+  {transfer_tag if seals else ""}
+  %started = and i32 %init_ok, %update_ok
+  %finished = and i32 %final_ok, %tag_ok
+  %all = and i32 %started, %finished
+  %is_ok = icmp eq i32 %all, 1
+  br i1 %is_ok, label %end, label %fail
+fail:
+  cmpxchg ptr %status, i64 0, i64 {errno.EBADMSG} monotonic monotonic
+  br label %end
+end:
+  ret void
+}}
+""")
+
+
+class NativeCipher:
+    """Seals or opens messages in turn with a `Cipher`, whose nonce it advances. It lasts as long as the process."""
+
+    def __init__(self, library: ctypes.CDLL, cipher: Cipher, *, seals: bool) -> None:
+        self._cipher, self._task, self._context = cipher, _compile(seals=seals), library.EVP_CIPHER_CTX_new()
+        self._functions = [ctypes.cast(library[name], ctypes.c_void_p).value or 0 for name in _TASK_FUNCTIONS]
+        context, algorithm = ctypes.c_void_p(self._context), ctypes.c_void_p(library.EVP_aes_256_gcm())
+        if not self._context or library.EVP_CipherInit_ex(context, algorithm, None, cipher.key.key, None, seals) != 1:
+            raise OSError("OpenSSL cannot set up AES-256-GCM")
+
+    def plan(self, status: Array, source: Array, target: Array, size_bytes: int) -> Array:
+        """Return the task for a plaintext of `size_bytes`. A failure stores an errno in `status`, unless it has one."""
+        addresses = map(buffer_address, (self._cipher.nonce, source, target))
+        return build_tasks(self._task, buffer_address(status), self._context, *addresses, size_bytes, *self._functions)

@@ -1,0 +1,106 @@
+"""Native operations, which run at once on MLX arrays or become steps of a captured program."""
+
+import math
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, aligned_zeros
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
+
+Step = Array | Callable[[], None]
+"""A round of tasks from `build_tasks`, or a Python function, which interrupts the native program."""
+ArraySpec = tuple[Sequence[int], mx.Dtype]
+"""A shape and an element type."""
+
+
+class CaptureError(Exception):
+    """A forward pass does something that a program cannot replay."""
+
+
+class Operation:
+    """A computation on buffers with fixed shapes and addresses. One instance serves one call site and shape."""
+
+    accepts_strides = False
+    """Whether the inputs need to be contiguous only in their last axis."""
+    in_place: Mapping[int, int] = MappingProxyType({})
+    """For each output that may share memory with an input, the index of that input."""
+    is_collective = False
+    """Whether other ranks take part, so that the operation must keep its order and cannot be dropped."""
+
+    def describe(self) -> str:
+        """Return the operation's name and settings, for a dump of a program."""
+        return type(self).__name__.lstrip("_")
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        """Return the steps that fill the contiguous `outputs`. The contents of all buffers are still undefined.
+
+        A program may plan several shallow copies of an operation, and keeps each copy for as long as its steps.
+        """
+        raise NotImplementedError
+
+    def bind(self, cache: Any, n_fillers: int = 0) -> None:
+        """Advance the cache given to `apply` and point the planned steps at it. This precedes every run.
+
+        The first `n_fillers` positions only bring the input to the planned length, and must leave no trace.
+        """
+
+    def finish(self) -> None:
+        """Raise an error if a collective operation has failed. This follows every run."""
+
+
+class _Capture(threading.local):
+    record: Callable[[Any, Sequence[mx.array], Sequence[ArraySpec], Any], list[mx.array]] | None = None
+
+
+capture = _Capture()
+"""`capture.record` is set while this thread traces a forward pass, whose arrays have no values."""
+
+
+def apply(
+    operation: Operation, inputs: Sequence[mx.array], outputs: Sequence[ArraySpec], cache: Any = None
+) -> list[mx.array]:
+    """Run an operation, or record it during a capture. An output that the caller ignores serves as scratch space."""
+    if capture.record is not None:
+        return capture.record(operation, inputs, outputs, cache)
+    mx.eval(inputs)  # An error during NumPy's implicit evaluation would abort the process.
+    arrays = [numpy_view(array) for array in inputs]
+    arrays = [
+        array if operation.accepts_strides and array.strides[-1:] == (array.itemsize,) else np.asarray(array, order="C")
+        for array in arrays
+    ]
+    results = [_allocate(*spec) for spec in outputs]
+    steps = operation.plan(arrays, results)
+    if cache is not None:
+        operation.bind(cache)
+    for step in steps:
+        if callable(step):
+            step()
+        else:
+            pool.run(step)
+    operation.finish()
+    return [from_numpy(result, dtype) for result, (_, dtype) in zip(results, outputs, strict=True)]
+
+
+def numpy_dtype(dtype: mx.Dtype) -> np.dtype[Any]:
+    """Return the NumPy type of the same name. NumPy has no bfloat16, so that becomes uint16."""
+    return np.dtype("uint16" if dtype == mx.bfloat16 else str(dtype).removeprefix("mlx.core."))
+
+
+def numpy_view(array: mx.array) -> Array:
+    """Return a zero-copy view, with the type that `numpy_dtype` gives."""
+    return np.asarray(array.view(mx.uint16) if array.dtype == mx.bfloat16 else array)
+
+
+def from_numpy(array: Array, dtype: mx.Dtype) -> mx.array:
+    """Copy an array whose type is `numpy_dtype(dtype)`."""
+    return mx.array(array).view(dtype) if dtype == mx.bfloat16 else mx.array(array)
+
+
+def _allocate(shape: Sequence[int], dtype: mx.Dtype) -> Array:
+    size = math.prod(shape)
+    return aligned_zeros(-(-size * dtype.size // 4)).view(numpy_dtype(dtype))[:size].reshape(shape)

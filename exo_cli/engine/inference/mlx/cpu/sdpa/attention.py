@@ -1,0 +1,187 @@
+"""Scaled dot-product attention on the CPU kernels, with masks, sinks, soft caps and latent keys.
+
+Shapes: B = batch size, H = query heads, L = query positions, S = keys.
+"""
+
+import math
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, buffer_address
+from exo_cli.engine.inference.mlx.cpu.codegen.strided import describe_arrays, index_grid
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import ArraySpec, CaptureError, Operation, Step, apply, capture
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks, pool
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind
+from exo_cli.engine.inference.mlx.cpu.sdpa.decode_attention import (
+    MAX_DECODE_POSITIONS,
+    PARTIAL_HEADER,
+    compile_decode_attention,
+    compile_merge_parts,
+)
+from exo_cli.engine.inference.mlx.cpu.sdpa.prefill_attention import MAX_TASK_QUERIES, compile_prefill_attention
+
+_MIN_PARTS = 64
+"""Per batch row, over all KV heads. This limits the threads that decode one row, and changes the rounding."""
+_TASKS_PER_THREAD = 8
+_QUERY_MULTIPLE, _MERGE_TASK_FLOATS = 64, 1 << 13
+_NO_SINKS = np.full(1, -np.inf, np.float32)
+
+KeyRanges = tuple[Array, Array | None]
+"""Bounds, int32 [B, L, 4], and perhaps a bias for the scores, float32 [B, H, L, S]. Axes of length 1 broadcast.
+
+A query's bounds are indices in the cache: its first key, the end of its keys, the index at which keys wrap around to 0,
+and that of its sequence's first position, which is negative once a sliding window has dropped it.
+"""
+
+
+class AttentionOperation(Operation):
+    """Attends from queries [B, H, L, Dk]. Its first outputs are those of `output_specs`."""
+
+    accepts_strides = True
+
+    def __init__(self, kind: AttentionKind, n_kv_heads: int) -> None:
+        self.kind, self.n_kv_heads = kind, n_kv_heads
+        self._n_parts = _round_up_to_power_of_two(_MIN_PARTS / n_kv_heads)
+
+    def output_specs(self, queries: mx.array) -> list[ArraySpec]:
+        """Return the result [B, L, H, Dv], which is the output projection's layout, and the decode kernel's scratch."""
+        batch_size, n_heads, length, _ = queries.shape
+        partials = batch_size, length, self._n_parts, n_heads * (PARTIAL_HEADER + self.kind.value_width)
+        return [
+            ((batch_size, length, n_heads, self.kind.value_width), mx.float32),
+            (partials if length <= MAX_DECODE_POSITIONS else (1,), mx.float32),
+        ]
+
+    def plan_attention(
+        self, queries: Array, sinks: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
+    ) -> list[Step]:
+        """Plan the rounds. `kv` are the last arrays of `AttentionOperands`, and the last rows of `self.table`."""
+        (batch_size, n_heads, length, _), (out, partials, *_) = queries.shape, outputs
+        sinks = (_NO_SINKS if sinks is None else sinks)[:, None]
+        self.table = describe_arrays(queries, out.swapaxes(1, 2), sinks, partials, *visible, *kv)
+        kind, table, rows, kv_heads = self.kind, buffer_address(self.table), range(batch_size), range(self.n_kv_heads)
+        min_tasks = _TASKS_PER_THREAD * pool.thread_count
+        if length <= MAX_DECODE_POSITIONS:
+            n_tasks = min(self._n_parts, _round_up_to_power_of_two(min_tasks / (batch_size * self.n_kv_heads)))
+            tasks = index_grid(rows, kv_heads, range(n_tasks))
+            heads_per_thread = -(-batch_size * length * n_heads // pool.thread_count)
+            step = max(heads_per_thread, _MERGE_TASK_FLOATS // (self._n_parts * kind.value_width))
+            *positions, head = index_grid(rows, range(length), range(0, n_heads, step))
+            heads = head, np.minimum(head + step, n_heads)
+            return [
+                build_tasks(compile_decode_attention(kind), table, *tasks, n_tasks, self._n_parts, length),
+                build_tasks(compile_merge_parts(kind), table, *positions, *heads, self._n_parts, length),
+            ]
+        n_queries = length * kind.group_size
+        step = min(-(-n_heads * length // (min_tasks * _QUERY_MULTIPLE)) * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
+        first, row, kv_head = index_grid(range(0, n_queries, step), rows, kv_heads)
+        count = np.minimum(step, n_queries - first)
+        return [build_tasks(compile_prefill_attention(kind), table, row, kv_head, first, count, self._n_parts)]
+
+
+def _round_up_to_power_of_two(number: float) -> int:
+    return 1 << (math.ceil(number) - 1).bit_length()
+
+
+class _MaskedAttention(AttentionOperation):
+    """Takes queries, the last arrays of `AttentionOperands`, and sinks."""
+
+    def __init__(self, kind: AttentionKind, n_kv_heads: int, visible: KeyRanges) -> None:
+        super().__init__(kind, n_kv_heads)
+        self._visible = visible
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        queries, *kv, sinks = inputs
+        return self.plan_attention(queries, sinks, outputs, self._visible, *kv)
+
+
+def attention(
+    queries: mx.array,
+    keys: mx.array,
+    values: mx.array,
+    *,
+    scale: float,
+    mask: Any = None,
+    sinks: mx.array | None = None,
+    softcap: float = 0.0,
+    rope_keys: mx.array | None = None,
+) -> mx.array:
+    """Compute `mx.fast.scaled_dot_product_attention` in float32.
+
+    `sinks` [H] are scores that join the softmax without a value. A `softcap` limits the scores to
+    `softcap * tanh(scores / softcap)`. `rope_keys` are the last features of the keys.
+    """
+    kv = [keys, values] if rope_keys is None else [keys, values, rope_keys]
+    dtype = "float16" if all(array.dtype == mx.float16 for array in kv) else "float32"
+    widths = keys.shape[3], 0 if rope_keys is None else rope_keys.shape[3], values.shape[3]
+    kind = AttentionKind(queries.shape[1] // keys.shape[1], *widths, dtype, scale, softcap)
+    return _attend(kind, queries, [array.astype(getattr(mx, dtype)) for array in kv], mask, sinks)
+
+
+def quantized_attention(
+    queries: mx.array, keys: QuantizedArray, values: QuantizedArray, *, scale: float, mask: Any, sinks: mx.array | None
+) -> mx.array:
+    """Compute `attention` for a quantized cache. The queries and the result are rotated like it."""
+    widths = keys.shape[3], 0, values.shape[3]
+    kind = AttentionKind(queries.shape[1] // keys.shape[1], *widths, "int8", scale, bits=keys.bits)
+    return _attend(kind, queries, [keys.words, values.words, keys.scales, values.scales], mask, sinks)
+
+
+def _attend(
+    kind: AttentionKind, queries: mx.array, kv: list[mx.array], mask: Any, sinks: mx.array | None = None
+) -> mx.array:
+    (batch_size, n_heads, length, width), (_, n_kv_heads, kv_len, _) = queries.shape, kv[0].shape
+    if (n_heads, width) != (n_kv_heads * kind.group_size, kind.query_width):
+        raise ValueError(f"queries of shape {queries.shape} do not match keys of shape {kv[0].shape}")
+    visible = key_ranges(mask, (batch_size, n_heads, length, kv_len))
+    operation = _MaskedAttention(kind._replace(has_bias=visible[1] is not None), n_kv_heads, visible)
+    inputs = [queries.astype(mx.float32), *kv, mx.array(_NO_SINKS) if sinks is None else sinks.astype(mx.float32)]
+    return apply(operation, inputs, operation.output_specs(queries))[0].swapaxes(1, 2)
+
+
+_ranges_by_mask: dict[tuple[int, int], KeyRanges] = {}
+"""By the mask's ID and S, while the mask exists. The layers of a forward pass share their masks."""
+
+
+def key_ranges(mask: Any, shape: tuple[int, int, int, int]) -> KeyRanges:
+    """Convert None, "causal", or a boolean or additive mask that broadcasts to `shape`, which is [B, H, L, S]."""
+    length, kv_len = shape[2:]
+    if mask is None:
+        return _stack_bounds(0, [[kv_len]], kv_len), None
+    if isinstance(mask, str):
+        return _stack_bounds(0, [np.arange(kv_len - length, kv_len) + 1], kv_len), None
+    if capture.record is not None:
+        raise CaptureError("attention with an explicit mask")
+    if np.broadcast_shapes(mask.shape, shape) != shape:
+        raise ValueError(f"a mask of shape {mask.shape} does not broadcast to {shape}")
+    if (key := (id(mask), kv_len)) not in _ranges_by_mask:
+        _ranges_by_mask[key] = _convert_mask(mask, kv_len)
+        weakref.finalize(mask, _ranges_by_mask.pop, key)
+    return _ranges_by_mask[key]
+
+
+def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
+    """Describe a mask by bounds alone if it allows consecutive keys, as padding and sliding windows do."""
+    mask = mx.broadcast_to(mask, (*[1] * (4 - mask.ndim), *mask.shape[:-1], kv_len))
+    mx.eval(mask)
+    if mask.dtype != mx.bool_:
+        return _stack_bounds(0, [[kv_len]], kv_len), np.ascontiguousarray(mask.astype(mx.float32))
+    dense = np.ascontiguousarray(mask)
+    is_visible: Any = dense.any(axis=1) if dense.shape[1] > 1 else dense[:, 0]
+    counts = np.array([[np.count_nonzero(keys) for keys in row] for row in is_visible])
+    first = is_visible.argmax(axis=-1)
+    end = np.where(counts, kv_len - is_visible[..., ::-1].argmax(axis=-1), 0)
+    is_consecutive = dense.shape[1] == 1 and np.array_equal(end - first, counts)
+    bias = None if is_consecutive else np.where(dense, np.float32(0), np.float32(-np.inf))
+    return _stack_bounds(first, end, kv_len), bias
+
+
+def _stack_bounds(first: Any, end: Any, kv_len: int) -> Array:
+    bounds = np.zeros((*np.shape(end), 4), np.int32)
+    bounds[..., 0], bounds[..., 1], bounds[..., 2] = first, end, kv_len
+    return bounds

@@ -1,0 +1,177 @@
+"""What the decode and prefill attention kernels share: their compile-time shape, their arrays and the softmax."""
+
+import math
+import operator
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from exo_cli.engine.core.models.layout import KV_GROUP_SIZE
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, LONG
+from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray
+
+LOG2_E = 1 / math.log(2)
+MASKED_SCORE = -1e30
+"""The initial maximum of an online softmax. Masked keys score lower still, so a fully masked query gives zeros."""
+NO_KEY = 1 << 30
+"""The first key of a query that sees none."""
+_MIN_EXPONENT = -60.0
+_SHUFFLE_LANES = 4
+"""Shuffles are fastest within 128 bits."""
+
+
+class AttentionKind(NamedTuple):
+    """The constants of an attention kernel. `group_size` query heads share each KV head."""
+
+    group_size: int
+    key_width: int
+    rope_width: int
+    """Further features of each key, which latent attention stores in an array of their own."""
+    value_width: int
+    kv_dtype: str
+    scale: float
+    softcap: float = 0.0
+    has_bias: bool = False
+    bits: int = 0
+    """4 or 8 for a quantized cache, whose `kv_dtype` is int8."""
+
+    @property
+    def query_width(self) -> int:
+        return self.key_width + self.rope_width
+
+    def cap(self, scores: Value) -> Value:
+        """Emit `softcap * tanh(scores / softcap)` for scores that are scaled for a base-2 softmax."""
+        if not self.softcap:
+            return scores
+        growth = (scores * (2 / self.softcap)).exp2()
+        return (growth - 1.0) / (growth + 1.0) * (self.softcap * LOG2_E)
+
+
+@dataclass(frozen=True, slots=True)
+class QuantizedRow:
+    """A feature of a quantized key or value, which is read like a `Pointer`."""
+
+    kind: AttentionKind
+    data: Pointer
+    scales: Pointer
+    column: Value
+
+    def __add__(self, offset: Value | int) -> "QuantizedRow":
+        return replace(self, column=self.column + offset)
+
+    def load(self, lanes: int) -> Value:
+        scale = (self.scales + self.column // KV_GROUP_SIZE).load() * 2.0 ** (self.kind.bits - 8)
+        return self.load_levels(lanes).convert("sitofp", FLOAT) * scale
+
+    def load_levels(self, count: int) -> Value:
+        """Return signed levels in the high bits of int8 lanes."""
+        levels = (self.data + self.column // (8 // self.kind.bits)).load(count * self.kind.bits // 8)
+        if self.kind.bits == 8:
+            return levels ^ 0x80
+        levels, order = levels ^ 0x88, [index + half for index in range(count // 2) for half in (0, count // 2)]
+        return (levels << 4).shuffle(order, levels & 0xF0)
+
+
+Row = Pointer | QuantizedRow
+RowParts = list[tuple[list[Row], int, int]]
+"""For each array that holds features of some rows: their addresses, their offset in the query, and their width."""
+
+
+class AttentionOperands:
+    """A kernel's view of the arrays of an `AttentionOperation`, for one batch row and KV head.
+
+    The last arrays are the keys, the values, and then the RoPE keys or the scales of both, if there are any.
+    """
+
+    def __init__(self, emitter: Emitter, kind: AttentionKind, row: Value, kv_head: Value) -> None:
+        self.queries, self.out, self.sinks, self.partials = (StridedArray(emitter, index) for index in range(4))
+        self._bounds, self.bias = StridedArray(emitter, 4, "int32"), StridedArray(emitter, 5)
+        self._keys, self._values, self._rope_keys = (
+            [StridedArray(emitter, index, kind.kv_dtype)] if index < 8 or kind.rope_width else [] for index in (6, 7, 8)
+        )
+        if kind.bits:
+            self._keys += [StridedArray(emitter, 8, "float16")]
+            self._values += [StridedArray(emitter, 9, "float16")]
+        self._kind, self._row, self._kv_head = kind, row, kv_head
+        self._capacity, self._origin = ((self._bounds.at(row) + field).load() for field in (2, 3))
+
+    def key_range(self, position: Value) -> tuple[Value, Value]:
+        """Return the first key that a query position sees, and the end of its keys, as positions in the sequence."""
+        bounds = self._bounds.at(self._row, position)
+        first, end = (((bounds + field).load() - self._origin).convert("sext", LONG) for field in (0, 1))
+        is_visible = first.less_than(end)
+        return first.like(NO_KEY).replace(is_visible, first), end.like(0).replace(is_visible, end)
+
+    def find_slot(self, position: Value) -> Value:
+        """Return where the cache stores an int32 position in the sequence, or a vector of them."""
+        index = position + self._origin
+        return (index - self._capacity).replace(index.less_than(self._capacity), index)
+
+    def key_parts(self, slots: Sequence[Value]) -> RowParts:
+        kind = self._kind
+        parts = (self._keys, 0, kind.key_width), (self._rope_keys, kind.key_width, kind.rope_width)
+        return [
+            ([self._locate(array, slot) for slot in slots], offset, width) for array, offset, width in parts if width
+        ]
+
+    def value(self, slot: Value) -> Row:
+        return self._locate(self._values, slot)
+
+    def _locate(self, arrays: list[StridedArray], slot: Value) -> Row:
+        data, *scaling = (array.at(self._row, self._kv_head, slot) for array in arrays)
+        return QuantizedRow(self._kind, data, scaling[0], slot.like(0)) if scaling else data
+
+
+def softmax_weight(exponent: Value) -> Value:
+    """Emit 2**x, rounding tiny results to zero because products in the subnormal range are very slow."""
+    return exponent.at_least(_MIN_EXPONENT).exp2().replace(exponent.less_than(_MIN_EXPONENT), 0.0)
+
+
+def sum_each(vectors: list[Value]) -> Value:
+    """Return a vector whose lane i is the sum of `vectors[i]`. There must be as many vectors as lanes."""
+    return reduce_each(vectors, operator.add)
+
+
+def reduce_each(vectors: list[Value], combine: Callable[[Value, Value], Value]) -> Value:
+    """Return a vector whose lane i combines the lanes of `vectors[i]`, in the same order for each."""
+    lanes, distance = len(vectors), 1
+    while len(vectors) > 1:
+        pairs = zip(vectors[::2], vectors[1::2], strict=True)
+        if distance < min(lanes, _SHUFFLE_LANES):
+            width = min(lanes, _SHUFFLE_LANES)
+            even = [
+                first + side + i for first in range(0, lanes, width) for side in (0, lanes) for i in range(0, width, 2)
+            ]
+            vectors = [combine(a.shuffle(even, b), a.shuffle([i + 1 for i in even], b)) for a, b in pairs]
+        else:
+            vectors = [combine(*_exchange(a, b, distance)) for a, b in pairs]
+        distance *= 2
+    return vectors[0]
+
+
+def transpose(vectors: list[Value]) -> list[Value]:
+    """Transpose a square matrix whose size is a power of two."""
+    vectors, lanes = list(vectors), len(vectors)
+    width = min(lanes, _SHUFFLE_LANES)
+    low = [first + i + side for first in range(0, lanes, width) for i in range(width // 2) for side in (0, lanes)]
+    for distance in (1 << level for level in range(lanes.bit_length() - 1)):
+        if distance < width:
+            pairs = [
+                (vectors[first + i], vectors[first + i + width // 2])
+                for first in range(0, lanes, width)
+                for i in range(width // 2)
+            ]
+            vectors = [a.shuffle([i + half for i in low], b) for a, b in pairs for half in (0, width // 2)]
+        else:
+            for index in (index for index in range(lanes) if not index & distance):
+                vectors[index], vectors[index + distance] = _exchange(
+                    vectors[index], vectors[index + distance], distance
+                )
+    return vectors
+
+
+def _exchange(left: Value, right: Value, size: int) -> tuple[Value, Value]:
+    """Swap the odd runs of `size` lanes in `left` with the even ones in `right`."""
+    order = [lane - size + left.lanes if lane & size else lane for lane in range(left.lanes)]
+    return left.shuffle(order, right), left.shuffle([lane + size for lane in order], right)

@@ -1,0 +1,159 @@
+"""Causal attention that appends to a float16 or quantized KV cache itself, so that a program can replay it."""
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import INT, LONG, Array, CompiledKernel, buffer_address
+from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray, describe_arrays, index_grid, vector_lanes
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import Step, apply
+from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention import AttentionOperation
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind
+from exo_cli.engine.inference.mlx.cpu.sdpa.kv_buffers import Buffers, reserve_positions
+from exo_cli.engine.inference.mlx.cpu.sdpa.kv_quantization import quantize, rotate
+
+_NO_WINDOW = 1 << 30
+_TASK_POSITIONS = 16
+_COPY_TYPES = {"float32": ("float32", "float16"), "uint32": ("int32", "int32"), "float16": ("int16", "int16")}
+"""By the type of a new array: the types as which it is loaded and stored."""
+
+
+def cached_attention(
+    queries: mx.array,
+    keys: mx.array,
+    values: mx.array,
+    layer_cache: Any,
+    *,
+    scale: float,
+    window: int | None = None,
+    sinks: mx.array | None = None,
+    softcap: float = 0.0,
+    is_latent: bool = False,
+    is_shared: bool = False,
+    is_chunked: bool = False,
+) -> mx.array:
+    """Append keys and values [B, n_kv_heads, L, D] to a cache, and attend to it from queries [B, H, L, Dk].
+
+    A query sees the last `window` positions up to its own, except for left padding. If `is_latent`, the keys are also
+    the values, and `values` are the RoPE keys. If `is_shared`, an earlier layer has just appended these positions.
+    If `is_chunked`, windows do not slide, but start at the multiples of their size.
+    """
+    n_kv_heads, key_width, width = keys.shape[1], keys.shape[3], values.shape[3]
+    widths = (key_width, width, key_width) if is_latent else (key_width, 0, width)
+    bits = getattr(layer_cache, "level_bits", 0)
+    dtype = "int8" if bits else "float16"
+    kind = AttentionKind(queries.shape[1] // n_kv_heads, *widths, dtype, scale, softcap, bits=bits)
+    if bits:
+        words, scales = zip(quantize(keys, bits), quantize(values, bits), strict=True)
+        inputs = [rotate(queries), *words, *scales]
+    else:
+        inputs = [array.astype(mx.float32) for array in (queries, keys, values)]
+    if sinks is not None:
+        inputs.append(sinks.astype(mx.float32))
+    operation = CachedAttention(kind, n_kv_heads, window or _NO_WINDOW, is_shared, is_chunked)
+    outputs = [*operation.output_specs(queries), ((queries.shape[0], queries.shape[2], 4), mx.int32)]
+    out = apply(operation, inputs, outputs, layer_cache)[0]
+    return (rotate(out) if bits else out).swapaxes(1, 2)
+
+
+class CachedAttention(AttentionOperation):
+    """Takes queries, the new keys and values for each part of the cache, and perhaps sinks.
+
+    Its first round stores the new positions and computes their bounds, which are its last output.
+    """
+
+    def __init__(
+        self,
+        kind: AttentionKind,
+        n_kv_heads: int,
+        window: int = _NO_WINDOW,
+        is_shared: bool = False,
+        is_chunked: bool = False,
+    ) -> None:
+        super().__init__(kind, n_kv_heads)
+        self._window, self._is_shared, self._is_chunked = window, is_shared, is_chunked
+        self._dtypes = (mx.uint32, mx.float16) if kind.bits else (mx.float16,)
+        self._buffers: list[Buffers] = []
+
+    def describe(self) -> str:
+        window = "" if self._window == _NO_WINDOW else f" {'chunk' if self._is_chunked else 'window'}={self._window}"
+        softcap = f" softcap={self.kind.softcap:g}" if self.kind.softcap else ""
+        bits = f" bits={self.kind.bits}" if self.kind.bits else ""
+        return f"CachedAttention scale={self.kind.scale:g}{window}{softcap}{bits}"
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        (queries, *others), bounds, n_arrays = inputs, outputs[2], 2 * len(self._dtypes)
+        new, sinks = others[:n_arrays], others[n_arrays:]
+        self._shape, self._widths, self._buffers = new[0].shape[:3], [array.shape[3] for array in new], []
+        batch_size, n_kv_heads, length = self._shape
+        # The first new index, the oldest, the number of fillers, the capacity, the window, and each row's
+        # padding and number of positions, the new ones included.
+        self._cursor = np.zeros(5 + 2 * batch_size, np.int32)
+        self._append_table = describe_arrays(bounds, self._cursor, *new, *[None] * n_arrays)
+        row, first = index_grid(range(batch_size), range(0, length, _TASK_POSITIONS))
+        count = np.minimum(_TASK_POSITIONS, length - first)
+        kernel = _compile_append(tuple((array.dtype.name, array.shape[3]) for array in new), self._is_chunked)
+        return [
+            build_tasks(kernel, buffer_address(self._append_table), row, first, count, n_kv_heads, length),
+            *self.plan_attention(queries, sinks[0] if sinks else None, outputs, (bounds, None), *[None] * 4),
+        ]
+
+    def bind(self, cache: Any, n_fillers: int = 0) -> None:
+        batch_size, n_kv_heads, length = self._shape
+        parts = cache.parts if self.kind.bits else (cache,)
+        if not self._is_shared:
+            for index, part in enumerate(parts):
+                key_shape = batch_size, n_kv_heads, length - n_fillers, self._widths[2 * index]
+                reserve_positions(part, key_shape, self._widths[2 * index + 1], self._dtypes[index])
+        cache, buffers = parts[0], parts[0].buffers
+        if (current := [part.buffers for part in parts]) != self._buffers:
+            self._buffers, rows = current, np.concatenate([each.rows for each in current])
+            self._append_table[-len(rows) :] = rows
+            self.table[-4:] = rows if self.kind.bits else rows[[0, 0, 1, 1] if self.kind.rope_width else [0, 1, 1, 1]]
+            self._cursor[5:] = 0
+            self._cursor[3:5] = buffers.capacity, min(self._window, getattr(cache, "max_size", _NO_WINDOW))
+        self._cursor[0], self._cursor[1], self._cursor[2] = buffers.start, buffers.oldest, n_fillers
+        if hasattr(cache, "left_padding"):
+            self._cursor[5::2] = np.asarray(cache.left_padding)
+        self._cursor[6::2] = np.asarray(cache.offset)
+
+
+@cache
+def _compile_append(arrays: tuple[tuple[str, int], ...], is_chunked: bool) -> CompiledKernel:
+    """Compile a kernel that takes the table, a batch row, a first position, their number, that of KV heads and L.
+
+    `arrays` has the type and width of each new array.
+    """
+
+    @jit(1, 5)
+    def kernel(emitter: Emitter) -> None:
+        row, first, count, n_kv_heads, length = emitter.integers
+        bounds, cursor = (StridedArray(emitter, index, "int32") for index in range(2))
+        start, oldest, n_fillers, capacity, window, padding, n_positions = (
+            (cursor.at() + field).load().convert("sext", LONG) for field in (0, 1, 2, 3, 4, row * 2 + 5, row * 2 + 6)
+        )
+        origin = start + length - n_fillers - n_positions
+        with emitter.loop(count) as offset:
+            position = first + offset
+            index = start + position - n_fillers
+            reach = (index - origin) % window if is_chunked else window - 1
+            first_key = (oldest + padding.at_least(0)).at_least(index - reach)
+            end = (index + 1).replace(position.less_than(n_fillers), 0)
+            for field, value in enumerate((first_key, end, capacity, origin)):
+                (bounds.at(row, position) + field).store(value.convert("trunc", INT))
+        with emitter.loop_between(first.at_least(n_fillers), first + count) as position:
+            index = start + position - n_fillers
+            slot = (index - capacity).replace(index.less_than(capacity), index)
+            for number, (dtype, width) in enumerate(arrays, 2):
+                source = StridedArray(emitter, number, _COPY_TYPES[dtype][0])
+                target = StridedArray(emitter, number + len(arrays), _COPY_TYPES[dtype][1])
+                lanes = vector_lanes(width)
+                with emitter.loop(n_kv_heads) as head, emitter.loop(width, lanes) as column:
+                    (target.at(row, head, slot) + column).store((source.at(row, head, position) + column).load(lanes))
+
+    return kernel

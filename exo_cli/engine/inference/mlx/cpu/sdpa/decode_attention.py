@@ -1,0 +1,255 @@
+"""JIT-compiled attention for a few query positions, with the arithmetic of `attention_blocks`.
+
+A task covers some parts of the keys for all queries that share them, so the cache is read once. A second kernel merges
+the parts (Dao et al., "Flash-Decoding", 2023).
+"""
+
+import math
+from collections.abc import Iterator
+from functools import cache
+
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import INT, SHORT, CompiledKernel
+from exo_cli.engine.inference.mlx.cpu.codegen.strided import vector_lanes
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_blocks import (
+    KEY_BLOCK,
+    Progress,
+    Scratch,
+    Softmax,
+    WeightSums,
+    find_blocks,
+    mask_scores,
+    normalizer,
+    round_scaled,
+    weight_scale,
+)
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import (
+    MASKED_SCORE,
+    NO_KEY,
+    AttentionKind,
+    AttentionOperands,
+    Row,
+    softmax_weight,
+)
+from exo_cli.engine.inference.mlx.cpu.sdpa.quantized_blocks import create_block_emitter
+
+MAX_DECODE_POSITIONS = 8
+"""Up to this many positions, the decode kernel is the faster one."""
+PARTIAL_HEADER = 16
+"""A head's partial result is its highest score and its sum of weights, and from this offset its weighted values."""
+
+
+@cache
+def compile_decode_attention(kind: AttentionKind) -> CompiledKernel:
+    """Compile a kernel that takes the table, a batch row, a KV head, a task, the numbers of tasks and parts, and L.
+
+    Task i covers the parts that are i modulo the number of tasks. Both numbers are powers of two.
+    """
+
+    @jit(1, 6)
+    def kernel(emitter: Emitter) -> None:
+        _DecodeEmitter(emitter, kind).emit()
+
+    return kernel
+
+
+class _DecodeEmitter:
+    """Emits the kernel. A SIMD lane holds a key for the scores, and a feature for the weighted values.
+
+    Queries are numbered by position, then by head. The scratch buffer holds:
+
+        queries  [query, word]
+        keys     [word, key]              One tile.
+        values   [vector, word, feature]  One strip of the block.
+        scores   [query, key]             The weights replace them in place, as [query, word].
+
+    `low` and `high` are the indices in the block between which any query sees keys, rounded to whole tiles.
+    """
+
+    def __init__(self, emitter: Emitter, kind: AttentionKind) -> None:
+        self._emitter, self._kind = emitter, kind
+        self._row, kv_head, self._task, self._n_tasks, self._n_parts, self._length = emitter.integers
+        self._operands, scratch = AttentionOperands(emitter, kind, self._row, kv_head), Scratch(emitter)
+        self._blocks = blocks = create_block_emitter(emitter, kind, self._operands, scratch)
+        self._first_head, self._lanes = kv_head * kind.group_size, blocks.lanes
+        # A tile's accumulators, one for each of its heads and vectors, fill half of the registers at most.
+        self._n_head_tiles = math.ceil(kind.group_size / (vector_lanes() // 2))
+        self._tile = blocks.lanes * (4 if 4 * kind.group_size <= vector_lanes() else 2)
+        self._count, capacity = self._length * kind.group_size, MAX_DECODE_POSITIONS * kind.group_size + self._lanes
+        self._queries = scratch.allocate(capacity * blocks.key_words)
+        self._keys = scratch.allocate(blocks.key_words * self._tile)
+        self._values = scratch.allocate(blocks.strip * KEY_BLOCK // blocks.per_word)
+        self._scores, self._bias = scratch.allocate(capacity * KEY_BLOCK), scratch.allocate(KEY_BLOCK)
+        self._query_scales, self._corrections, self._weight_scales = (scratch.allocate(capacity) for _ in range(3))
+
+    def emit(self) -> None:
+        emitter, blocks = self._emitter, self._blocks
+        first, end = _find_keys(emitter, self._operands, self._length)
+        first_start, n_blocks = find_blocks(first, end, self._task, self._n_tasks)
+        with emitter.when(n_blocks.like(0).less_than(n_blocks)):
+            self._load_queries()
+            with emitter.loop(n_blocks) as index:
+                start = first_start + index * self._n_tasks * KEY_BLOCK
+                part = start // KEY_BLOCK & (self._n_parts - 1)
+                with emitter.when((index * self._n_tasks).less_than(self._n_parts)):
+                    self._clear_partials(part)
+                low = (first - start).at_least(0) & -self._tile
+                high = ((end - start).at_most(KEY_BLOCK) + (self._tile - 1)) & -self._tile
+                blocks.select_block(start, first, end)
+                self._multiply_keys(low, high)
+                blocks.measure_values(low, high)
+                with emitter.loop(self._count) as query:
+                    self._compute_weights(query, part, start, low, high, end)
+                self._accumulate_values(part, low, high, (start + self._n_tasks * KEY_BLOCK).at_most(end - 1))
+
+    def _locate(self, query: Value) -> tuple[Value, Value]:
+        """Return the head and position of a query."""
+        return self._first_head + query % self._kind.group_size, query // self._kind.group_size
+
+    def _partial(self, query: Value, part: Value) -> Pointer:
+        head, position = self._locate(query)
+        return self._operands.partials.at(self._row, position, part) + head * (PARTIAL_HEADER + self._kind.value_width)
+
+    def _load_queries(self) -> None:
+        with self._emitter.loop(self._count, self._lanes) as first:
+            queries = [(first + index).at_most(self._count - 1) for index in range(self._lanes)]
+            rows = [self._operands.queries.at(self._row, *self._locate(query)) for query in queries]
+            scales = self._blocks.pack_queries(rows, self._queries + first * self._blocks.key_words)
+            (self._query_scales + first).store(scales)
+
+    def _clear_partials(self, part: Value) -> None:
+        emitter = self._emitter
+        with emitter.loop(self._count) as query:
+            partial = self._partial(query, part)
+            partial.store(emitter.constant([MASKED_SCORE, 0.0]))
+            with emitter.loop(self._kind.value_width, self._lanes) as column:
+                (partial + PARTIAL_HEADER + column).store(emitter.constant([0.0] * self._lanes))
+
+    def _loop_over_queries(self) -> Iterator[list[Value]]:
+        """Emit loops over tiles of queries, which are as large as the registers allow."""
+        n_heads = self._kind.group_size
+        size = math.ceil(n_heads / self._n_head_tiles)
+        whole = n_heads - n_heads % size
+        with self._emitter.loop(self._count, n_heads) as first:
+            with self._emitter.loop(whole, size) as head:
+                yield [first + head + index for index in range(size)]
+            if whole < n_heads:
+                yield [first + index for index in range(whole, n_heads)]
+
+    def _prefetch(self, row: Row, packing_passes: int) -> Progress:
+        return self._blocks.prefetch(row, packing_passes + self._n_head_tiles, (self._length - 1) * self._n_head_tiles)
+
+    def _multiply_keys(self, low: Value, high: Value) -> None:
+        emitter, blocks, lanes, words = self._emitter, self._blocks, self._lanes, self._blocks.key_words
+        progress = self._prefetch(blocks.value_row(low), blocks.per_word)
+        with emitter.loop_between(low, high, self._tile) as key:
+            with emitter.loop(self._tile, lanes) as lane:
+                blocks.pack_keys(key + lane, self._keys + lane, self._tile, progress)
+            for queries in self._loop_over_queries():
+                keys = [self._keys + lane for lane in range(0, self._tile, lanes)]
+                rows = [self._queries + query * words for query in queries]
+                products = blocks.multiply(keys, rows, lanes, (self._tile, 1), words, progress)
+                for query, vectors in zip(queries, products, strict=True):
+                    for index, vector in enumerate(vectors):
+                        (self._scores + query * KEY_BLOCK + key + index * lanes).store(vector)
+
+    def _compute_weights(self, query: Value, part: Value, start: Value, low: Value, high: Value, end: Value) -> None:
+        """Turn a query's products into packed weights, and store the factors for its earlier sums and this block's."""
+        emitter, blocks, lanes = self._emitter, self._blocks, self._lanes
+        partial, scores, (head, position) = (
+            self._partial(query, part),
+            self._scores + query * KEY_BLOCK,
+            self._locate(query),
+        )
+        visible = [bound.convert("trunc", INT) for bound in self._operands.key_range(position)]
+        if self._kind.has_bias:
+            source = self._operands.bias.at(self._row, head, position)
+            with emitter.loop_between(low, high) as key:
+                (self._bias + key).store((source + (start + key).at_most(end - 1)).load())
+        old_highest, query_scale = partial.load().broadcast(lanes), (self._query_scales + query).load()
+        largest = Variable(old_highest)
+        with emitter.loop_between(low, high, lanes) as key:
+            products, key_scales = (scores + key).load(lanes), (blocks.key_scales + key).load(lanes)
+            positions = emitter.constant(range(lanes), INT) + (start + key).convert("trunc", INT)
+            score = mask_scores(blocks.score(products, query_scale, key_scales, self._bias + key), positions, *visible)
+            (scores + key).store(score)
+            largest.value = largest.value.at_least(score)
+        highest, sums = largest.value.reduce(Value.at_least), WeightSums(emitter, blocks, lanes)
+        with emitter.loop_between(low, high, lanes) as key:
+            (scores + key).store(
+                sums.add((scores + key).load(lanes) - highest, (blocks.value_scales + key).load(lanes))
+            )
+        correction = softmax_weight(old_highest - highest).reduce(Value.at_least)
+        partial.store(highest)
+        (partial + 1).store((partial + 1).load().multiply_add(correction, sums.total.value.sum_in_order()))
+        (self._corrections + query).store(correction)
+        scale = highest.like(1.0)
+        if blocks.is_int16:
+            scale = weight_scale(sums.largest.value.reduce(Value.at_least), sums.scaled_total.value.sum_in_order())
+            with emitter.loop_between(low, high, lanes) as key:
+                rounded = round_scaled((scores + key).load(lanes), scale.like(1.0) / scale)
+                (scores.cast("int16") + key).store(rounded.convert("trunc", SHORT))
+        (self._weight_scales + query).store(scale)
+
+    def _accumulate_values(self, part: Value, low: Value, high: Value, upcoming: Value) -> None:
+        """Update the part's sums to `sums * correction + weights @ values * scale`. Prefetch the `upcoming` keys."""
+        emitter, blocks, lanes = self._emitter, self._blocks, self._lanes
+        slot = self._operands.find_slot(upcoming.convert("trunc", INT))
+        progress = self._prefetch(self._operands.key_parts([emitter.integer(slot)])[0][0][0], 1)
+        columns, depth = range(0, min(self._tile, blocks.strip), lanes), (high - low) // blocks.per_word
+        with emitter.loop(self._kind.value_width, blocks.strip) as strip:
+            blocks.pack_values(low, high, strip, self._values, progress)
+            with emitter.loop(blocks.strip, columns.stop) as first:
+                values = [blocks.locate_values(self._values, first + column, low) for column in columns]
+                for queries in self._loop_over_queries():
+                    weights = [self._scores + query * KEY_BLOCK + low // blocks.per_word for query in queries]
+                    products = blocks.multiply(values, weights, lanes, (lanes, 1), depth, progress)
+                    for query, vectors in zip(queries, products, strict=True):
+                        correction, scale = (self._corrections + query).load(), (self._weight_scales + query).load()
+                        target = self._partial(query, part) + PARTIAL_HEADER + strip + first
+                        for column, vector in zip(columns, vectors, strict=True):
+                            sums = target + column
+                            sums.store(vector.multiply_add(scale, sums.load(lanes) * correction))
+
+
+def _find_keys(emitter: Emitter, operands: AttentionOperands, length: Value) -> tuple[Value, Value]:
+    """Return the range of keys that any position sees."""
+    first, end = Variable(length.like(NO_KEY)), Variable(length.like(0))
+    with emitter.loop(length) as position:
+        bounds = operands.key_range(position)
+        first.value, end.value = first.value.at_most(bounds[0]), end.value.at_least(bounds[1])
+    return first.value, end.value
+
+
+@cache
+def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
+    """Compile a kernel that takes the table, a batch row, a position, a range of heads, the number of parts and L."""
+    lanes, width = vector_lanes(kind.value_width), kind.value_width
+
+    @jit(1, 6)
+    def kernel(emitter: Emitter) -> None:
+        row, position, first_head, end_head, n_parts, length = emitter.integers
+        operands = AttentionOperands(emitter, kind, row, row)
+        first, end = _find_keys(emitter, operands, length)
+        # Only the parts from that of the first block, cyclically, have any keys.
+        first_block, (_, n_blocks) = first // KEY_BLOCK, find_blocks(first, end, row.like(0), row.like(1))
+        with emitter.loop_between(first_head, end_head) as head:
+            out = operands.out.at(row, head, position)
+            highest, total = map(Variable, Softmax.from_sink(operands.sinks.at(head).load().broadcast(lanes)))
+            with emitter.loop(width, lanes) as column:
+                (out + column).store(emitter.constant([0.0] * lanes))
+            with (
+                emitter.loop(n_parts) as part,
+                emitter.when(((part - first_block) & (n_parts - 1)).less_than(n_blocks)),
+            ):
+                partial = operands.partials.at(row, position, part) + head * (PARTIAL_HEADER + width)
+                softmax = Softmax(partial.load().broadcast(lanes), (partial + 1).load().broadcast(lanes))
+                (highest.value, total.value), combine = Softmax(highest.value, total.value).merge(softmax)
+                with emitter.loop(width, lanes) as column:
+                    (out + column).store(
+                        combine((out + column).load(lanes), (partial + PARTIAL_HEADER + column).load(lanes))
+                    )
+            with emitter.loop(width, lanes) as column:
+                (out + column).store((out + column).load(lanes) * normalizer(total.value))
+
+    return kernel

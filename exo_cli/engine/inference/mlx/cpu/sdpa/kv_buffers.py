@@ -1,0 +1,154 @@
+"""Keeps mlx-lm's KV caches in float16, and makes room in them for kernels that write by address.
+
+The caches keep their classes and states, so batching, trimming and saving them are unchanged. A kernel writes only to
+buffers that this module allocated, and that have not been shared with a `copy.deepcopy` of the cache since.
+"""
+
+import weakref
+from functools import cache, partial
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+
+from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS
+from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx.caches.kv_cache import iter_leaf_caches
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array
+from exo_cli.engine.inference.mlx.cpu.codegen.saturation import MAX_FLOAT16, has_saturated
+from exo_cli.engine.inference.mlx.cpu.codegen.strided import describe_arrays
+from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+
+_CACHE_TYPES = ("KVCache", "BatchKVCache", "RotatingKVCache", "BatchRotatingKVCache", "ChunkedKVCache")
+
+
+def use_float16_caches(model: Any) -> None:
+    """Make the caches that `model` creates store float32 keys and values as float16."""
+    _wrap_updates()
+    caches = import_model_module("cache")
+    make_cache = getattr(model, "make_cache", lambda: [caches.KVCache() for _ in model.layers])
+
+    def make_float16_cache() -> Any:
+        layer_caches = make_cache()
+        for leaf in iter_leaf_caches(layer_caches):
+            leaf.is_float16 = True
+        return layer_caches
+
+    model.make_cache = make_float16_cache
+
+
+@cache
+def _wrap_updates() -> None:
+    def wrap(update: Any) -> Any:
+        def update_and_fetch(self: Any, keys: mx.array, values: mx.array) -> Any:
+            self.buffers = None  # MLX may move or share them.
+            is_float16 = getattr(self, "is_float16", False) if self.keys is None else self.keys.dtype == mx.float16
+            if is_float16 and keys.dtype == mx.float32:
+                keys, values = _to_float16(keys), _to_float16(values)
+            return update(self, keys, values)
+
+        return update_and_fetch
+
+    for cache_type in map(partial(getattr, import_model_module("cache")), _CACHE_TYPES):
+        patches.replace_function(cache_type, "update_and_fetch", wrap(cache_type.update_and_fetch))
+
+
+def _to_float16(array: mx.array) -> mx.array:
+    if array.dtype == mx.float16:
+        return array
+    if array.size and mx.abs(array).max() > MAX_FLOAT16:
+        has_saturated.value = 1
+    return mx.clip(array, -MAX_FLOAT16, MAX_FLOAT16).astype(mx.float16)
+
+
+class Buffers:
+    """A cache's keys and values as kernels see them. Indices from `capacity` wrap around to 0.
+
+    Attributes:
+        rows: Their table from `describe_arrays`.
+        oldest: The index of the oldest position, from which a row's left padding counts.
+        start: The index of the first position that was last reserved.
+    """
+
+    def __init__(self, keys: mx.array, values: mx.array) -> None:
+        self._keys, self._values = weakref.ref(keys), weakref.ref(values)
+        self.rows = describe_arrays(np.asarray(keys), np.asarray(values))
+        self.capacity, self._is_shared = keys.shape[2], False
+        self.oldest = self.start = 0
+
+    def __deepcopy__(self, _memo: object) -> None:
+        """Give up the buffers, which the copy of the cache shares."""
+        self._is_shared = True
+
+    def are_owned_by(self, layer_cache: Any) -> bool:
+        return not self._is_shared and self._keys() is layer_cache.keys and self._values() is layer_cache.values
+
+
+def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width: int, dtype: mx.Dtype) -> None:
+    """Advance a plain, rotating or chunked cache, as if keys of `key_shape` [B, H, L, D] had been appended."""
+    buffers = getattr(layer_cache, "buffers", None)
+    capacity = buffers.capacity if buffers and buffers.are_owned_by(layer_cache) else 0
+    length, window, has_index = key_shape[2], getattr(layer_cache, "max_size", None), hasattr(layer_cache, "_idx")
+    is_batch = hasattr(layer_cache, "left_padding")
+    index = layer_cache._idx if has_index else layer_cache.offset
+    size = layer_cache.size()
+    oldest, start, dropped = 0, index, 0
+    if hasattr(layer_cache, "chunk_size"):
+        start = index - layer_cache.start_position
+        if start + length > capacity:  # mlx-lm drops old positions in every step, which would copy the rest.
+            dropped = max(0, start - layer_cache.chunk_size)
+            spans, start = [(dropped, start)], start - dropped
+            capacity = start + length + -(start + length) % CACHE_GROWTH_TOKENS
+            _reallocate(layer_cache, key_shape, value_width, dtype, spans, capacity)
+            layer_cache.start_position += dropped
+    elif window is None or size + length <= window:
+        if index + length > capacity:
+            capacity = index + length + -(index + length) % CACHE_GROWTH_TOKENS
+            _reallocate(layer_cache, key_shape, value_width, dtype, [(0, index)], min(capacity, window or capacity))
+    elif length == 1 and capacity == window:
+        index, dropped = index % window, 1
+        oldest, start = index + 1, index + window
+    else:  # Like mlx-lm, keep the chunk and the window before its first position, in order.
+        n_stored = max(index, size)
+        dropped = max(0, n_stored - (window - 1))
+        spans = [(index + dropped, n_stored), (max(0, dropped - (n_stored - index)), index)]
+        index = start = n_stored - dropped
+        _reallocate(layer_cache, key_shape, value_width, dtype, spans, index + length)
+    if has_index:
+        layer_cache._idx = index + length
+    if is_batch:
+        layer_cache.offset = mx.array(np.asarray(layer_cache.offset) + length)
+    else:
+        layer_cache.offset += length
+    if is_batch and window:
+        layer_cache.left_padding = mx.array(np.asarray(layer_cache.left_padding) - dropped)
+        layer_cache._offset, layer_cache.rotated = layer_cache._offset + length, oldest > 0
+    layer_cache.buffers.oldest, layer_cache.buffers.start = oldest, start
+
+
+def _reallocate(
+    layer_cache: Any,
+    key_shape: tuple[int, ...],
+    value_width: int,
+    dtype: mx.Dtype,
+    spans: list[tuple[int, int]],
+    capacity: int,
+) -> None:
+    """Move the positions in `spans` to the start of new buffers."""
+    _wrap_updates()
+    for name, width in (("keys", key_shape[3]), ("values", value_width)):
+        old, new = getattr(layer_cache, name), mx.empty((*key_shape[:2], capacity, width), dtype)
+        target, used = _view(new), 0
+        for first, end in spans:
+            if first < end:
+                span = old[:, :, first:end]
+                target[:, :, used : used + end - first] = _view(span if span.dtype == dtype else _to_float16(span))
+                used += end - first
+        target[:, :, used:] = 0
+        setattr(layer_cache, name, new)
+    layer_cache.buffers = Buffers(layer_cache.keys, layer_cache.values)
+
+
+def _view(array: mx.array) -> Array:
+    mx.eval(array)  # An error during NumPy's implicit evaluation would abort the process.
+    return np.asarray(array).view(np.uint16)

@@ -1,0 +1,263 @@
+"""JIT-compiled attention for prefill (Dao et al., "FlashAttention", 2022), with the arithmetic of `attention_blocks`.
+
+Each SIMD lane holds one query, so both matmuls multiply vectors by broadcast scalars and the softmax needs no
+horizontal operation. The [L, S] score matrix is never stored, and keys that no query of a tile sees are skipped.
+"""
+
+import math
+from functools import cache
+
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import INT, LONG, CompiledKernel
+from exo_cli.engine.inference.mlx.cpu.codegen.strided import vector_lanes
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_blocks import (
+    KEY_BLOCK,
+    Scratch,
+    Softmax,
+    WeightSums,
+    find_blocks,
+    mask_scores,
+    normalizer,
+    pack_pair,
+    round_scaled,
+    weight_scale,
+)
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import (
+    MASKED_SCORE,
+    NO_KEY,
+    AttentionKind,
+    AttentionOperands,
+    softmax_weight,
+)
+from exo_cli.engine.inference.mlx.cpu.sdpa.quantized_blocks import create_block_emitter
+
+MAX_TASK_QUERIES = 512
+"""A task converts each block of keys and values once for all its queries."""
+
+
+@cache
+def compile_prefill_attention(kind: AttentionKind) -> CompiledKernel:
+    """Compile a kernel that takes the table, a batch row, a KV head, a first query, their number and that of parts.
+
+    The queries of a KV head are numbered by position, then by head.
+    """
+
+    @jit(1, 5)
+    def kernel(emitter: Emitter) -> None:
+        _PrefillEmitter(emitter, kind).emit()
+
+    return kernel
+
+
+class _PrefillEmitter:
+    """Emits the kernel. A tile is two registers of queries.
+
+    A task packs its operands into the thread's scratch buffer:
+
+        queries    [tile, word, lane]       A lane is a query.
+        sums       [tile, feature, lane]    The weighted values of the merged parts, in float32.
+        part_sums  [tile, feature, lane]    Those of the current part.
+        keys       [key, word]              One block.
+        values     [vector, word, feature]  The same block.
+        scores     [key, lane]              One tile against the block, in float32. The weights replace them in place,
+                                            as [word, lane], where a word has adjacent keys.
+        bias       [key, lane]              The additive mask of those scores.
+
+    The others have one entry per query: its scale, its range of visible keys, and a `Softmax` for each of the two sums.
+    A `tile` argument is the index of its first query, and `low` is an index in the block.
+    """
+
+    def __init__(self, emitter: Emitter, kind: AttentionKind) -> None:
+        self._emitter, self._kind = emitter, kind
+        self._row, self._kv_head, self._first_query, self._count, self._n_parts = emitter.integers
+        self._operands, scratch = AttentionOperands(emitter, kind, self._row, self._kv_head), Scratch(emitter)
+        self._blocks = blocks = create_block_emitter(emitter, kind, self._operands, scratch)
+        self._lanes = 2 * vector_lanes()
+        self._key_tile = self._lanes // 4  # Accumulators that fill half of the registers.
+        self._key_multiple = max(self._key_tile, blocks.lanes)
+        self._value_tile = math.gcd(self._key_tile, blocks.lanes)
+        self._queries = scratch.allocate(MAX_TASK_QUERIES * blocks.key_words)
+        self._sums, self._part_sums = (scratch.allocate(MAX_TASK_QUERIES * kind.value_width) for _ in range(2))
+        self._keys = scratch.allocate(KEY_BLOCK * blocks.key_words)
+        self._values = scratch.allocate(KEY_BLOCK * kind.value_width // blocks.per_word)
+        self._scores, self._bias = (scratch.allocate(KEY_BLOCK * self._lanes) for _ in range(2))
+        self._query_scales, self._highest, self._totals, self._part_highest, self._part_totals = (
+            scratch.allocate(MAX_TASK_QUERIES) for _ in range(5)
+        )
+        self._firsts, self._ends = (scratch.allocate(MAX_TASK_QUERIES).cast("int32") for _ in range(2))
+
+    def emit(self) -> None:
+        """Emit the attention of one task's queries over the keys that they see.
+
+        Blocks of keys are dealt to the parts in turn, as in the decode kernel, so that both add in the same order. Each
+        part runs its own online softmax, which is merged into the result after the part's last block.
+        """
+        emitter = self._emitter
+        first_key, end_key = self._load_queries()
+        with emitter.loop(self._n_parts) as part:
+            part_start, n_blocks = find_blocks(first_key, end_key, part, self._n_parts)
+            with emitter.loop_between(0, n_blocks) as block:
+                block_start = part_start + block * self._n_parts * KEY_BLOCK
+                self._load_block(block_start, first_key, end_key)
+                with emitter.loop(self._count, self._lanes) as tile:
+                    # If the part has only this block, all tiles use the same memory, which stays in the cache.
+                    is_only_block = n_blocks.less_than(2)
+                    sums = self._part_sums + tile.replace(is_only_block, 0) * self._kind.value_width
+                    is_first_block = block.less_than(1)
+                    with emitter.when(is_first_block):
+                        self._start_part(tile, sums)
+                    self._attend(tile, sums, block_start, end_key)
+                    is_last_block = (n_blocks - 2).less_than(block)
+                    with emitter.when(is_last_block):
+                        self._merge_part(tile, sums)
+        self._store_output()
+
+    def _find_keys(self, start: Value, first: Value, end: Value) -> tuple[Value, Value]:
+        """Return the indices in a block of a range of positions, widened to the keys that are processed together."""
+        high = (end - start).at_most(KEY_BLOCK) + (self._key_multiple - 1)
+        return (first - start).at_least(0) & -self._key_multiple, high & -self._key_multiple
+
+    def _locate(self, query: Value) -> tuple[Value, Value]:
+        """Return the head and position of one of the task's queries. The last one also fills the last tile."""
+        index, group_size = self._first_query + query.at_most(self._count - 1), self._kind.group_size
+        return self._kv_head * group_size + index % group_size, index // group_size
+
+    def _clear(self, sums: Pointer) -> None:
+        with self._emitter.loop(self._kind.value_width) as feature:
+            (sums + feature * self._lanes).store(self._emitter.constant([0.0] * self._lanes))
+
+    def _load_queries(self) -> tuple[Value, Value]:
+        """Transpose the queries, start their softmax from the sinks, and return the range of keys that any sees."""
+        emitter, lanes, blocks, operands = self._emitter, self._lanes, self._blocks, self._operands
+        task_first, task_end = Variable(self._row.like(NO_KEY)), Variable(self._row.like(0))
+        with emitter.loop(self._count, lanes) as tile:
+            self._clear(self._sums + tile * self._kind.value_width)
+            with emitter.loop(lanes, blocks.lanes) as lane:
+                rows = [operands.queries.at(self._row, *self._locate(tile + lane + i)) for i in range(blocks.lanes)]
+                scales = blocks.pack_queries(rows, self._queries + tile * blocks.key_words + lane, lanes)
+                (self._query_scales + tile + lane).store(scales)
+            with emitter.loop_between(tile, tile + lanes) as query:
+                head, position = self._locate(query)
+                softmax, (first, end) = Softmax.from_sink(operands.sinks.at(head).load()), operands.key_range(position)
+                (self._highest + query).store(softmax.highest)
+                (self._totals + query).store(softmax.total)
+                (self._firsts + query).store(first.convert("trunc", INT))
+                (self._ends + query).store(end.convert("trunc", INT))
+                task_first.value, task_end.value = task_first.value.at_most(first), task_end.value.at_least(end)
+        return task_first.value, task_end.value
+
+    def _load_block(self, start: Value, first: Value, end: Value) -> None:
+        emitter, blocks = self._emitter, self._blocks
+        low, high = self._find_keys(start, first, end)
+        blocks.select_block(start, first, end)
+        progress = blocks.prefetch(blocks.value_row(low), blocks.per_word)
+        with emitter.loop_between(low, high, blocks.lanes) as key:
+            blocks.pack_keys(key, self._keys + key * blocks.key_words, progress=progress)
+        blocks.measure_values(low, high)
+        with emitter.loop(self._kind.value_width, blocks.strip) as column:
+            blocks.pack_values(low, high, column, blocks.locate_values(self._values, column, low.like(0)))
+
+    def _start_part(self, tile: Value, sums: Pointer) -> None:
+        (self._part_highest + tile).store(self._emitter.constant([MASKED_SCORE] * self._lanes))
+        (self._part_totals + tile).store(self._emitter.constant([0.0] * self._lanes))
+        self._clear(sums)
+
+    def _attend(self, tile: Value, sums: Pointer, start: Value, end: Value) -> None:
+        """Add the loaded block, which is at position `start`, to a tile's part."""
+        tile_first = (self._firsts + tile).load(self._lanes).reduce(Value.at_most).convert("sext", LONG)
+        tile_end = (self._ends + tile).load(self._lanes).reduce(Value.at_least).convert("sext", LONG)
+        low, high = self._find_keys(start, tile_first, tile_end)
+        with self._emitter.when(low.less_than(high)):
+            count = high - low
+            if self._kind.has_bias:
+                self._load_bias(tile, start + low, count, end)
+            highest = self._compute_scores(tile, start, low, count)
+            self._accumulate_values(sums, low, count, *self._compute_weights(tile, low, count, highest))
+
+    def _load_bias(self, tile: Value, start: Value, count: Value, end: Value) -> None:
+        with self._emitter.loop(self._lanes) as lane:
+            source = self._operands.bias.at(self._row, *self._locate(tile + lane))
+            with self._emitter.loop(count) as key:
+                (self._bias + key * self._lanes + lane).store((source + (start + key).at_most(end - 1)).load())
+
+    def _compute_scores(self, tile: Value, start: Value, low: Value, count: Value) -> Value:
+        """Store a tile's scores for `count` keys of the block from `low`, and return each query's highest in the part.
+
+        Row 0 of the scores [key, lane] belongs to position `start + low`.
+        """
+        emitter, lanes, blocks, words = self._emitter, self._lanes, self._blocks, self._blocks.key_words
+        highest = Variable((self._part_highest + tile).load(lanes))
+        with emitter.loop(count, self._key_tile) as key:
+            rows = [self._keys + (low + key) * words + index * words for index in range(self._key_tile)]
+            for index, product in enumerate(self._multiply(self._queries + tile * words, rows, stride=1, depth=words)):
+                (self._scores + (key + index) * lanes).store(product)
+        firsts, ends, scales = ((each + tile).load(lanes) for each in (self._firsts, self._ends, self._query_scales))
+        with emitter.loop(count) as key:
+            row, key_scale = self._scores + key * lanes, (blocks.key_scales + low + key).load()
+            scores = blocks.score(row.load(lanes), scales, key_scale, self._bias + key * lanes)
+            scores = mask_scores(scores, firsts.like((start + low + key).convert("trunc", INT)), firsts, ends)
+            row.store(scores)
+            highest.value = highest.value.at_least(scores)
+        return highest.value
+
+    def _compute_weights(self, tile: Value, low: Value, count: Value, highest: Value) -> tuple[Value, Value]:
+        """Turn scores into packed weights. Return the factors for the earlier sums and for this block's."""
+        emitter, lanes, blocks, scores = self._emitter, self._lanes, self._blocks, self._scores
+        correction = softmax_weight((self._part_highest + tile).load(lanes) - highest)
+        total, scaled_total, largest = (emitter.accumulator(lanes) for _ in range(3))
+        # Add the keys in the order of the decode kernel: those of each of its lanes, and then the lanes.
+        with emitter.loop(blocks.lanes) as first:
+            sums = WeightSums(emitter, blocks, lanes)
+            with emitter.loop(count, blocks.lanes) as key:
+                row, value_scale = scores + (first + key) * lanes, (blocks.value_scales + low + first + key).load()
+                row.store(sums.add(row.load(lanes) - highest, value_scale))
+            total.value += sums.total.value
+            scaled_total.value += sums.scaled_total.value
+            largest.value = largest.value.at_least(sums.largest.value)
+        (self._part_highest + tile).store(highest)
+        (self._part_totals + tile).store((self._part_totals + tile).load(lanes).multiply_add(correction, total.value))
+        if not blocks.is_int16:
+            return correction, correction.like(1.0)
+        scale = weight_scale(largest.value, scaled_total.value)
+        inverse = scale.like(1.0) / scale
+        with emitter.loop(count // 2) as word:
+            pair = (round_scaled((scores + (word * 2 + index) * lanes).load(lanes), inverse) for index in (0, 1))
+            (scores + word * lanes).store(pack_pair(*pair))
+        return correction, scale
+
+    def _accumulate_values(self, sums: Pointer, low: Value, count: Value, correction: Value, scale: Value) -> None:
+        """Update a tile's sums to `sums * correction + weights @ values * scale`."""
+        emitter, lanes, blocks = self._emitter, self._lanes, self._blocks
+        with (
+            emitter.loop(self._kind.value_width, blocks.lanes) as column,
+            emitter.loop(blocks.lanes, self._value_tile) as feature,
+        ):
+            values = blocks.locate_values(self._values, column, low) + feature
+            columns = [values + index for index in range(self._value_tile)]
+            products = self._multiply(self._scores, columns, blocks.lanes, count // blocks.per_word)
+            for index, product in enumerate(products):
+                target = sums + (column + feature + index) * lanes
+                target.store(product.multiply_add(scale, target.load(lanes) * correction))
+
+    def _multiply(self, tile: Pointer, scalars: list[Pointer], stride: int, depth: Value | int) -> list[Value]:
+        half = self._lanes // 2
+        products = self._blocks.multiply([tile, tile + half], scalars, half, (self._lanes, stride), depth)
+        return [low.shuffle(range(self._lanes), high) for low, high in products]
+
+    def _merge_part(self, tile: Value, part_sums: Pointer) -> None:
+        lanes, width = self._lanes, self._kind.value_width
+        part = Softmax((self._part_highest + tile).load(lanes), (self._part_totals + tile).load(lanes))
+        merged, combine = Softmax((self._highest + tile).load(lanes), (self._totals + tile).load(lanes)).merge(part)
+        (self._highest + tile).store(merged.highest)
+        (self._totals + tile).store(merged.total)
+        with self._emitter.loop(width) as feature:
+            sums = self._sums + tile * width + feature * lanes
+            sums.store(combine(sums.load(lanes), (part_sums + feature * lanes).load(lanes)))
+
+    def _store_output(self) -> None:
+        emitter, lanes, width = self._emitter, self._lanes, self._kind.value_width
+        with emitter.loop(self._count) as query:
+            tile, out = query & -lanes, self._operands.out.at(self._row, *self._locate(query))
+            sums, inverse = self._sums + tile * width + (query - tile), normalizer((self._totals + query).load())
+            with emitter.loop(width) as feature:
+                (out + feature).store((sums + feature * lanes).load() * inverse)

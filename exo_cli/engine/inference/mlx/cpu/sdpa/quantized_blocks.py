@@ -1,0 +1,113 @@
+"""Packs the blocks of a quantized cache as int16 words, without converting its levels to floats.
+
+A row's largest scale becomes the scale of the packed row. Each group's own scale becomes a 16-bit fraction of it, the
+*multiplier*, which one instruction applies to a vector of levels.
+"""
+
+import functools
+import math
+from collections.abc import Sequence
+
+from exo_cli.engine.core.models.layout import KV_GROUP_SIZE
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, IR_TYPES, SHORT
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_blocks import (
+    KEY_BLOCK,
+    MAX_VALUE,
+    BlockEmitter,
+    Progress,
+    Scratch,
+    WordFormat,
+    ignore_progress,
+    pack_pair,
+    round_scaled,
+)
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind, AttentionOperands, QuantizedRow, Row
+
+_MAX_KEY_NORM = 64000.0
+"""The product of this and a packed query's L2 norm fits in 32 bits."""
+_MULTIPLY_HIGH = {8: "llvm.x86.avx2.pmul.hr.sw", 16: "llvm.x86.avx512.pmul.hr.sw.512"}
+"""By the number of words: round(a * b / 2**15) for int16 lanes."""
+
+
+def create_block_emitter(
+    emitter: Emitter, kind: AttentionKind, operands: AttentionOperands, scratch: Scratch
+) -> BlockEmitter:
+    """Return the emitter for a kind of cache."""
+    is_packed = kind.bits and WordFormat.select(kind).is_int16
+    return (_QuantizedBlockEmitter if is_packed else BlockEmitter)(emitter, kind, operands, scratch)
+
+
+class _QuantizedBlockEmitter(BlockEmitter):
+    """Keeps the multipliers as [group, key]: a word for each key, and an int16 for each value."""
+
+    def __init__(self, emitter: Emitter, kind: AttentionKind, operands: AttentionOperands, scratch: Scratch) -> None:
+        super().__init__(emitter, kind, operands, scratch)
+        self._key_multipliers = scratch.allocate(kind.key_width // KV_GROUP_SIZE * self.lanes).cast("int32")
+        self._value_multipliers = scratch.allocate(kind.value_width // KV_GROUP_SIZE * KEY_BLOCK // 2).cast("int16")
+
+    def pack_keys(self, key: Value, target: Pointer, tile: int = 0, progress: Progress = ignore_progress) -> None:
+        [(rows, _, width)], lanes = self.key_rows(key, self.lanes), self.lanes
+        scales, multipliers = self._measure(rows, width, _MAX_KEY_NORM / math.sqrt(width))
+        (self.key_scales + key).store(scales)
+        for group, multiplier in enumerate(multipliers):
+            (self._key_multipliers + group * lanes).store(pack_pair(multiplier, multiplier))
+        with self._emitter.loop(width, 2 * lanes) as column:
+            progress(2 * lanes * lanes)
+            words = self._key_multipliers + column // KV_GROUP_SIZE * lanes
+            order = [lane + side for lane in range(lanes) for side in (0, lanes)]  # As in a packed query.
+            vectors = [
+                _scale_levels(_as_quantized(row + column).load_levels(2 * lanes).shuffle(order), words + index)
+                for index, row in enumerate(rows)
+            ]
+            self._store_words(vectors, target, column, tile)
+
+    def measure_values(self, low: Value, high: Value) -> None:
+        with self._emitter.loop_between(low, high, self.lanes) as key:
+            rows = [self.value_row(key + index) for index in range(self.lanes)]
+            scales, multipliers = self._measure(rows, self._kind.value_width, MAX_VALUE)
+            (self.value_scales + key).store(scales)
+            for group, multiplier in enumerate(multipliers):
+                (self._value_multipliers + group * KEY_BLOCK + key).store(multiplier.convert("trunc", SHORT))
+
+    def pack_values(
+        self, low: Value, high: Value, column: Value, target: Pointer, progress: Progress = ignore_progress
+    ) -> None:
+        with self._emitter.loop_between(low, high, 2) as key:
+            progress(2 * self.strip)
+            first, second = (_as_quantized(self.value_row(key + i) + column).load_levels(self.strip) for i in (0, 1))
+            for feature in range(0, self.strip, self.lanes):
+                order = [feature + lane + side for lane in range(self.lanes) for side in (0, self.strip)]
+                word = self._value_multipliers + (column // KV_GROUP_SIZE + feature // KV_GROUP_SIZE) * KEY_BLOCK + key
+                vector = _scale_levels(first.shuffle(order, second), word)
+                self.locate_values(target, key.like(feature), key).store(vector)
+
+    def _measure(self, rows: Sequence[Row], width: int, limit: float) -> tuple[Value, list[Value]]:
+        """Return the scales of `lanes` rows whose packed features are within `limit`, and each group's multipliers."""
+        n_groups, lanes = width // KV_GROUP_SIZE, self.lanes
+        stored = [_as_quantized(row).scales.cast("int16").load(n_groups) for row in rows]
+        while len(stored) > 1:
+            stored = [a.shuffle(range(2 * a.lanes), b) for a, b in zip(stored[::2], stored[1::2], strict=True)]
+        groups = [stored[0].shuffle(range(group, lanes * n_groups, n_groups)) for group in range(n_groups)]
+        # The magnitudes of floats are ordered like their bits, with NaN above all others.
+        largest = _extend(functools.reduce(Value.at_least, (group & 0x7FFF for group in groups))).at_least(1e-8)
+        inverse = largest.like(limit) / largest
+        scales = largest * ((1 << self._kind.bits - 1) / limit)
+        return scales, [round_scaled(_extend(group), inverse) for group in groups]
+
+
+def _as_quantized(row: Row) -> QuantizedRow:
+    assert isinstance(row, QuantizedRow), "the cache is quantized"
+    return row
+
+
+def _extend(bits: Value) -> Value:
+    return bits.view(IR_TYPES["float16"], bits.lanes).convert("fpext", FLOAT)
+
+
+def _scale_levels(levels: Value, multipliers: Pointer) -> Value:
+    """Return words from int8 `levels`. Even ones take the first of two `multipliers`, and odd ones the second."""
+    lanes = levels.lanes // 2
+    fractions = levels.convert("zext", SHORT) << 8
+    factors = multipliers.cast("int32").load().broadcast(lanes).view(SHORT, levels.lanes)
+    return fractions.call(_MULTIPLY_HIGH[lanes], fractions.ir.type, factors).view(INT, lanes)

@@ -1,0 +1,205 @@
+"""File helpers: atomic writes, inter-process locks and bounded parsing of untrusted JSON."""
+
+import fcntl
+import json
+import os
+import secrets
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from exo_cli.engine.core.errors import FailedError, UsageError
+from exo_cli.engine.core.hints import quote
+from exo_cli.engine.system.filesystem.syntax_errors import explain_json_error
+
+
+@contextmanager
+def atomic_path(path: Path, temporary: Path, *, overwrite: bool = True) -> Iterator[Path]:
+    """Yield `temporary` for the caller to create, then move it to `path`. It is deleted on failure.
+
+    Concurrent writers need distinct temporary names. Without `overwrite`, the first writer wins.
+    """
+    temporary.unlink(missing_ok=True)
+    try:
+        yield temporary
+        if overwrite:
+            temporary.replace(path)
+        else:
+            with suppress(FileExistsError):
+                path.hardlink_to(temporary)  # unlike a rename, a link never replaces its target
+    finally:
+        with suppress(OSError):
+            temporary.unlink(missing_ok=True)
+
+
+def atomic_write(
+    path: Path,
+    data: bytes,
+    *,
+    temporary: Path | None = None,
+    mode: int = 0o666,
+    fsync: bool = False,
+    overwrite: bool = True,
+) -> None:
+    """Write a file through `atomic_path`, by default via `NAME.tmp`. Raises OSError."""
+    temporary = temporary or path.with_name(f"{path.name}.tmp")
+    with atomic_path(path, temporary, overwrite=overwrite), _create_exclusive(temporary, mode) as file:
+        file.write(data)
+        if fsync:
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def _create_exclusive(path: Path, mode: int) -> BinaryIO:
+    return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
+
+
+@contextmanager
+def exclusive_lock(path: Path) -> Iterator[None]:
+    """Hold a persistent lock file, without following symlinks. Raises BlockingIOError if it is already held."""
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(fd)
+
+
+def create_once(target: Path, create: Callable[[Path], None]) -> Path:
+    """Return `target`, first building it with `create(temporary_path)` if it does not exist.
+
+    Concurrent processes serialize on a lock, and the target appears only when it is complete.
+    """
+    if target.exists():
+        return target
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with lock_target(target, "w", fcntl.LOCK_EX):
+        if target.exists():
+            return target
+        _remove_staging_dirs(target)
+        staging_dir = Path(tempfile.mkdtemp(prefix=f".{target.name}.draft-", dir=target.parent))
+        try:
+            create(staging_dir / target.name)
+            (staging_dir / target.name).rename(target)
+        finally:
+            shutil.rmtree(staging_dir, ignore_errors=True)
+    return target
+
+
+def clean_up_partial(target: Path) -> None:
+    """Remove the leftovers of a killed `create_once`, unless another process is building `target` now."""
+    with suppress(OSError), lock_target(target, "r", fcntl.LOCK_EX | fcntl.LOCK_NB):
+        _remove_staging_dirs(target)
+
+
+@contextmanager
+def lock_target(target: Path, mode: str, flock_flags: int) -> Iterator[None]:
+    """Lock `target` with a lock file that is deleted on release.
+
+    A waiter may acquire a file that was just unlinked, which excludes no one. It then retries with the current file.
+    """
+    path = target.parent / f".{target.name}.lock"
+    while True:
+        with path.open(mode) as lock:
+            fcntl.flock(lock, flock_flags)
+            if not _is_same_file(lock.fileno(), path):
+                continue
+            try:
+                yield
+            finally:
+                path.unlink(missing_ok=True)
+            return
+
+
+def _is_same_file(fd: int, path: Path) -> bool:
+    try:
+        return os.path.samestat(os.fstat(fd), path.stat())
+    except FileNotFoundError:
+        return False
+
+
+def _remove_staging_dirs(target: Path) -> None:
+    """Remove the staging directories of `target`. The caller holds its lock, so all of them are stale."""
+    for stale in target.parent.glob(f".{target.name}.draft-*"):
+        shutil.rmtree(stale, ignore_errors=True)
+
+
+_MAX_JSON_BYTES = 1 << 26
+
+
+def read_json(file: Path) -> dict[str, object]:
+    """Read a JSON object from a file. Raises ValueError if the file is invalid or too large."""
+    with file.open("rb") as stream:
+        text = stream.read(_MAX_JSON_BYTES + 1)
+    if len(text) > _MAX_JSON_BYTES:
+        raise ValueError(f"{file.name} is larger than {_MAX_JSON_BYTES} bytes")
+    return parse_json_object(text, file.name)
+
+
+def parse_json_object(text: bytes, name: str) -> dict[str, object]:
+    """Parse a JSON object. Raises ValueError, prefixed with `name`, for any other input."""
+    try:
+        value: object = json.loads(text)
+    except RecursionError:
+        raise ValueError(f"{name}: invalid JSON: nested too deeply") from None
+    except json.JSONDecodeError as error:
+        cause = explain_json_error(error)
+        raise ValueError(f"{name}:{cause.line}:{cause.column}: invalid JSON: {cause}") from None
+    except ValueError as error:
+        raise ValueError(f"{name}: invalid JSON: {error}") from None
+    if not isinstance(value, dict):
+        raise ValueError(f"{name}: expected a JSON object")
+    return value
+
+
+def check_new_file(path: Path, hint: str, detail: str = "") -> None:
+    """Raise UsageError if `path` exists, or FailedError if its parent directory does not."""
+    if os.path.lexists(path):
+        raise UsageError(f"{quote_path(path)} already exists{detail}; not overwriting it", hint)
+    if not os.path.isdir(path.absolute().parent):  # noqa: PTH112 - Path.is_dir raises PermissionError
+        raise write_error(path, "no such directory")
+
+
+def quote_path(path: Path | str) -> str:
+    """Shell-quote a path for use in messages and hints."""
+    return quote(path)
+
+
+def editor_command() -> str:
+    """Return the user's editor, for a hint. The shells share no syntax for a variable with a default."""
+    return os.environ.get("EDITOR") or "vi"
+
+
+def write_error(path: Path, reason: str) -> FailedError:
+    """Build the error for a file that cannot be written."""
+    directory = path.absolute().parent
+    return FailedError(
+        f"cannot write {quote_path(path)}: {reason}", f"ls -ld {quote(directory)}", f"df {quote(directory)}"
+    )
+
+
+@contextmanager
+def open_atomic(path: Path, *, replace: bool = False) -> Iterator[BinaryIO]:
+    """Open an owner-only file for writing that appears at `path` only if the block succeeds.
+
+    With `replace`, follow symlinks and overwrite an existing file.
+
+    Raises:
+        UsageError: the file exists and `replace` is false.
+        FailedError: the file cannot be written.
+    """
+    path = Path(os.path.realpath(path)) if replace else path
+    temporary = path.parent / f".{secrets.token_hex(8)}.draft"
+    try:
+        with atomic_path(path, temporary):
+            with _create_exclusive(temporary, 0o600) as file:
+                yield file
+            if not replace:
+                check_new_file(path, f"ls -l {quote_path(path)}")
+            elif path.exists() and not path.is_file():
+                raise write_error(path, "not a regular file")
+    except OSError as error:
+        raise write_error(path, error.strerror or str(error)) from None

@@ -1,0 +1,1 @@
+"""The machine's GPUs, and which of them a node may use."""

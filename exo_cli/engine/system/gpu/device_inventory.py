@@ -1,0 +1,182 @@
+"""The GPUs that a node may use: the machine's cards, merged with llama.cpp's devices and narrowed by `--device`."""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from exo_cli.engine.core.devices import MAX_DEVICES, Backend
+from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.system.gpu.gpus import Gpu, list_gpus
+from exo_cli.engine.system.gpu.nvidia import VISIBLE_DEVICES_ENV
+from exo_cli.engine.system.machine.resources import ROOT
+from exo_cli.engine.system.node_options import CPU_ONLY_ENV, EMULATE_GPU_ENV, NodeOptions, parse_device_option
+from exo_cli.engine.system.software.llama_server import (
+    AUTO,
+    LLAMA_SERVER_ENV,
+    WHEEL,
+    LlamaBuild,
+    LlamaDevice,
+    choose_build,
+    resolve_setting,
+)
+
+_BACKENDS: Mapping[str, Backend] = {
+    "CUDA": "cuda", "ROCm": "rocm", "MTL": "metal", "Metal": "metal", "SYCL": "sycl", "Vulkan": "vulkan",
+}  # fmt: skip
+"""The prefixes of llama.cpp's device names. A card that several backends list uses the first."""
+_BACKEND_VENDORS = {"cuda": "NVIDIA", "rocm": "AMD", "metal": "Apple"}
+_VENDOR_PATTERNS = {
+    "NVIDIA": r"NVIDIA|GeForce|Quadro|Tesla",
+    "AMD": r"AMD|Radeon|RADV",
+    "Intel": "Intel",
+    "Apple": "Apple",
+}
+_GENERIC_PATTERN = "AMD Radeon Graphics"
+"""What drivers call some integrated GPUs, and also cards that they do not know. Only the size tells them apart."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceInventory:
+    """A node's GPUs and llama.cpp build, which are fixed when it starts.
+
+    Attributes:
+        caps: The limits that `--device` sets, in bytes by device ID.
+        environment: The variables that make a subprocess use this build and only these GPUs.
+    """
+
+    gpus: tuple[Gpu, ...] = ()
+    build: LlamaBuild | None = None
+    caps: Mapping[str, int] = field(default_factory=dict[str, int])
+    environment: Mapping[str, str] = field(default_factory=dict[str, str])
+
+
+def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory:
+    """Find the GPUs and the llama.cpp build for a node's options. This may start llama.cpp and wake the GPUs.
+
+    Raises:
+        UsageError: A selected device is unknown, or the configured `llama-server` does not run.
+    """
+    if options.client:
+        return DeviceInventory()
+    build = choose_build(options.llama_server, root)
+    if build and build.program and build.fault and resolve_setting(options.llama_server) != AUTO:
+        raise UsageError(f"--llama-server: {build.fault}", f"exo node start --llama-server {AUTO}")
+    environment = {LLAMA_SERVER_ENV: build.setting if build and not build.fault else WHEEL}
+    gpus = [gpu for gpu in merge_devices(list_gpus(root), build.devices if build else ()) if not gpu.is_hidden]
+    if not options.devices:
+        return DeviceInventory(tuple(gpus[:MAX_DEVICES]), build, environment=environment)
+    caps = _select_gpus(gpus, options.devices)
+    selected = list(caps)
+    if any(gpu.cuda_index is not None for gpu in gpus):
+        selected, visible_devices = _restrict_cuda_devices(selected)
+        environment[VISIBLE_DEVICES_ENV] = visible_devices
+    if find_mlx_gpu(gpus) and not find_mlx_gpu(selected):
+        environment |= {CPU_ONLY_ENV: "1", EMULATE_GPU_ENV: ""}
+    limits = {gpu.device_id: cap for gpu, cap in caps.items() if cap is not None}
+    return DeviceInventory(tuple(selected[:MAX_DEVICES]), build, limits, environment)
+
+
+def _select_gpus(gpus: Sequence[Gpu], entries: Sequence[str]) -> dict[Gpu, int | None]:
+    """Return the GPUs that `--device` names, in its order, each with its limit in bytes."""
+    caps: dict[Gpu, int | None] = {}
+    for name, cap in parse_device_option(entries):
+        if (gpu := _find_gpu(gpus, name)) in caps:
+            raise UsageError(f"--device: {gpu.device_id} is listed twice", f"exo node start --device {gpu.device_id}")
+        caps[gpu] = cap
+    return caps
+
+
+def _restrict_cuda_devices(gpus: Sequence[Gpu]) -> tuple[list[Gpu], str]:
+    """Return the GPUs as numbered in a process that sees no others, and the `CUDA_VISIBLE_DEVICES` of that process."""
+    cards = [gpu for gpu in gpus if gpu.cuda_index is not None]
+    renumbered = [_renumber(gpu, cards.index(gpu)) if gpu in cards else gpu for gpu in gpus]
+    return renumbered, ",".join(gpu.uuid or str(gpu.cuda_index) for gpu in cards)
+
+
+def find_mlx_gpu(gpus: Iterable[Gpu]) -> Gpu | None:
+    """Return the GPU on which a GPU build of MLX computes."""
+    return next((gpu for gpu in gpus if gpu.vendor == "Apple" or gpu.cuda_index == 0), None)
+
+
+def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[Gpu]:
+    """Give each card its names in llama.cpp. A device that matches no card is added under its own name."""
+    gpus, order = list(cards), [*_BACKENDS.values(), "other"]
+    for device in sorted(listed, key=lambda device: order.index(_backend_of(device.name))):
+        backend = _backend_of(device.name)
+        if (gpu := _match_card(gpus, device)) is None:
+            is_unified = backend == "metal" or device.looks_integrated or device.is_software
+            gpu = Gpu(device.name.lower(), _vendor_of(device), device.description, backend, shares_ram=is_unified)
+            gpus.append(gpu)
+        merged = replace(gpu, aliases=(*gpu.aliases, device.name))
+        if gpu.cuda_index is None and not gpu.uuid:
+            merged = replace(merged, cuda_index=_cuda_index(device))
+        if gpu.llamacpp_name is None:
+            merged = replace(merged, llamacpp_name=device.name, backend=backend)
+            if not gpu.uuid:  # sysfs has no product name.
+                merged = replace(merged, name=device.description)
+            # A Mac's limit may change while the node runs.
+            if (gpu.shares_ram or not gpu.memory_bytes) and backend != "metal":
+                merged = replace(merged, memory_bytes=device.memory_bytes, free_bytes=device.free_bytes)
+        gpus[gpus.index(gpu)] = merged
+    return gpus
+
+
+def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
+    """Return the card that a device is: by PCI address or CUDA index if known, else the most similar of its vendor."""
+    backend, vendor, cuda_index = _backend_of(device.name), _vendor_of(device), _cuda_index(device)
+    candidates = [gpu for gpu in gpus if backend not in map(_backend_of, gpu.aliases)]
+    for gpu in candidates:
+        is_same_index = cuda_index is not None and gpu.cuda_index == cuda_index
+        if is_same_index or (device.pci_address and gpu.pci_address == device.pci_address.lower()):
+            return gpu
+    if cuda_index is not None:  # nvidia-smi is missing, or this is a MIG instance.
+        candidates = [gpu for gpu in candidates if not gpu.uuid and not gpu.is_hidden]
+
+    has_generic_name = _matches(_GENERIC_PATTERN, device)
+
+    def difference(gpu: Gpu) -> tuple[bool, bool, bool, bool, int, int]:
+        return (
+            gpu.is_hidden and not gpu.uuid,  # Only `CUDA_VISIBLE_DEVICES` hides a card from us but not from Vulkan.
+            gpu.name != device.description,
+            has_generic_name and (gpu.shares_ram or abs(gpu.memory_bytes - device.memory_bytes) > 1 << 30),
+            gpu.shares_ram != device.looks_integrated,
+            round(abs(gpu.memory_bytes - device.memory_bytes) / (1 << 30)),
+            round(abs(gpu.free_bytes - device.free_bytes) / (1 << 30)),
+        )
+
+    return min((gpu for gpu in candidates if vendor and gpu.vendor == vendor), key=difference, default=None)
+
+
+def _backend_of(name: str) -> Backend:
+    return _BACKENDS.get(name.rstrip("0123456789"), "other")
+
+
+def _cuda_index(device: LlamaDevice) -> int | None:
+    return int(match[1]) if (match := re.fullmatch(r"CUDA(\d+)", device.name)) else None
+
+
+def _vendor_of(device: LlamaDevice) -> str:
+    by_name = (vendor for vendor, pattern in _VENDOR_PATTERNS.items() if _matches(pattern, device))
+    return _BACKEND_VENDORS.get(_backend_of(device.name)) or next(by_name, "")
+
+
+def _matches(pattern: str, device: LlamaDevice) -> bool:
+    return re.search(pattern, device.description, re.IGNORECASE) is not None
+
+
+def _find_gpu(gpus: Sequence[Gpu], name: str) -> Gpu:
+    for gpu in gpus:
+        if name.lower() in map(str.lower, (gpu.device_id, *gpu.aliases)):
+            return gpu
+    available = ", ".join([*(f"{gpu.device_id} ({gpu.name})" for gpu in gpus), "cpu"])
+    raise UsageError(
+        f"--device: unknown device {name!a}; available: {available}",
+        f"exo node start --device {gpus[0].device_id if gpus else 'cpu'}",
+    )
+
+
+def _renumber(gpu: Gpu, cuda_index: int) -> Gpu:
+    """Return the card as a process sees it whose `CUDA_VISIBLE_DEVICES` has it at `cuda_index`."""
+    name = f"CUDA{cuda_index}" if gpu.llamacpp_name and gpu.backend == "cuda" else gpu.llamacpp_name
+    return replace(gpu, cuda_index=cuda_index, llamacpp_name=name)

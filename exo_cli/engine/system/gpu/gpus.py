@@ -1,0 +1,120 @@
+"""The GPUs of this machine as the operating system reports them, whether or not an engine can use them."""
+
+import platform
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from exo_cli.engine.core.devices import Backend
+from exo_cli.engine.system.gpu.nvidia import list_nvidia_cards, list_visible_uuids
+from exo_cli.engine.system.machine.host import read_text
+from exo_cli.engine.system.machine.resources import ROOT, host_memory_bytes
+from exo_cli.engine.system.node_options import emulates_gpu
+
+_PCI_DEVICES = "sys/bus/pci/devices"
+_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
+_DISPLAY_CLASS_PREFIX = "0x03"
+_INTEL_INTEGRATED_ADDRESS = "0000:00:02.0"
+
+
+@dataclass(frozen=True, slots=True)
+class Gpu:
+    """A GPU, with the fields of `core.devices.Device` that do not depend on a node. A size of 0 is unknown.
+
+    Attributes:
+        uuid: NVIDIA's ID of the card.
+        cuda_index: Its position among the cards that CUDA sees.
+        is_hidden: Whether `CUDA_VISIBLE_DEVICES`, a container or a virtual machine keeps it from this process.
+        aliases: All its names in the llama.cpp build, which has one for each backend.
+    """
+
+    device_id: str
+    vendor: str
+    name: str
+    backend: Backend
+    memory_bytes: int = 0
+    free_bytes: int = 0
+    shares_ram: bool = False
+    pci_address: str = ""
+    uuid: str = ""
+    cuda_index: int | None = None
+    is_hidden: bool = False
+    llamacpp_name: str | None = None
+    aliases: tuple[str, ...] = ()
+
+
+def list_gpus(root: Path = ROOT) -> list[Gpu]:
+    """List the GPUs. An ID is the vendor and the position among its cards in PCI order, such as `nvidia0`."""
+    if emulates_gpu() or (sys.platform == "darwin" and platform.machine() == "arm64"):
+        return [Gpu("metal", "Apple", "emulated GPU" if emulates_gpu() else "Apple GPU", "metal", shares_ram=True)]
+    by_address = {gpu.pci_address: gpu for gpu in _scan_pci_bus(root)}
+    if cards := list_nvidia_cards(root):
+        by_address |= {key: replace(gpu, is_hidden=True) for key, gpu in by_address.items() if gpu.vendor == "NVIDIA"}
+    visible = list_visible_uuids(cards)
+    for card in cards:
+        by_address[card.pci_address] = Gpu(
+            device_id="",
+            vendor="NVIDIA",
+            name=card.name,
+            backend="cuda",
+            memory_bytes=card.memory_bytes or 0,
+            free_bytes=card.free_bytes or 0,
+            shares_ram=card.memory_bytes is None,
+            pci_address=card.pci_address,
+            uuid=card.uuid,
+            cuda_index=visible.index(card.uuid) if card.uuid in visible else None,
+            is_hidden=card.uuid not in visible,
+        )
+    gpus: list[Gpu] = []
+    for _, gpu in sorted(by_address.items()):
+        index = sum(other.vendor == gpu.vendor for other in gpus)
+        gpus.append(replace(gpu, device_id=f"{gpu.vendor.lower()}{index}"))
+    return gpus
+
+
+def count_pci_cards(root: Path = ROOT) -> int:
+    """Count the discrete GPUs in sysfs, without waking them."""
+    return sum(not gpu.shares_ram for gpu in _scan_pci_bus(root))
+
+
+def read_free_vram_bytes(pci_address: str, root: Path = ROOT) -> int | None:
+    """Return the free memory of an amdgpu card, without waking it. Other drivers do not report it in sysfs."""
+    folder = root / _PCI_DEVICES / pci_address
+    total, used = read_text(folder / "mem_info_vram_total"), read_text(folder / "mem_info_vram_used")
+    return max(0, int(total) - int(used)) if total.isdecimal() and used.isdecimal() else None
+
+
+def is_suspended(pci_address: str, root: Path = ROOT) -> bool:
+    """Whether runtime power management has turned a card off."""
+    return read_text(root / _PCI_DEVICES / pci_address / "power/runtime_status") == "suspended"
+
+
+def _scan_pci_bus(root: Path) -> Iterator[Gpu]:
+    for folder in (root / _PCI_DEVICES).glob("*"):
+        is_display = read_text(folder / "class").startswith(_DISPLAY_CLASS_PREFIX)
+        if not is_display or (vendor := _VENDORS.get(read_text(folder / "vendor"))) is None:
+            continue
+        vram_bytes, gtt_bytes = (_read_size(folder / f"mem_info_{kind}_total") for kind in ("vram", "gtt"))
+        # Only AMD's APUs have a northbridge voltage. RAM that the firmware reserves for one is not the host's.
+        is_apu = any(read_text(label) == "vddnb" for label in folder.glob("hwmon/*/in1_label"))
+        # The GTT limit may be set above the RAM that is left. Then the reserved part can still be the larger one.
+        uses_gtt = is_apu and vram_bytes < min(gtt_bytes, host_memory_bytes(root)[0])
+        shares_ram = uses_gtt or (vendor, folder.name) == ("Intel", _INTEL_INTEGRATED_ADDRESS)
+        render_nodes = [root / "dev/dri" / node.name for node in folder.glob("drm/renderD*")]
+        is_passed_through = (folder / "driver").resolve().name == "vfio-pci"
+        yield Gpu(
+            device_id="",
+            vendor=vendor,
+            name=read_text(folder / "product_name") or f"{vendor} GPU {read_text(folder / 'device')}".strip(),
+            backend="cuda" if vendor == "NVIDIA" else "vulkan",
+            memory_bytes=vram_bytes + gtt_bytes * shares_ram,
+            free_bytes=read_free_vram_bytes(folder.name, root) or 0,
+            shares_ram=shares_ram,
+            pci_address=folder.name,
+            is_hidden=is_passed_through or (bool(render_nodes) and not any(node.exists() for node in render_nodes)),
+        )
+
+
+def _read_size(file: Path) -> int:
+    return int(text) if (text := read_text(file)).isdecimal() else 0

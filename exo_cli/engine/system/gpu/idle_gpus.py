@@ -1,0 +1,81 @@
+"""Says why a GPU is idle, and which command puts it to use on this machine."""
+
+import shlex
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from exo_cli.engine.core.devices import Device
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.system.software.installation import backend_install_command
+
+_GGUF_COMMAND = "exo place ORG/MODEL-GGUF:Q4_K_M --engine llamacpp"
+
+
+class Advice(NamedTuple):
+    """Why a GPU is idle, and the commands that fix it, the best first."""
+
+    message: str
+    commands: tuple[str, ...]
+
+
+def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Advice]:
+    """Return advice by device ID for the GPUs that no engine can use, and for those that `engine` cannot.
+
+    `engine` is `mlx` or `llamacpp`. It needs no advice if it has a GPU, and an integrated GPU needs none if there is a
+    discrete one, or if it is slower than the CPU. MLX is emulated on a system that has no Metal.
+    """
+    has_discrete = any(not device.shares_ram for device in devices)
+    relevant = [
+        device
+        for device in devices
+        if not (has_discrete and device.shares_ram) and (device.backend != "metal" or sys.platform == "darwin")
+    ]
+    has_gpu = any(device.runs_mlx if engine == "mlx" else device.llamacpp_name for device in relevant)
+    return {
+        device.device_id: _advise_device(device, engine, is_mlx_taken=any(other.runs_mlx for other in devices))
+        for device in relevant
+        if not device.is_basic and (device.is_idle or (engine is not None and not has_gpu))
+    }
+
+
+def may_be_slow(device: Device) -> bool:
+    """Whether a GPU is an integrated one of AMD or Intel. Some of those are slower than their CPU."""
+    return device.shares_ram and device.backend not in ("metal", "cuda")
+
+
+def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) -> Advice:
+    subject = f"{device.device_id} ({device.name})"
+    is_nvidia = device.backend == "cuda" or device.device_id.startswith("nvidia")
+    if is_nvidia and device.is_idle and not device.memory_bytes:
+        command = Hint("sudo ubuntu-drivers install", "or your distribution's package of NVIDIA's driver, then reboot")
+        return Advice(f"{subject} is idle: nvidia-smi does not list it", (command,))
+    backend = "metal" if device.backend == "metal" else "cuda" if is_nvidia else "vulkan"
+    llamacpp = llamacpp_install_command(backend)
+    gguf = (_GGUF_COMMAND,) if device.llamacpp_name else (llamacpp,)
+    if may_be_slow(device):
+        return Advice(f"{subject} is idle: GGUF models could use it, but an integrated GPU may not beat the CPU", gguf)
+    if engine == "llamacpp":
+        return Advice(f"{subject} is idle for GGUF models: no installed llama.cpp build drives it", (llamacpp,))
+    if backend == "vulkan":
+        how = "a GGUF file" if device.llamacpp_name else "a GGUF file on a GPU build of llama.cpp"
+        return Advice(f"{subject} is idle: MLX cannot use it, but {how} can", gguf)
+    if is_mlx_taken:
+        node = f"EXO_HOME=~/exo-{device.device_id} exo node start --device {device.device_id}"
+        return Advice(f"{subject} is idle: MLX uses one card per node, and llama.cpp all", (*gguf, node))
+    return Advice(f"{subject} is idle: MLX has no GPU backend installed", (_mlx_install_command(), *gguf))
+
+
+def llamacpp_install_command(backend: str) -> str:
+    """Return the command that installs llama.cpp for a GPU with this backend. The installer makes its own choice."""
+    driver = "needs a Vulkan driver, such as mesa-vulkan-drivers; " if backend == "vulkan" else ""
+    return Hint("exo engine install", f"{driver}then restart the node")
+
+
+def _mlx_install_command() -> str:
+    """In a checkout, `make` would undo what pip installs."""
+    checkout = Path(sys.prefix).parent
+    is_managed = sys.platform == "linux" and Path(sys.prefix, "key").is_file() and (checkout / "Makefile").is_file()
+    make = shlex.join(["make", "-C", str(checkout), "chat", "BACKEND=cuda"])
+    return Hint(make if is_managed else backend_install_command(), "then restart the node")

@@ -1,0 +1,120 @@
+"""NVIDIA cards and their memory use, from nvidia-smi. Cards are named by UUID, because CUDA numbers them differently.
+
+As a program, this module prints the UUIDs of the cards that CUDA sees, in CUDA's order.
+"""
+
+import ctypes
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from uuid import UUID
+
+from exo_cli.engine.system.machine.resources import ROOT
+from exo_cli.engine.system.machine.wsl import has_wsl_gpu
+
+VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
+CUDA_ORDER_COMMAND = (sys.executable, "-P", "-m", __name__)
+_WSL_LIBRARY_DIR = "usr/lib/wsl/lib"
+_TIMEOUT_SECONDS = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class NvidiaCard:
+    """A row of nvidia-smi. The sizes are None for unified memory, which it does not report."""
+
+    uuid: str
+    pci_address: str
+    memory_bytes: int | None
+    free_bytes: int | None
+    name: str
+
+
+def has_nvidia_driver(root: Path = ROOT) -> bool:
+    """Whether NVIDIA's driver is loaded. WSL2 has /dev/dxg for every vendor, and gets nvidia-smi from Windows."""
+    is_wsl = has_wsl_gpu(root) and (root / _WSL_LIBRARY_DIR / "nvidia-smi").exists()
+    return is_wsl or (root / "dev/nvidiactl").exists()
+
+
+def list_nvidia_cards(root: Path = ROOT) -> list[NvidiaCard]:
+    """List the cards in PCI order, whatever `CUDA_VISIBLE_DEVICES` says. This wakes suspended cards."""
+    cards = [
+        # The PCI domain has eight digits here, and four in sysfs.
+        NvidiaCard(row[0], row[1].lower()[-12:], _parse_mib(row[2]), _parse_mib(row[3]), ", ".join(row[4:]))
+        for row in _query(root, "--query-gpu=uuid,pci.bus_id,memory.total,memory.free,name")
+        if len(row) >= 5 and row[0].startswith("GPU-")
+    ]
+    return sorted(cards, key=lambda card: card.pci_address)
+
+
+def read_process_bytes(root: Path = ROOT) -> dict[tuple[str, int], int]:
+    """Return the memory that compute processes use, by card UUID and PID. WSL2 reports none."""
+    return {
+        (row[0], int(row[1])): size
+        for row in _query(root, "--query-compute-apps=gpu_uuid,pid,used_memory")
+        if len(row) == 3 and row[1].isdecimal() and (size := _parse_mib(row[2])) is not None
+    }
+
+
+def list_visible_uuids(cards: Sequence[NvidiaCard]) -> list[str]:
+    """Return the UUIDs of the cards that `CUDA_VISIBLE_DEVICES` leaves, in CUDA's order.
+
+    CUDA puts the fastest card first, so only its driver can resolve an index. If that fails, PCI order is assumed.
+    """
+    uuids = [card.uuid for card in cards]
+    if len(cards) > 1 and (ordered := [uuid for uuid in _run(CUDA_ORDER_COMMAND).split() if uuid in uuids]):
+        return ordered
+    if (variable := os.environ.get(VISIBLE_DEVICES_ENV)) is None:
+        return uuids
+    visible: list[str] = []
+    for entry in map(str.strip, variable.split(",")):
+        matches = [uuid for index, uuid in enumerate(uuids) if entry == str(index) or uuid.startswith(entry or "?")]
+        if len(matches) != 1 or matches[0] in visible:
+            break  # CUDA ignores everything from the first invalid entry on.
+        visible += matches
+    return visible
+
+
+def _query(root: Path, query: str) -> list[list[str]]:
+    """Run nvidia-smi and return its CSV rows, or none on failure. A service's PATH lacks WSL2's directory."""
+    program = shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=root / _WSL_LIBRARY_DIR)
+    output = _run((program, query, "--format=csv,noheader,nounits")) if program else ""
+    return [[cell.strip() for cell in line.split(",")] for line in output.splitlines()]
+
+
+def _run(argv: Sequence[str]) -> str:
+    """Return a command's output. nvidia-smi still lists the other cards when it fails for one."""
+    try:
+        return subprocess.run(
+            argv,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=_TIMEOUT_SECONDS,
+            check=False,
+        ).stdout
+    except (OSError, subprocess.SubprocessError):
+        return ""
+
+
+def _parse_mib(cell: str) -> int | None:
+    return int(cell) << 20 if cell.isdecimal() else None
+
+
+def _print_cuda_order() -> None:
+    driver, count = ctypes.CDLL("libcuda.so.1"), ctypes.c_int()
+    if driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count)):
+        return
+    for index in range(count.value):
+        device, uuid = ctypes.c_int(), ctypes.create_string_buffer(16)
+        if driver.cuDeviceGet(ctypes.byref(device), index) or driver.cuDeviceGetUuid(uuid, device):
+            return
+        sys.stdout.write(f"GPU-{UUID(bytes=uuid.raw)}\n")
+
+
+if __name__ == "__main__":
+    _print_cuda_order()

@@ -1,0 +1,75 @@
+"""Cluster membership files: store the owner-only secret, and archive the rest when the node leaves its cluster."""
+
+import os
+import shutil
+import stat
+from pathlib import Path
+
+from exo_cli.engine.core.errors import AuthError, BadDataError
+from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret, parse_secret
+from exo_cli.engine.system.filesystem.text import decode_text
+from exo_cli.engine.system.home.paths import Paths, ensure_dir, path_error
+
+# The log, vote and peer addresses are valid in one cluster only. The node ID and models outlive membership.
+_CLUSTER_FILES = ("log", "vote", "peers")
+
+
+def archive_cluster_files(paths: Paths, name: str) -> Path | None:
+    """Move the cluster files to `left/NAME` and delete the secret, so the node next starts without a cluster.
+
+    Returns the archived log directory, or None if there is no log. The caller must hold the `HomeLock`. Safe to retry
+    after an interruption. Raises ExoError.
+    """
+    target = paths.data / "left" / name
+    try:
+        for source in (paths.data / filename for filename in _CLUSTER_FILES):
+            if source.exists():
+                shutil.move(source, ensure_dir(target) / source.name)
+        paths.next_secret.unlink(missing_ok=True)
+        paths.secret.unlink(missing_ok=True)
+    except OSError as error:
+        raise path_error(target, error, "cannot move the log to") from None
+    return target / "log" if (target / "log").exists() else None
+
+
+_MAX_SECRET_FILE_BYTES = 1024
+
+
+def generate_secret() -> Secret:
+    """Generate a random cluster secret."""
+    return Secret(os.urandom(SECRET_BYTES))
+
+
+def read_secret(file: Path) -> Secret | None:
+    """Read the cluster secret, or return None if the file does not exist.
+
+    Raises:
+        AuthError: the file is unreadable, or other users can access it.
+        BadDataError: the file does not contain a valid secret.
+    """
+    try:
+        with file.open("rb") as stream:
+            file_stat = os.fstat(stream.fileno())
+            content = stream.read(_MAX_SECRET_FILE_BYTES)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise path_error(file, error, "cannot read") from None
+    if file_stat.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+        raise AuthError(f"secret file {file} is accessible to other users", f"chmod 600 {quote(file)}")
+    try:
+        return parse_secret(decode_text(content).strip())
+    except ValueError as error:
+        raise BadDataError(f"{file}: {error}", f"ls -l {quote(file)}") from None
+
+
+def write_secret(file: Path, secret: Secret) -> None:
+    """Atomically write the cluster secret to an owner-only file. Raises ExoError."""
+    from exo_cli.engine.system.filesystem.files import atomic_write
+
+    ensure_dir(file.parent)
+    try:
+        atomic_write(file, f"{secret.text}\n".encode(), mode=0o600, fsync=True)
+    except OSError as error:
+        raise path_error(file, error, "cannot write") from None

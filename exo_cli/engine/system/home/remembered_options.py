@@ -1,0 +1,89 @@
+"""The command-line options of a home's last node, which later starts reuse.
+
+Options are keyed by their parameter name in `exo node start`, and have their unparsed values. Settings from the
+environment and config files are not included, so that changing them still takes effect.
+"""
+
+import json
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
+
+from exo_cli.engine.core.errors import BadDataError
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.system.home.paths import Paths, path_error
+
+REMEMBERED_TYPES: Mapping[str, type] = {
+    **dict.fromkeys(("name", "listen", "advertise", "engine", "llama_server", "keep_alive"), str),
+    **dict.fromkeys(("max_memory", "save_prefixes", "cpu_dtype", "serve", "api_key_file"), str),
+    **dict.fromkeys(("client", "vote", "fsync", "share", "beacon", "rdma", "trust_remote_code"), bool),
+    "trust_local_users": bool,
+    **dict.fromkeys(("device", "interface", "prefer_link"), list),
+    "threads": int,
+}
+ONE_OFF_OPTIONS = ("peer", "strict", "record", "chaos")
+"""These apply to one start. `--peer` and `--strict` join or create a cluster, which the log then records."""
+
+
+def options_file(paths: Paths) -> Path:
+    """Return the path of the remembered options."""
+    return paths.data / "options.json"
+
+
+def read_options(paths: Paths) -> JsonObject:
+    """Return the remembered options, if any. Raises ExoError."""
+    from exo_cli.engine.system.filesystem.files import read_json
+
+    file, hint = options_file(paths), "exo node start --reset"
+    try:
+        options = read_json(file)
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    except OSError as error:
+        raise path_error(file, error, "cannot read") from None
+    except ValueError as error:
+        raise BadDataError(f"{file.parent}/{error}", hint) from None
+    for name, value in options.items():
+        has_other_item = isinstance(value, list) and not all(isinstance(item, str) for item in value)
+        if type(value) is not REMEMBERED_TYPES.get(name) or has_other_item:
+            raise BadDataError(f"{file}: unknown or invalid option {name!a:.40}", hint)
+    return options
+
+
+def write_options(paths: Paths, options: JsonObject) -> None:
+    """Replace the remembered options, leaving out one-off ones. Raises OSError."""
+    from exo_cli.engine.system.filesystem.files import atomic_write
+
+    file, lasting = options_file(paths), without_one_offs(options)
+    content = json.dumps(lasting, indent=2, sort_keys=True).encode() + b"\n"
+    if not lasting:
+        file.unlink(missing_ok=True)
+    elif not file.exists() or file.read_bytes() != content:
+        atomic_write(file, content, mode=0o600, fsync=True)
+
+
+def without_one_offs(options: JsonObject) -> JsonObject:
+    """Return the options that are remembered."""
+    return {name: value for name, value in options.items() if name in REMEMBERED_TYPES}
+
+
+def merge_options(options: JsonObject, changes: JsonObject) -> JsonObject:
+    """Apply changes to options. A memory limit for a client makes it a full member again."""
+    return {name: value for name, value in options.items() if name != "client" or "max_memory" not in changes} | changes
+
+
+def to_arguments(options: JsonObject) -> list[str]:
+    """Return the arguments of `exo node start` that give these options."""
+    arguments: list[str] = []
+    for name, value in sorted(options.items()):
+        flag = name.replace("_", "-")
+        if isinstance(value, bool):
+            arguments.append(f"--{flag}" if value else f"--no-{flag}")
+        else:
+            arguments += [f"--{flag}={item}" for item in (value if isinstance(value, list) else [value])]
+    return arguments
+
+
+def format_options(options: JsonObject) -> str:
+    """Format options as they would be typed in a shell."""
+    return shlex.join(to_arguments(options))

@@ -1,0 +1,74 @@
+"""How many threads compute on the CPU, for every engine.
+
+Compute threads wait for each other hundreds of times per token, so one that shares a core or has a slow core delays
+all. A runner therefore gets a thread per physical performance core, and busy runners divide those.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from exo_cli.engine.system.machine import macos_memory
+from exo_cli.engine.system.machine.host import read_text
+from exo_cli.engine.system.machine.resources import ROOT, allowed_cpus, cgroup_dirs, cpu_quota_count, read_int
+
+_CPU_DIR = "sys/devices/system/cpu"
+_MAX_EFFICIENCY_CAPACITY = 0.6
+"""Relative to the fastest core. Arm's little cores have up to about half, and its middle cores two thirds or more."""
+_MAX_EFFICIENCY_CORES_PER_PERFORMANCE_CORE = 2
+"""Beyond this, the efficiency cores together are too large a part of the machine to leave idle."""
+
+
+@dataclass(slots=True)
+class ThreadLimit:
+    """The most threads that this process may use now, or None while no other runner is busy. Any thread may set it."""
+
+    count: int | None = None
+
+
+thread_limit = ThreadLimit()
+
+
+def default_thread_count(root: Path = ROOT) -> int:
+    """Return the threads of a runner that is alone, within this process's affinity mask and cgroup quotas."""
+    return _count_threads(allowed_cpus(), root)
+
+
+def rank_thread_count(threads: int, local_ranks: int, root: Path = ROOT) -> int:
+    """Limit a rank's threads to its part of a machine or container on which several nodes hold ranks of one model.
+
+    The affinity mask does not count, because nodes that are pinned have already divided the machine.
+    """
+    if local_ranks == 1:
+        return threads
+    names = "cpuset.cpus.effective", "cpuset.effective_cpus"
+    files = [*(each / name for each in cgroup_dirs(root, "cpuset") for name in names), root / _CPU_DIR / "online"]
+    cpus = next(filter(None, map(read_id_list, files)), None)
+    return max(1, min(threads, (_count_threads(cpus, root) if cpus else default_thread_count(root)) // local_ranks))
+
+
+def share_threads(threads: int, n_runners: int) -> list[int]:
+    """Divide threads among busy runners as evenly as possible. Each gets at least one."""
+    return [max(1, (threads + index) // n_runners) for index in reversed(range(n_runners))]
+
+
+def read_id_list(file: Path) -> frozenset[int]:
+    """Read a kernel list of CPUs or NUMA nodes, such as `0-3,8`. A missing or malformed one is empty."""
+    spans = [span.split("-") for span in read_text(file).split(",")]
+    if not all(bound.isdecimal() for span in spans for bound in span):
+        return frozenset()
+    return frozenset(number for span in spans for number in range(int(span[0]), int(span[-1]) + 1))
+
+
+def _count_threads(cpus: frozenset[int], root: Path) -> int:
+    n_cores, n_fast = macos_memory.count_cores() or _count_cores(cpus, root)
+    count = n_fast if n_cores - n_fast <= _MAX_EFFICIENCY_CORES_PER_PERFORMANCE_CORE * n_fast else n_cores
+    return max(1, min(count, cpu_quota_count(root) or count))
+
+
+def _count_cores(cpus: frozenset[int], root: Path) -> tuple[int, int]:
+    """Return how many physical cores the logical CPUs belong to, and how many of those are performance cores."""
+    cores = {cpu: read_id_list(root / _CPU_DIR / f"cpu{cpu}/topology/thread_siblings_list") | {cpu} for cpu in cpus}
+    capacities = {cpu: read_int(root / _CPU_DIR / f"cpu{cpu}/cpu_capacity") or 0 for cpu in cpus}
+    threshold = _MAX_EFFICIENCY_CAPACITY * max(capacities.values())
+    fast = {cpu for cpu in cpus if capacities[cpu] >= threshold} - read_id_list(root / "sys/devices/cpu_atom/cpus")
+    return len(set(cores.values())), len({cores[cpu] for cpu in fast})

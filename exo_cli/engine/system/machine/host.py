@@ -1,0 +1,28 @@
+"""The identity of this machine's RAM."""
+
+import hashlib
+import platform
+import uuid
+from pathlib import Path
+
+from exo_cli.engine.system.machine.macos_memory import boot_session_id
+from exo_cli.engine.system.machine.resources import ROOT, memory_cgroup_id
+
+
+def read_host_id(root: Path = ROOT) -> str:
+    """Return an ID that two processes share if they draw on the same RAM. It changes with every boot.
+
+    It derives from the running kernel's random ID. Unlike the machine ID, that differs between clones of an image and
+    is the same in all containers. A cgroup with its own memory limit is a host of its own.
+    """
+    kernel = read_text(root / "proc/sys/kernel/random/boot_id") or boot_session_id()
+    identity = f"exo host {kernel or (platform.node(), uuid.getnode())} {memory_cgroup_id(root)}"
+    return hashlib.sha256(identity.encode()).hexdigest()[:16]
+
+
+def read_text(file: Path) -> str:
+    """Return the stripped content of a kernel attribute, or an empty string if it cannot be read."""
+    try:
+        return file.read_text(errors="replace").strip()
+    except OSError:
+        return ""

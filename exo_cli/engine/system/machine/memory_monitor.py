@@ -1,0 +1,158 @@
+"""Tracks the free memory of a node's host and GPUs, and the part that its own runners use."""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import psutil
+
+from exo_cli.engine.core.devices import Device, Host
+from exo_cli.engine.system.gpu.device_inventory import DeviceInventory, find_mlx_gpu
+from exo_cli.engine.system.gpu.gpus import Gpu, is_suspended, read_free_vram_bytes
+from exo_cli.engine.system.gpu.nvidia import list_nvidia_cards, read_process_bytes
+from exo_cli.engine.system.machine.host import read_host_id
+from exo_cli.engine.system.machine.macos_memory import physical_footprint_bytes
+from exo_cli.engine.system.machine.resources import ROOT
+
+IDLE_QUERY_SECONDS = 60.0
+"""The interval of nvidia-smi while no runner uses a card. Each query keeps a laptop's card awake for a while."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunnerProcess:
+    """A live runner. `device_bytes` has its reservations by device ID, or is None if it may use any device.
+
+    `pid` is None for a runner of another node on this host. `host_bytes` is the rest of its reservation.
+    """
+
+    pid: int | None
+    device_bytes: Mapping[str, int] | None = None
+    host_bytes: int = 0
+
+    def uses(self, gpu: Gpu) -> bool:
+        return self.device_bytes is None or gpu.device_id in self.device_bytes
+
+
+@dataclass(slots=True)
+class _NvidiaReading:
+    at: float
+    free_bytes: Mapping[str, int | None] = field(default_factory=dict[str, int | None])
+    process_bytes: Mapping[tuple[str, int], int] = field(default_factory=dict[tuple[str, int], int])
+
+
+class MemoryMonitor:
+    """Reports memory so that a loaded model is not counted twice, as foreign use and as a reservation.
+
+    Where a driver cannot attribute memory to processes, it keeps the figure from before the runner started.
+    """
+
+    def __init__(
+        self, inventory: DeviceInventory, root: Path = ROOT, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.inventory, self._root, self._clock = inventory, root, clock
+        self._host_id = read_host_id(root)
+        self._unloaded_bytes = {gpu.device_id: gpu.free_bytes for gpu in inventory.gpus}
+        """What each GPU has free without this node's runners."""
+        self._unloaded_ram_bytes = 0
+        self._busy_ids: set[str] = set()
+        self._nvidia = _NvidiaReading(clock())
+
+    def read_host(self, free_bytes: int, runners: Sequence[RunnerProcess]) -> Host:
+        """Return the host, given its available RAM."""
+        resident = [sum(map(_resident_bytes, _process_tree(runner.pid))) for runner in runners]
+        runner_bytes, hidden_bytes = sum(resident), sum(map(self._bound_hidden_bytes, runners, resident))
+        if hidden_bytes:
+            runner_bytes += min(hidden_bytes, max(0, self._unloaded_ram_bytes - free_bytes - runner_bytes))
+        else:
+            self._unloaded_ram_bytes = free_bytes + runner_bytes
+        return Host(host_id=self._host_id, free_bytes=free_bytes, runner_bytes=runner_bytes)
+
+    def _bound_hidden_bytes(self, runner: RunnerProcess, resident_bytes: int) -> int:
+        """Return how much of a drop in free RAM may be a runner's, although its RSS does not show it.
+
+        Except on macOS, RSS omits the buffers of an integrated GPU, and the RAM that a driver pins for a card.
+        """
+        device_bytes = runner.device_bytes or {}
+        gpus = [gpu for gpu in self.inventory.gpus if gpu.device_id in device_bytes and gpu.vendor not in ("", "Apple")]
+        integrated_bytes = sum(device_bytes[gpu.device_id] for gpu in gpus if gpu.shares_ram)
+        return integrated_bytes + max(0, runner.host_bytes - resident_bytes) if gpus else 0
+
+    def read_devices(
+        self, runners: Sequence[RunnerProcess], *, has_mlx_gpu: bool, shared_bytes: int
+    ) -> tuple[Device, ...]:
+        """Return the devices. `shared_bytes` is the most RAM that one of them may use, unless it knows better."""
+        gpus = self.inventory.gpus
+        mlx_gpu = find_mlx_gpu(gpus) if has_mlx_gpu else None
+        usable = [gpu for gpu in gpus if (gpu is mlx_gpu or gpu.llamacpp_name) and not gpu.shares_ram]
+        was_busy, self._busy_ids = self._busy_ids, {gpu.device_id for gpu in usable for r in runners if r.uses(gpu)}
+        self._query_nvidia([gpu for gpu in usable if gpu.uuid], was_busy)
+        devices = []
+        for gpu in gpus:
+            if gpu.shares_ram:  # The host reports the use.
+                memory_bytes = free_bytes = min(gpu.memory_bytes or shared_bytes, shared_bytes)
+                runner_bytes = 0
+            else:
+                memory_bytes = gpu.memory_bytes
+                own = [runner for runner in runners if runner.uses(gpu) and gpu in usable]
+                free_bytes, runner_bytes = self._read_usage(gpu, own, was_busy=gpu.device_id in was_busy)
+            devices.append(
+                Device(
+                    device_id=gpu.device_id,
+                    name=gpu.name[:128],
+                    backend=gpu.backend,
+                    memory_bytes=memory_bytes,
+                    free_bytes=min(free_bytes, memory_bytes),
+                    runner_bytes=runner_bytes,
+                    shares_ram=gpu.shares_ram,
+                    max_memory_bytes=self.inventory.caps.get(gpu.device_id),
+                    runs_mlx=gpu is mlx_gpu,
+                    llamacpp_name=gpu.llamacpp_name,
+                )
+            )
+        return tuple(devices)
+
+    def _query_nvidia(self, cards: Sequence[Gpu], was_busy: set[str]) -> None:
+        """Replace the reading with a new one if that is due, else with an empty one."""
+        now, self._nvidia = self._clock(), _NvidiaReading(self._nvidia.at)
+        is_busy = any(card.device_id in self._busy_ids for card in cards)
+        is_awake = any(not is_suspended(card.pci_address, self._root) for card in cards)
+        if is_busy or (is_awake and not was_busy and now - self._nvidia.at >= IDLE_QUERY_SECONDS):
+            free_bytes = {card.uuid: card.free_bytes for card in list_nvidia_cards(self._root)}
+            self._nvidia = _NvidiaReading(now, free_bytes, read_process_bytes(self._root) if is_busy else {})
+
+    def _read_usage(self, gpu: Gpu, runners: Sequence[RunnerProcess], *, was_busy: bool) -> tuple[int, int]:
+        """Return the free bytes of a discrete GPU, and the bytes that `runners` use if those are not included."""
+        free_bytes = (
+            self._nvidia.free_bytes.get(gpu.uuid) if gpu.uuid else read_free_vram_bytes(gpu.pci_address, self._root)
+        )
+        sizes = [
+            sum(self._nvidia.process_bytes.get((gpu.uuid, process.pid), 0) for process in _process_tree(runner.pid))
+            for runner in runners
+        ]
+        # A driver may take a moment to free the memory of a runner that has just exited.
+        if free_bytes is None or not all(sizes) or (was_busy and not runners):
+            return self._unloaded_bytes[gpu.device_id], 0
+        self._unloaded_bytes[gpu.device_id] = free_bytes + sum(sizes)
+        return free_bytes, sum(sizes)
+
+
+def _process_tree(pid: int | None) -> list[psutil.Process]:
+    """Return a runner and its descendants, such as llama-server."""
+    if pid is None:
+        return []
+    try:
+        process = psutil.Process(pid)
+        return [process, *process.children(recursive=True)]
+    except psutil.Error:
+        return []
+
+
+def _resident_bytes(process: psutil.Process) -> int:
+    """Return the resident memory that a process would free on exit, excluding shared pages."""
+    try:
+        memory = process.memory_info()
+    except psutil.Error:
+        return 0
+    # On macOS, RSS omits Metal buffers, and the footprint omits the mapped file that holds llama.cpp's weights.
+    return max(physical_footprint_bytes(process.pid) or 0, int(memory.rss) - int(getattr(memory, "shared", 0)))

@@ -1,0 +1,136 @@
+"""Kernel counters of memory reclaim, OOM kills and CPU throttling, for the machine and for processes' cgroups."""
+
+import mmap
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.system.machine.resources import ROOT, cgroup_dirs, read_cpu_quota, read_int, read_stat_file
+
+_VMSTAT_COUNTER = re.compile(r"^(pageoutrun|allocstall|pgmajfault|pswpin|workingset_refault)\w* (\d+)$", re.MULTILINE)
+_STALL_TOTAL = re.compile(r"^some .*total=(\d+)$", re.MULTILINE)
+MACHINE = "the machine"
+_NO_LIMIT_BYTES = 1 << 62
+"""cgroup v1 reports a number above this instead of "max"."""
+
+
+@dataclass(frozen=True, slots=True)
+class PagingCounters:
+    """Cumulative counters of the machine or of one cgroup.
+
+    Attributes:
+        reclaims: How often memory ran out in this scope itself, as opposed to in a cgroup below it.
+        refaulted_bytes: Memory that was read again soon after its eviction.
+        stall_seconds: The time that tasks waited for memory, if the kernel has pressure stall information.
+    """
+
+    reclaims: int
+    major_faults: int
+    refaulted_bytes: int
+    swapped_in_bytes: int
+    stall_seconds: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class CpuQuota:
+    """A cgroup's limit in CPUs, and the counts of periods in which it ran and in which it was throttled."""
+
+    cpus: float
+    n_periods: int
+    n_throttled: int
+
+
+def read_paging(pids: Iterable[int], root: Path = ROOT) -> dict[str, PagingCounters]:
+    """Return the counters of `MACHINE` and, by path, of each cgroup of the processes that has reached its limit."""
+    counters = dict(_read_machine_paging(root))
+    for directory in _list_cgroups(pids, "memory", root):
+        events = read_stat_file(directory / "memory.events")
+        failures = (read_int(directory / name) or 0 for name in ("memory.failcnt", "memory.memsw.failcnt"))
+        if reclaims := events.get("max", 0) + events.get("high", 0) + sum(failures):
+            stat = read_stat_file(directory / "memory.stat")
+            stat |= {name.removeprefix("total_"): value for name, value in stat.items() if name.startswith("total_")}
+            # Old cgroup v1 counts no refaults, so assume a page for each major fault.
+            refaults = [value for name, value in stat.items() if name.startswith("workingset_refault")]
+            major_faults = stat.get("pgmajfault", 0)
+            counters[str(directory)] = PagingCounters(
+                reclaims,
+                major_faults,
+                (sum(refaults) if refaults else major_faults) * mmap.PAGESIZE,
+                stat.get("workingset_refault_anon", 0) * mmap.PAGESIZE,
+                _read_stall_seconds(directory / "memory.pressure"),
+            )
+    return counters
+
+
+def read_cpu_quotas(pids: Iterable[int], root: Path = ROOT) -> dict[str, CpuQuota]:
+    """Return the quotas that apply to the processes, by the path of their cgroup."""
+    quotas: dict[str, CpuQuota] = {}
+    for directory in _list_cgroups(pids, "cpu", root):
+        if (cpus := read_cpu_quota(directory)) is not None:
+            stat = read_stat_file(directory / "cpu.stat")
+            quotas[str(directory)] = CpuQuota(cpus, stat.get("nr_periods", 0), stat.get("nr_throttled", 0))
+    return quotas
+
+
+def read_oom_kills(pids: Iterable[int], root: Path = ROOT) -> dict[str, int]:
+    """Return how many processes the kernel has killed for memory, on `MACHINE` and, by path, in their cgroups."""
+    return {scope: _read_oom_kills(scope, root) for scope in (MACHINE, *map(str, _list_cgroups(pids, "memory", root)))}
+
+
+def describe_oom_kill(samples: Iterable[Mapping[str, int]], root: Path = ROOT) -> str | None:
+    """Describe the shortage if the kernel has killed a process since any of the samples of `read_oom_kills`."""
+    lowest = dict[str, int]()
+    for sample in samples:
+        lowest = {**sample, **lowest}
+    scopes = [scope for scope, count in lowest.items() if _read_oom_kills(scope, root) > count]
+    if not scopes:
+        return None
+    cgroups = [Path(scope) for scope in scopes if scope != MACHINE]
+    # cgroup v1 counts a kill only in the victim's own cgroup, although the limit may be an ancestor's.
+    directories = {directory for cgroup in cgroups for directory in (cgroup, *cgroup.parents)}
+    files = (directory / name for directory in directories for name in ("memory.max", "memory.limit_in_bytes"))
+    limit = min(filter(None, map(read_int, files)), default=_NO_LIMIT_BYTES)
+    if limit >= _NO_LIMIT_BYTES:
+        return "out of memory"
+    return f"out of memory under a cgroup limit of {format_bytes(limit)}"
+
+
+def _read_oom_kills(scope: str, root: Path) -> int:
+    if scope == MACHINE:
+        return read_stat_file(root / "proc/vmstat").get("oom_kill", 0)
+    counters = read_stat_file(Path(scope, "memory.events")) or read_stat_file(Path(scope, "memory.oom_control"))
+    return counters.get("oom_kill", 0)
+
+
+def _list_cgroups(pids: Iterable[int], controller: str, root: Path) -> set[Path]:
+    return {directory for pid in pids for directory in cgroup_dirs(root, controller, pid)}
+
+
+def _read_machine_paging(root: Path) -> Iterator[tuple[str, PagingCounters]]:
+    try:
+        text = (root / "proc/vmstat").read_text()
+    except OSError:
+        return
+    totals = dict.fromkeys(("pageoutrun", "allocstall", "pgmajfault", "pswpin", "workingset_refault"), 0)
+    for name, value in _VMSTAT_COUNTER.findall(text):
+        totals[name] += int(value)
+    yield (
+        MACHINE,
+        PagingCounters(
+            totals["pageoutrun"] + totals["allocstall"],
+            totals["pgmajfault"],
+            totals["workingset_refault"] * mmap.PAGESIZE,
+            totals["pswpin"] * mmap.PAGESIZE,
+            _read_stall_seconds(root / "proc/pressure/memory"),
+        ),
+    )
+
+
+def _read_stall_seconds(file: Path) -> float | None:
+    with suppress(OSError):
+        if match := _STALL_TOTAL.search(file.read_text()):
+            return int(match[1]) / 1e6
+    return None

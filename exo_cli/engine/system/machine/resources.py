@@ -1,0 +1,153 @@
+"""Memory and CPUs available to this process, within the limits of its cgroups and their ancestors.
+
+The page cache is reclaimable, so it counts as available memory.
+"""
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+ROOT = Path("/")
+# (limit file, usage file, reclaimable counters in memory.stat) for cgroup v2 and v1.
+_CGROUP_MEMORY_FILES = (
+    ("memory.max", "memory.current", ("active_file", "inactive_file", "slab_reclaimable")),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")),
+)
+
+
+def memory_bytes(root: Path = ROOT) -> tuple[int, int]:
+    """Return (total, available) memory of the host, capped by the tightest cgroup limit."""
+    total, available = host_memory_bytes(root)
+    for limit, used in _cgroup_memory_limits(root):
+        total = min(total, limit)
+        available = min(available, max(0, limit - used))
+    return total, available
+
+
+def memory_cgroup_id(root: Path = ROOT) -> int | None:
+    """Return the inode of the cgroup with the tightest memory limit, or None if none is below the host's RAM.
+
+    Unlike its path, the inode is the same inside and outside a container. Of equal limits, the outermost counts.
+    """
+    tightest, inode = host_memory_bytes(root)[0] - 1, None
+    for directory in cgroup_dirs(root, "memory"):
+        for limit_name, _, _ in _CGROUP_MEMORY_FILES:
+            if (limit := read_int(directory / limit_name)) is not None and limit <= tightest:
+                tightest, inode = limit, directory.stat().st_ino
+    return inode
+
+
+def allowed_cpus() -> frozenset[int]:
+    """Return the logical CPUs in this process's affinity mask."""
+    if sys.platform == "linux":
+        cpus = os.sched_getaffinity(0)
+    else:
+        cpus = range(os.cpu_count() or 1)
+    return frozenset(cpus)
+
+
+def usable_cpu_count(root: Path = ROOT) -> int:
+    """Return the number of whole CPUs allowed by this process's affinity mask and cgroup quotas."""
+    allowed = len(allowed_cpus())
+    return min(allowed, cpu_quota_count(root) or allowed)
+
+
+def cpu_quota_count(root: Path = ROOT) -> int | None:
+    """Return the whole CPUs of the tightest cgroup quota, but at least one, or None if there is no quota."""
+    return min((max(1, int(quota)) for quota in _cgroup_cpu_quotas(root)), default=None)
+
+
+def is_cpu_throttled(root: Path = ROOT) -> bool:
+    """Return whether a cgroup quota allows less than one CPU."""
+    return any(0 < quota < 1 for quota in _cgroup_cpu_quotas(root))
+
+
+def host_memory_bytes(root: Path) -> tuple[int, int]:
+    """Return the total and available RAM, whatever a cgroup allows."""
+    meminfo = read_stat_file(root / "proc/meminfo")
+    if "MemTotal:" in meminfo and "MemAvailable:" in meminfo:
+        return meminfo["MemTotal:"] << 10, meminfo["MemAvailable:"] << 10
+    import psutil  # slow to import, and only needed without /proc
+
+    from exo_cli.engine.system.machine import macos_memory
+
+    memory, available = psutil.virtual_memory(), macos_memory.available_bytes()
+    return int(memory.total), int(memory.available) if available is None else available
+
+
+def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yield (limit, used) bytes for each cgroup that has a memory limit."""
+    for directory in cgroup_dirs(root, "memory"):
+        for limit_name, used_name, cached_names in _CGROUP_MEMORY_FILES:
+            limit, used = read_int(directory / limit_name), read_int(directory / used_name)
+            if limit is not None:
+                cached = read_stat_file(directory / "memory.stat")
+                yield limit, max(0, (used or 0) - sum(cached.get(name, 0) for name in cached_names))
+
+
+def _cgroup_cpu_quotas(root: Path) -> Iterator[float]:
+    return (quota for quota in map(read_cpu_quota, cgroup_dirs(root, "cpu")) if quota is not None)
+
+
+def read_cpu_quota(directory: Path) -> float | None:
+    """Return the number of CPUs that a cgroup may use, or None if it has no quota."""
+    with suppress(OSError, ValueError, ZeroDivisionError):
+        quota, period = (directory / "cpu.max").read_text().split()
+        return int(quota) / int(period)
+    quota_us = read_int(directory / "cpu.cfs_quota_us")
+    return quota_us / period_us if quota_us and (period_us := read_int(directory / "cpu.cfs_period_us")) else None
+
+
+def is_frozen(pid: int, root: Path = ROOT) -> bool:
+    """Return whether the cgroup freezer holds a process."""
+    with suppress(OSError):
+        if (root / f"proc/{pid}/cgroup").read_bytes() == (root / "proc/self/cgroup").read_bytes():
+            return False
+    for directory in cgroup_dirs(root, "freezer", pid):
+        with suppress(OSError):
+            if (directory / "freezer.state").read_text().strip() == "FROZEN":
+                return True
+        if read_stat_file(directory / "cgroup.events").get("frozen"):
+            return True
+    return False
+
+
+def cgroup_dirs(root: Path, controller: str, pid: int | None = None) -> Iterator[Path]:
+    """Yield the directories of a process's v1 and v2 cgroups and their visible ancestors, by default for this one."""
+    try:
+        lines = (root / f"proc/{pid or 'self'}/cgroup").read_text().splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controllers, path = line.split(":", 2)
+        if controllers and controller not in controllers.split(","):
+            continue
+        mount = root / "sys/fs/cgroup" / controllers if controllers else root / "sys/fs/cgroup"
+        # A container often sees the host's path, although only the root directory exists in its mount.
+        directory = (mount / path.lstrip("/")) if ".." not in path else mount
+        while directory != mount:
+            yield directory
+            directory = directory.parent
+        yield mount
+
+
+def read_int(file: Path) -> int | None:
+    """Return the non-negative integer in a file, or None."""
+    try:
+        text = file.read_text().strip()
+    except OSError:
+        return None
+    return int(text) if text.isdecimal() else None
+
+
+def read_stat_file(file: Path) -> dict[str, int]:
+    """Parse lines of a name and a number. A missing file is empty."""
+    values: dict[str, int] = {}
+    with suppress(OSError):
+        for line in file.read_text().splitlines():
+            name, *numbers = line.split()
+            if numbers and numbers[0].isdecimal():
+                values[name] = int(numbers[0])
+    return values

@@ -1,0 +1,1 @@
+"""What is installed: this build of exo, engine plugins, model libraries and llama.cpp."""

@@ -1,0 +1,148 @@
+"""Shell commands that extend, repair or upgrade this installation, for use in hints.
+
+exo-cli is not on PyPI, so each command names the source it was installed from (`direct_url.json`, PEP 610) and uses the
+tool that installed it. Imports are deferred because only error paths need them.
+"""
+
+import json
+import re
+import shlex
+import sys
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+from exo_cli.engine.core.hints import Hint
+
+PACKAGE = "exo-cli"
+_BACKEND_EXTRAS = {"cpu", "cuda", "cuda13"}
+
+
+def install_command(extra: str) -> str:
+    """Return the command that adds an extra, such as `serve`, to this installation."""
+    return _build_install_command({extra})
+
+
+def backend_install_command() -> str:
+    """Return the command that installs the MLX backend for this machine."""
+    from exo_cli.engine.system.gpu.nvidia import has_nvidia_driver
+
+    if sys.platform != "linux":
+        return reinstall_command()
+    return install_command("cuda" if has_nvidia_driver() else "cpu")
+
+
+def cpu_kernels_install_command() -> str:
+    """Return the command that installs what the CPU kernels need. The cpu extra would replace a GPU backend."""
+    command = pip_command("install", "--force-reinstall", "llvmlite", "patchelf", "scipy-openblas32")
+    return Hint(command, "then restart the node")
+
+
+def reinstall_command() -> str:
+    """Return the command that reinstalls exo-cli from its source."""
+    return _build_install_command(set(), reinstall=True)
+
+
+def upgrade_command() -> str:
+    """Return the command that upgrades exo-cli once its source has been updated."""
+    return Hint(reinstall_command(), "from a newer version")
+
+
+def pip_command(action: str, *arguments: str) -> str:
+    """Return the equivalent of `pip ACTION ARGUMENTS` for this environment, which may have no pip."""
+    if _installed_by_uv():
+        return shlex.join(["uv", "pip", action, "--python", sys.executable, *arguments])
+    if Path(sys.prefix, "pipx_metadata.json").is_file():
+        return shlex.join(["pipx", "runpip", Path(sys.prefix).name, action, *arguments])
+    return shlex.join([sys.executable, "-m", "pip", action, *arguments])
+
+
+def resolve_install_hint(hint: str) -> str:
+    """Replace a node's generic install hint with a command that works here; return other hints unchanged.
+
+    Placement rejections come from the pure core, which cannot inspect the installation, or from older nodes.
+    """
+    match = re.fullmatch(r"pip install 'exo-cli\[(\w+)\]'", hint)
+    if match is None:
+        return hint
+    command = backend_install_command() if match[1] in _BACKEND_EXTRAS else install_command(match[1])
+    return Hint(command, "then restart the node")
+
+
+def _build_install_command(extras: set[str], *, reinstall: bool = False) -> str:
+    options: list[str] = []
+    if reinstall:
+        options += ["--reinstall-package", PACKAGE] if _installed_by_uv() else ["--force-reinstall"]
+    # `uv tool install` removes every extra and plugin that the command does not repeat.
+    tool_requirements = _uv_tool_requirements()
+    for requirement in [*tool_requirements, *_list_added_plugins(tool_requirements)]:
+        name, previous = requirement["name"], set(requirement.get("extras", ()))
+        if name == PACKAGE:
+            # Both backends ship the same library file, so one replaces the other.
+            extras = extras | (previous - _BACKEND_EXTRAS if extras & _BACKEND_EXTRAS else previous)
+        else:
+            plugin = _source_arguments(name, previous) or [
+                name + _format_extras(previous) + requirement.get("specifier", "")
+            ]
+            options += ["--with-editable" if plugin[0] == "--editable" else "--with", plugin[-1]]
+    source = _source_arguments(PACKAGE, extras)
+    options += source or [f".{_format_extras(extras)}"]
+    command = shlex.join(["uv", "tool", "install", *options]) if tool_requirements else pip_command("install", *options)
+    return command if source else f"cd PATH/TO/{PACKAGE} && {command}"
+
+
+def _source_arguments(package: str, extras: Collection[str]) -> list[str] | None:
+    """Return installer arguments for the path or URL a package came from, or None if it is unknown or deleted."""
+    from urllib.parse import unquote, urlsplit
+
+    try:
+        origin = json.loads(_read_package_metadata(package, "direct_url.json"))
+        url = origin["url"]
+    except (ValueError, KeyError, TypeError):
+        return None
+    subdirectory = origin.get("subdirectory", "")
+    if vcs := origin.get("vcs_info"):
+        revision = vcs.get("requested_revision")
+        url = f"{vcs['vcs']}+{url}" + (f"@{revision}" if revision else "")
+    elif url.startswith("file:"):
+        path = Path(unquote(urlsplit(url).path), subdirectory)
+        editable = ["--editable"] if origin.get("dir_info", {}).get("editable") else []
+        return [*editable, f"{path}{_format_extras(extras)}"] if path.exists() else None
+    return [f"{package}{_format_extras(extras)} @ {url}" + (f"#subdirectory={subdirectory}" if subdirectory else "")]
+
+
+def _format_extras(extras: Collection[str]) -> str:
+    return f"[{','.join(sorted(extras))}]" if extras else ""
+
+
+def _uv_tool_requirements() -> list[dict[str, Any]]:
+    import tomllib
+
+    try:
+        return list(tomllib.loads(Path(sys.prefix, "uv-receipt.toml").read_text("utf-8"))["tool"]["requirements"])
+    except (OSError, ValueError, KeyError):
+        return []
+
+
+def _list_added_plugins(tool_requirements: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the plugins that `uv pip install` has added to a tool, which its receipt does not list."""
+    from importlib.metadata import distributions
+
+    if not tool_requirements:
+        return []
+    packages = (each for each in distributions() if any(entry.group.startswith("exo.") for entry in each.entry_points))
+    names = {re.sub(r"[-_.]+", "-", package.name).lower() for package in packages}
+    return [{"name": name} for name in sorted(names - {requirement["name"] for requirement in tool_requirements})]
+
+
+def _installed_by_uv() -> bool:
+    return _read_package_metadata(PACKAGE, "INSTALLER").strip() == "uv"
+
+
+def _read_package_metadata(package: str, filename: str) -> str:
+    from importlib.metadata import PackageNotFoundError, distribution
+
+    try:
+        return distribution(package).read_text(filename) or ""
+    except PackageNotFoundError:
+        return ""

@@ -1,0 +1,54 @@
+"""Say whether a node can take part in a split with its llama.cpp build."""
+
+import os
+import re
+from functools import lru_cache
+from pathlib import Path
+
+from exo_cli.engine.core.topology import UNKNOWN_BUILD, LlamaRpcFacts
+from exo_cli.engine.system.node_options import TRUST_LOCAL_USERS_ENV
+from exo_cli.engine.system.private_network import PrivateNetwork, SharedNetwork, has_private_networks
+from exo_cli.engine.system.software.llama_server import build_command, file_stamp, find_rpc_server, run_listing
+
+_VERSION = re.compile(r"version: (?:\S+ \(build )?(\d{1,9})(?:, commit | \()(\w{1,7})", re.ASCII)
+
+
+def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users: bool) -> LlamaRpcFacts | None:
+    """Return a node's RPC facts, or None if its build has no RPC server."""
+    if llama_server is None or find_rpc_server(llama_server) is None:
+        return None
+    build, commit = _read_build(llama_server, file_stamp(llama_server))
+    return LlamaRpcFacts(
+        build=build,
+        commit=commit,
+        has_secret=has_secret,
+        is_exposed=not (trusts_local_users or has_private_networks()),
+    )
+
+
+@lru_cache(maxsize=2)
+def _read_build(llama_server: Path, _stamp: tuple[int, ...]) -> tuple[str, str | None]:
+    """Return the name of a build, and its commit unless that is the name."""
+    try:
+        version_text = run_listing(build_command(llama_server, "--version"), with_stderr=True)
+    except OSError:
+        return UNKNOWN_BUILD, None
+    build, match = parse_build(version_text), _VERSION.search(version_text)
+    return build, match[2] if match and match[2] not in (build, UNKNOWN_BUILD) else None
+
+
+def parse_build(version_text: str) -> str:
+    """Return a name such as `b9222`. A build from an archive or a shallow clone has at most a commit."""
+    if (match := _VERSION.search(version_text)) is None:
+        return UNKNOWN_BUILD
+    return f"b{match[1]}" if int(match[1]) > 1 else match[2]
+
+
+def create_rpc_network() -> SharedNetwork:
+    """Return a private network, or else the machine's if the node trusts local users. Raises OSError."""
+    try:
+        return PrivateNetwork()
+    except OSError:
+        if os.environ.get(TRUST_LOCAL_USERS_ENV):
+            return SharedNetwork()
+        raise

@@ -1,0 +1,249 @@
+"""Choose the llama.cpp build, a program or the xllamacpp wheel, and list the GPUs that it drives.
+
+A node makes the choice and passes it to its runners in `EXO_LLAMA_SERVER`.
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import NamedTuple
+
+from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.system.gpu.gpus import count_pci_cards
+from exo_cli.engine.system.home.paths import find_paths
+from exo_cli.engine.system.machine.resources import ROOT
+
+LLAMA_SERVER_ENV = "EXO_LLAMA_SERVER"
+AUTO, WHEEL = "auto", "wheel"
+PINNED_RELEASE = "b12651"
+"""The release that `exo engine install` takes by default, so that machines match. It is llama.cpp 1.0.0."""
+CURRENT_LINK = "current"
+SERVER_NAME, _MULTICALL_NAME = "llama-server", "llama"
+_RPC_SERVER_NAMES = ("ggml-rpc-server", "rpc-server", "llama-rpc-server")
+LIST_TIMEOUT_SECONDS = 45.0 if sys.platform == "darwin" else 15.0
+"""Listing a Metal device may compile its shaders."""
+WHEEL_LIST_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.inference.llamacpp.wheel_devices")
+_DEVICE_LINE = re.compile(r"(?am)^ +([A-Za-z][\w.-]{0,63}): (.*) \((\d{1,11}) MiB, (\d{1,11}) MiB free\)\s*$")
+VERSION_MARKERS = frozenset({"--direct-io", "--load-mode"})
+"""Builds with neither option count GPU layers differently. Packaged builds often report no version number."""
+_INTEGRATED_PATTERN = (
+    r"(Radeon(\(TM\))?( \d+[MS]| Vega \d+)?|Xe|U?HD|Arc\(TM\)|Intel\(R\)) Graphics|Arc\(TM\) 1\d0[TV]|Tegra"
+    r"|Ryzen|Core Processor"
+)
+"""Matches the names of integrated GPUs. `--list-devices` gives no other sign."""
+
+
+@dataclass(frozen=True, slots=True)
+class LlamaDevice:
+    """A GPU as llama.cpp lists it. Only the wheel reports `pci_address` and `is_integrated`."""
+
+    name: str
+    description: str
+    memory_bytes: int
+    free_bytes: int
+    pci_address: str = ""
+    is_integrated: bool = False
+
+    @property
+    def looks_integrated(self) -> bool:
+        return self.is_integrated or re.search(_INTEGRATED_PATTERN, self.description, re.IGNORECASE) is not None
+
+    @property
+    def is_software(self) -> bool:
+        """Whether it computes on the CPU, as lavapipe does."""
+        return re.search(r"llvmpipe|SwiftShader|Basic Render", self.description) is not None
+
+
+@dataclass(frozen=True, slots=True)
+class LlamaBuild:
+    """A llama.cpp build and its GPUs. `program` is None for the wheel. `fault` says why the build does not run."""
+
+    program: Path | None
+    devices: tuple[LlamaDevice, ...] = ()
+    fault: str | None = None
+
+    @property
+    def setting(self) -> str:
+        """The value of `--llama-server` that selects this build."""
+        return str(self.program or WHEEL)
+
+
+def resolve_setting(setting: str | None = None) -> str:
+    """Return the value of `--llama-server` if there is one, else that of `EXO_LLAMA_SERVER` or the default."""
+    return setting or os.environ.get(LLAMA_SERVER_ENV) or AUTO
+
+
+def find_llama_server() -> Path | None:
+    """Return the `llama-server` to run, or None for the wheel. Raises UsageError if a configured one is missing."""
+    setting = resolve_setting()
+    program = locate_program(setting)
+    if program is None or setting != AUTO:
+        return program
+    build = choose_build(setting)
+    return build.program if build else None
+
+
+def locate_program(setting: str | None = None) -> Path | None:
+    """Return the program that `setting` (by default `EXO_LLAMA_SERVER`) names, or for `auto` the first there is.
+
+    That is the build that exo has installed, else `llama-server` or `llama` on PATH.
+
+    Raises:
+        UsageError: The named program is missing.
+    """
+    setting = resolve_setting(setting)
+    if setting == WHEEL:
+        return None
+    if setting == AUTO:
+        found = find_installed_program() or shutil.which(SERVER_NAME) or shutil.which(_MULTICALL_NAME)
+        return Path(found).absolute() if found else None
+    path = os.path.expanduser(setting)  # noqa: PTH111  # Path drops a leading "./", and raises for an unknown user.
+    if found := shutil.which(path):
+        return Path(found).absolute()
+    problem = "is not an executable file" if os.path.lexists(path) else "does not exist"
+    raise UsageError(
+        f"--llama-server: {setting!a} {problem if os.sep in path else 'is not on PATH'}",
+        Hint("exo config set node.start.llama-server /path/to/llama-server", f"or {AUTO}, or {WHEEL}"),
+    )
+
+
+def find_installed_program() -> Path | None:
+    """Return the `llama-server` that `exo engine install` has made the current one."""
+    folder = find_paths().llama_builds / CURRENT_LINK
+    return folder.resolve() / SERVER_NAME if os.path.isdir(folder) else None  # noqa: PTH112  # Path may raise.
+
+
+def find_rpc_server(llama_server: Path) -> Path | None:
+    """Return the RPC server beside a `llama-server`. One from elsewhere could be of another build."""
+    folders = (llama_server.parent, llama_server.resolve().parent)
+    found = (shutil.which(folder / name) for folder in folders for name in _RPC_SERVER_NAMES)
+    return next((Path(program) for program in found if program), None)
+
+
+def build_command(program: Path, *arguments: str) -> list[str]:
+    """Return the command line of a server. In `llama`, which has all of llama.cpp's tools, it is a subcommand."""
+    subcommand = ["serve"] if program.name == _MULTICALL_NAME else []
+    return [str(program), *subcommand, *arguments]
+
+
+def choose_build(setting: str | None = None, root: Path = ROOT) -> LlamaBuild | None:
+    """Return the build for a value of `--llama-server`, or None if none is installed. Raises UsageError.
+
+    A configured or installed program always wins. One on PATH replaces the wheel only if it is recent and ranks higher.
+    """
+    setting = resolve_setting(setting)
+    if (program := locate_program(setting)) is None:
+        return _inspect_wheel()
+    if setting != AUTO or program == find_installed_program() or (wheel := _inspect_wheel()) is None:
+        return _inspect_program(program, file_stamp(program))
+    if sys.platform == "darwin" and find_rpc_server(program) is None:  # The wheel drives a Mac's only GPU.
+        return wheel
+    server = _inspect_program(program, file_stamp(program))
+    if server.fault or wheel.fault:
+        return wheel if server.fault else server
+    is_better = _rank(server, root) > _rank(wheel, root) and _is_supported(program, file_stamp(program))
+    return server if is_better else wheel
+
+
+class _Rank(NamedTuple):
+    n_cards: int
+    has_gpu: bool
+    has_native_backend: bool
+    has_rpc: bool
+
+
+def _rank(build: LlamaBuild, root: Path) -> _Rank:
+    """Count the cards of the backend that has the most, since several may list one.
+
+    The name of an integrated GPU may look like that of a card, so sysfs limits the count if it knows of any card.
+    """
+    backends = [device.name.rstrip("0123456789") for device in build.devices if not device.looks_integrated]
+    n_cards = max(map(backends.count, backends), default=0)
+    return _Rank(
+        n_cards=min(n_cards, count_pci_cards(root) or n_cards),
+        has_gpu=bool(build.devices),
+        has_native_backend=any(not device.name.startswith("Vulkan") for device in build.devices),
+        has_rpc=build.program is not None and find_rpc_server(build.program) is not None,
+    )
+
+
+@lru_cache(maxsize=8)
+def _is_supported(program: Path, _stamp: tuple[int, ...]) -> bool:
+    try:
+        help_text = run_listing(build_command(program, "--help"))
+    except OSError:
+        return False
+    return any(option in help_text for option in VERSION_MARKERS)
+
+
+def file_stamp(file: Path) -> tuple[int, ...]:
+    """Return a cache key that changes when a file is replaced."""
+    try:
+        status = file.stat()
+    except OSError:
+        return ()
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+@lru_cache(maxsize=8)
+def _inspect_program(program: Path, _stamp: tuple[int, ...]) -> LlamaBuild:
+    """Run the program once per process and version of its file. Cards and drivers may change between processes."""
+    try:
+        output = run_listing(build_command(program, "--list-devices"))
+    except OSError as error:
+        return LlamaBuild(program, fault=f"{program} --list-devices failed: {error.strerror or error}")
+    if "Available devices" not in output:
+        return LlamaBuild(program, fault=f"{program} is not a llama-server: --list-devices printed no device list")
+    devices = [
+        LlamaDevice(name, description, int(total_mib) << 20, int(free_mib) << 20)
+        for name, description, total_mib, free_mib in _DEVICE_LINE.findall(output)
+    ]
+    # Accelerators such as BLAS have no memory.
+    return LlamaBuild(program, tuple(device for device in devices if device.memory_bytes))
+
+
+def _inspect_wheel() -> LlamaBuild | None:
+    if (spec := find_spec("xllamacpp")) is None:
+        return None
+    if sys.platform == "darwin":  # Listing a Metal device may compile its shaders, which can outlast the timeout.
+        return LlamaBuild(None, (LlamaDevice("MTL0", "Apple GPU", 0, 0),))
+    return _list_wheel_devices(file_stamp(Path(spec.origin or "")))
+
+
+@lru_cache(maxsize=2)
+def _list_wheel_devices(_stamp: tuple[int, ...]) -> LlamaBuild:
+    try:
+        rows = json.loads(run_listing(WHEEL_LIST_COMMAND).strip().rpartition("\n")[2])
+    except (OSError, ValueError) as error:
+        return LlamaBuild(None, fault=f"the xllamacpp wheel cannot list its devices: {error}")
+    return LlamaBuild(None, tuple(LlamaDevice(**row) for row in rows))
+
+
+def run_listing(argv: Sequence[str], *, with_stderr: bool = False) -> str:
+    """Return a command's output. Raises OSError with the cause of a failure."""
+    try:
+        process = subprocess.run(
+            argv,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=LIST_TIMEOUT_SECONDS,
+            check=False,
+            start_new_session=True,
+        )
+    except subprocess.TimeoutExpired:
+        raise TimeoutError(f"timed out after {LIST_TIMEOUT_SECONDS:.0f} s") from None
+    if process.returncode:
+        last_line = process.stderr.strip().rpartition("\n")[2][:300]
+        raise ChildProcessError(last_line or f"exit code {process.returncode}")
+    return process.stdout + process.stderr if with_stderr else process.stdout

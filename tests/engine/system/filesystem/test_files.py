@@ -1,0 +1,78 @@
+"""Atomic writes, file locks and create-once under concurrency."""
+
+import fcntl
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from exo_cli.engine.system.filesystem.files import (
+    atomic_write,
+    clean_up_partial,
+    create_once,
+    exclusive_lock,
+    lock_target,
+)
+
+
+def test_create_once_runs_once_and_removes_lock(tmp_path):
+    created = []
+
+    def make(temporary):
+        created.append(temporary)
+        temporary.mkdir()
+
+    with ThreadPoolExecutor(4) as pool:
+        assert set(pool.map(lambda _: create_once(tmp_path / "m", make), range(8))) == {tmp_path / "m"}
+    assert len(created) == 1
+    assert [path.name for path in tmp_path.iterdir()] == ["m"]
+
+
+def test_lock_stays_exclusive_when_lock_file_is_deleted(tmp_path):
+    holders, max_holders = 0, 0
+
+    def contend(_number):
+        nonlocal holders, max_holders
+        for _ in range(30):
+            with lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
+                holders += 1
+                max_holders = max(max_holders, holders)
+                (tmp_path / "work").touch()  # lets the others run
+                holders -= 1
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(contend, range(8)))
+    assert max_holders == 1
+    assert not (tmp_path / ".m.lock").exists()
+
+
+def test_cleanup_removes_partial_files_unless_locked(tmp_path):
+    (temporary := tmp_path / ".m.draft-x").mkdir()
+    with lock_target(tmp_path / "m", "w", fcntl.LOCK_EX):
+        clean_up_partial(tmp_path / "m")
+        assert temporary.exists()
+    (tmp_path / ".m.lock").touch()
+    clean_up_partial(tmp_path / "m")
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("overwrite", "expected"), [(True, b"second"), (False, b"first")])
+def test_atomic_write_replaces_only_with_overwrite(tmp_path, overwrite, expected):
+    path = tmp_path / "file"
+    (tmp_path / "file.tmp").write_text("left by a crash")
+    for data in (b"first", b"second"):
+        atomic_write(path, data, mode=0o600, overwrite=overwrite)
+    assert (path.read_bytes(), path.stat().st_mode & 0o777) == (expected, 0o600)
+    assert list(tmp_path.glob("file*")) == [path]
+
+
+def test_failed_atomic_write_removes_the_temporary_file(tmp_path):
+    (path := tmp_path / "file").mkdir()
+    with pytest.raises(IsADirectoryError):
+        atomic_write(path, b"data")
+    assert list(tmp_path.glob("file*")) == [path]
+
+
+def test_exclusive_lock_rejects_a_second_holder_until_released(tmp_path):
+    for _ in range(2):
+        with exclusive_lock(tmp_path / "lock"), pytest.raises(BlockingIOError), exclusive_lock(tmp_path / "lock"):
+            pass
