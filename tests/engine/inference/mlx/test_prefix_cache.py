@@ -2,6 +2,7 @@
 
 import pytest
 
+from exo_cli.engine.inference.mlx.caches import rank_cache
 from exo_cli.engine.inference.mlx.caches.prefix_cache import PrefixIndex, Trim
 from exo_cli.engine.inference.prefixes import PrefixEntry
 from tests.engine.inference.mlx.test_checkpoints import Server, chat, write_model
@@ -62,3 +63,16 @@ def test_spare_memory_keeps_a_conversation_until_it_is_withdrawn(tmp_path, name)
     server.run(SUBAGENT)
     manager = scheduler._cache_manager
     assert store._detached.keys() == manager._prefixes.entries.keys() | manager._used_checkpoints()
+
+
+def test_full_cache_returns_memory_to_the_system_only_once_enough_is_free(tmp_path, monkeypatch):
+    server, releases = Server(write_model(tmp_path / "m", "llama"), context=CONTEXT), []
+    monkeypatch.setattr(rank_cache.mx, "clear_cache", lambda: releases.append(None))
+    for letter in "abc":
+        server.run(chat(letter * 500))
+    assert len(server.scheduler._cache_manager._prefixes.entries) == 1
+    assert not releases
+
+    monkeypatch.setattr(rank_cache, "_MAX_UNRELEASED_BYTES", server.runner.kv_caches.size_bytes)
+    server.run(chat("d" * 500))
+    assert len(releases) == 1

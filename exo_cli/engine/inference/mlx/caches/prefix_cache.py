@@ -36,6 +36,8 @@ class PrefixIndex:
         """
         best, longest = 0, MIN_PREFIX_TOKENS - 1
         for cache_id, entry in self.entries.items():
+            if entry.tokens[longest : longest + 1] != tokens[longest : longest + 1]:
+                continue  # One token rules out most of the entries that share an instruction.
             length = entry.usable_length(min(common_prefix_length(entry.tokens, tokens), len(tokens) - 1))
             if length > longest:
                 best, longest = cache_id, length

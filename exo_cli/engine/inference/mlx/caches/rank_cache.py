@@ -33,6 +33,8 @@ RankMethod = Literal[
 Trims = Sequence[Sequence[int]]
 """The fields of each `Trim`."""
 _FLUSH_SECONDS = 2.0
+_MAX_UNRELEASED_BYTES = 64 << 20
+"""A full cache evicts once per request. Releasing memory each time would make the next request fault it in again."""
 
 
 class RankCache:
@@ -47,7 +49,7 @@ class RankCache:
         self._store, self._get_placeholders, self._rank = store, get_placeholders, rank
         self.files: CacheFiles | None = None
         self._plan: deque[Trims] = deque()
-        self._n_evictions = self._reserved_bytes = 0
+        self._n_evictions = self._reserved_bytes = self._unreleased_bytes = 0
 
     def call(self, method: RankMethod, *args: Any) -> Any:
         return getattr(self, method)(*args)
@@ -60,9 +62,10 @@ class RankCache:
     # Memory tier
 
     def trim(self, trims: Trims) -> None:
-        for trim in trims:
-            self._trim_lazily(*trim)
-        self._release_memory(trims)
+        self._unreleased_bytes += sum(self._trim_lazily(*trim) for trim in trims)
+        self._compact(trims)
+        if self._unreleased_bytes > _MAX_UNRELEASED_BYTES:
+            self._release_memory()
 
     def set_eviction_plan(self, plan: Sequence[Trims], reserved_bytes: Sequence[int]) -> None:
         self._plan, self._n_evictions, self._reserved_bytes = deque(plan), 0, reserved_bytes[self._rank]
@@ -78,7 +81,9 @@ class RankCache:
             applied += trims
             excess_bytes -= sum(self._trim_lazily(*trim) for trim in trims)
             self._n_evictions += 1
-        self._release_memory(applied)
+        if applied:
+            self._compact(applied)
+            self._release_memory()
 
     def count_evictions(self) -> int:
         return self._n_evictions
@@ -89,7 +94,7 @@ class RankCache:
         self._plan, self._n_evictions = deque(), 0
 
     def _trim_lazily(self, cache_id: int, length: int, checkpoint_id: int) -> int:
-        """Apply a `Trim` without copying, and return the bytes that `_release_memory` will free."""
+        """Apply a `Trim` without copying, and return the bytes that `_compact` will free."""
         size_bytes = self._store.cache_bytes(cache_id)
         if not length:
             self._store.drop(cache_id)
@@ -99,19 +104,22 @@ class RankCache:
             self._store.restore_checkpoint(cache_id, checkpoint_id)
         return size_bytes - self._store.cache_bytes(cache_id)
 
-    def _release_memory(self, trims: Trims) -> None:
-        """Copy the caches that are now slices of larger buffers, and return the freed memory to the system."""
+    def _compact(self, trims: Trims) -> None:
+        """Copy the caches that are now slices of larger buffers."""
         lengths = {cache_id: length for cache_id, length, _ in trims}
         for cache_id in filter(lengths.get, lengths):
             for leaf in filter(keeps_all_positions, iter_leaf_caches(self._store.get(cache_id))):
                 if not leaf.empty():
                     leaf.keys, leaf.values = tree_map(mx.contiguous, (leaf.keys, leaf.values))
                     mx.eval(leaf.keys, leaf.values)
-        if trims:
-            mx.clear_cache()
-            # glibc keeps freed blocks of up to 32 MiB on its heap.
-            if sys.platform == "linux" and (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
-                malloc_trim(0)
+
+    def _release_memory(self) -> None:
+        """Return freed memory to the system."""
+        self._unreleased_bytes = 0
+        mx.clear_cache()
+        # glibc keeps freed blocks of up to 32 MiB on its heap.
+        if sys.platform == "linux" and (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+            malloc_trim(0)
 
     # Disk tier
 
