@@ -856,7 +856,6 @@ class HomeFault:
         max_slowdown: How many times as long as before a chat may take.
         incident: A pattern for the incident's cause.
         remedy: A pattern for its remedy or advice.
-        max_incidents: Two if the kill that starts a load is not the fault's doing, and so is an incident of its own.
     """
 
     inject: Callable[[Household], AbstractContextManager]
@@ -866,7 +865,6 @@ class HomeFault:
     max_slowdown: float = float("inf")
     incident: str = ""
     remedy: str = ""
-    max_incidents: int = 1
 
 
 UNPINNED, GGUF = Setup("shared", is_pinned=False), Setup(is_gguf=True)
@@ -879,7 +877,7 @@ HOME_FAULTS = {
     ),
     "logout": HomeFault(log_out, "/run/user"),
     "driver-hangs": HomeFault(hang_driver, "stalled"),
-    "disk-crawls": HomeFault(slow_down_disk, "slow disk.*/model", heals_unaided=True, remedy="disk", max_incidents=2),
+    "disk-crawls": HomeFault(slow_down_disk, "slow disk.*/model", heals_unaided=True, remedy="disk"),
     "program-upgraded": HomeFault(upgrade_program, "bin/(python|llama-server).*(No such file|not found)"),
     "temporary-dirs-full": HomeFault(fill_temporary_dirs, "No space.*/(tmp|dev/shm)", heals_unaided=True),
     "folder-unreadable": HomeFault(
@@ -990,7 +988,7 @@ def test_home_fault(get_household, engine, name, record_metric, request):
         incidents = list_incidents_since(home, start)
     home.is_sound = True
     home.is_damaged |= not home.is_serving_on_desk()
-    assert len(incidents) <= fault.max_incidents
+    assert len(incidents) <= 1
     assert re.search(fault.incident, "".join(incident["cause"] for incident in incidents))
 
 

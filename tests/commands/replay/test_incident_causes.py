@@ -92,6 +92,7 @@ def reboot(node_id, incarnation):
 PAUSE = LOSS[:-1]
 BACK = [place(), *ready()]
 DISK = raised("log_unwritable")
+SLOW_DISK = raised("disk_slow")
 MTU = raised("link_mtu", "n-b", "n-a")
 REFUSED = raised("link_refused", "n-b", "n-a")
 LOSSY = raised("link_lossy", "n-b", "n-a")
@@ -112,6 +113,15 @@ SCENARIOS = {
     "model moved off a full disk": (
         [DISK, *PAUSE, lost(reason="impaired"), place("i-new", ("n-a", "n-c")), *ready("i-new")],
         [("log_unwritable", "n-b", ONGOING)],
+    ),
+    "reload from a slow disk": ([CRASH, 15, SLOW_DISK], [("disk_slow", "n-b", ONGOING)]),
+    "slow disk after a reload": (
+        [CRASH, 5, *ready(), 15, SLOW_DISK],
+        [("runner_crashed", "n-b", RECOVERED), ("disk_slow", "n-b", ONGOING)],
+    ),
+    "crash loop on a slow disk": (
+        [CRASH, 5, report("i-old-1", "Idle"), CRASH, 15, SLOW_DISK],
+        [("runner_crashed", "n-b", ONGOING), ("disk_slow", "n-b", ONGOING)],
     ),
     "master's disk": (
         [elected("n-c"), raised("log_unwritable", "n-a"), *PAUSE, lost("n-a", "impaired")],

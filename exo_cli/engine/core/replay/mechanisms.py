@@ -181,7 +181,7 @@ def _explains_fault(cause: Incident, condition: Condition, fault: Incident, inst
         if condition.kind is ConditionKind.VERSION_MISMATCH:
             return fault.kind in {"node_lost", "version_mismatch"}
         return fault.kind in RUNNER_KINDS
-    if is_on_host and fault.root_cause == cause.root_cause and cause.root_cause in {"memory", "disk"}:
+    if is_on_host and _explains_by_resource(cause, condition, fault):
         return True
     if fault.kind == "version_mismatch":
         return False
@@ -190,6 +190,16 @@ def _explains_fault(cause: Incident, condition: Condition, fault: Incident, inst
     if fault.kind in {"runner_crashed", "placement_failed", "download_failed"} and not fault.is_timeout:
         return bool(cause.runner_id) and cause.runner_id == fault.runner_id
     return _obstructs(cause, condition, fault, instances)
+
+
+def _explains_by_resource(cause: Incident, condition: Condition, fault: Incident) -> bool:
+    """Return whether a host's memory or disk caused a fault there, or holds up the reload after a single crash."""
+    if fault.root_cause == cause.root_cause:
+        return cause.root_cause in {"memory", "disk"}
+    if condition.kind is not ConditionKind.DISK_SLOW or fault.kind != "runner_crashed" or fault.count > 1:
+        return False
+    # The disk was slow before the crash, but only the reload shows that.
+    return fault.start.index < cause.detected.index and (fault.end is None or fault.end.index > cause.detected.index)
 
 
 def _explains_restart(cause: Incident, condition: Condition, restart: Incident) -> bool:
