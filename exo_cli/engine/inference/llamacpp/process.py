@@ -15,6 +15,8 @@ from exo_cli.engine.inference.llamacpp.server_log import find_crash_cause
 _POLL_SECONDS = 0.02
 _EXIT_SECONDS = 5.0
 _LOG_LINES, _LOG_LINE_BYTES = 1000, 2000
+_SECOND_SIGNAL = "Received second interrupt"
+"""What a server prints before it exits with code 1, if it is signaled again while it waits for its requests to end."""
 _IGNORED_VARIABLES = ("LLAMA_", "MTMD_", "AIP_")
 """These set options, or the address and key. `GGML_` variables stay, since they also shaped the node's device list."""
 
@@ -96,7 +98,10 @@ class ServerProcess:
     def loss_error(self) -> GroupLostError:
         if self._process.returncode == 0:  # It handles SIGTERM and SIGINT, and has no other reason to end.
             return GroupLostError(f"{self._name} exited cleanly, as if it {describe_exit_code(-signal.SIGTERM)}")
-        cause = find_crash_cause(list(self.log))
+        lines = list(self.log)
+        if self._process.returncode == 1 and any(line.startswith(_SECOND_SIGNAL) for line in lines):
+            return GroupLostError(f"{self._name} was interrupted twice, as if it {describe_exit_code(-signal.SIGTERM)}")
+        cause = find_crash_cause(lines)
         return GroupLostError(f"{self.describe_exit()}: {cause}" if cause else self.describe_exit())
 
 

@@ -252,6 +252,20 @@ def test_runner_fails_with_its_server(model, is_busy):
         wait_for_cleanup(processes, folder)
 
 
+def test_server_that_is_signaled_twice_counts_as_killed(model):
+    with RunnerProcess(env=require_llama_server_env()) as runner:
+        start(runner, model)
+        [server] = filter_by_argument(find_descendants(runner)[0], "--host")
+        server.suspend()  # So that it cannot exit between the signals.
+        server.send_signal(signal.SIGINT)
+        server.terminate()
+        server.resume()
+        assert (
+            "interrupted twice, as if it was killed by signal 15"
+            in runner.wait_for_status("RunnerFailed").error_message
+        )
+
+
 # Requests
 
 
