@@ -5,7 +5,7 @@ other programs that leave a fraction of what the node needs, and a load that wai
 """
 
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +15,6 @@ import trio
 
 from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.contracts import RunnerHandle
@@ -37,6 +36,8 @@ MIN_CPU_SHARE = 0.25
 """Runners size their thread pools when they start, and spin in them. A quota cut below this share starves them."""
 STARVED_CPUS, MIN_QUEUED_SHARE = 0.01, 0.5
 MIN_DISK_BYTES_PER_SECOND = 1 << 20
+COMPUTING_CPUS = 0.25
+"""A load that uses this much converts weights or compiles kernels. Its threads also block, on locks or on a GPU."""
 _KINDS = (ConditionKind.MEMORY_PRESSURE, ConditionKind.CPU_THROTTLED, ConditionKind.DISK_SLOW)
 _LOADING_STATUSES = frozenset({"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp"})
 
@@ -86,13 +87,12 @@ class HostMonitor:
         shortage = shortage or self._find_macos_pressure(seconds, reads_weights=reads_weights)
         self._alarms[ConditionKind.MEMORY_PRESSURE].update(shortage)
         busy_pids = [handle.pid for runner, handle in runners if runner.status_name != "RunnerReady"]
-        loading = [runner for runner, _ in runners if runner.status_name not in SERVING]
+        loading = {handle.pid: runner for runner, handle in runners if _is_loading(runner)}
         usage = self._sample_threads([*busy_pids, os.getpid()] if loading else busy_pids)
         throttling = self._find_throttling(pids, has_runners=bool(runners))
         starvation = _find_starvation([usage[pid] for pid in busy_pids if pid in usage], seconds)
         self._alarms[ConditionKind.CPU_THROTTLED].update(throttling or starvation)
-        # The node reads and hashes a model's files before its runner does.
-        slow_load = _find_slow_load(loading, usage.get(os.getpid(), ThreadUsage()), seconds)
+        slow_load = _find_slow_load(loading, usage, seconds)
         self._alarms[ConditionKind.DISK_SLOW].update("" if shortage else slow_load)
         raised = (self._board.build(kind, alarm.detail) for kind, alarm in self._alarms.items() if alarm.detail)
         self._board.report("host", *raised)
@@ -154,11 +154,23 @@ def _find_starvation(runners: Iterable[ThreadUsage], seconds: float) -> str:
     return ""
 
 
-def _find_slow_load(loading: Iterable[LocalRunner], usage: ThreadUsage, seconds: float) -> str:
-    cards = [runner.instance.model_card for runner in loading] if usage.is_blocked else []
-    if not cards or (rate := round(usage.io_bytes / seconds)) >= MIN_DISK_BYTES_PER_SECOND:
+def _find_slow_load(loading: Mapping[int, LocalRunner], usage: Mapping[int, ThreadUsage], seconds: float) -> str:
+    """Judge the node together with its runners, because it reads a model's headers before they do."""
+    total = usage.get(os.getpid(), ThreadUsage())
+    # A file that is mapped from FUSE or the network counts as no I/O, but its pages become resident.
+    rate = round(max(total.io_bytes, total.resident_bytes) / seconds)
+    if not total.is_blocked or rate >= MIN_DISK_BYTES_PER_SECOND:
         return ""
-    return f"it reads {format_bytes(rate)}/s while loading {cards[0].path or cards[0].model_id}"
+    for pid, runner in loading.items():
+        if usage.get(pid, ThreadUsage()).cpu_seconds < COMPUTING_CPUS * seconds:
+            card = runner.instance.model_card
+            return f"it reads {format_bytes(rate)}/s while loading {card.path or card.model_id}"
+    return ""
+
+
+def _is_loading(runner: LocalRunner) -> bool:
+    """A download does not count: a healthy disk can take minutes to flush it, in which no counter moves."""
+    return runner.pending_command == "LoadModel" or runner.status_name in {"RunnerLoading", "RunnerWarmingUp"}
 
 
 def _reads_weights(runner: LocalRunner) -> bool:

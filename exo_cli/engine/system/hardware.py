@@ -9,7 +9,6 @@ import os
 import platform
 import shutil
 import socket
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -40,6 +39,7 @@ from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerPr
 from exo_cli.engine.system.machine.resources import memory_bytes, usable_cpu_count
 from exo_cli.engine.system.machine.thunderbolt import detect_rdma
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV, NodeOptions, emulates_gpu
+from exo_cli.engine.system.process_activity import run_probe
 from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
 from exo_cli.engine.system.software.llama_server import locate_program
 from exo_cli.engine.system.software.model_libraries import find_implementation, list_model_types
@@ -282,17 +282,10 @@ def _read_probe_cache(file: Path, fingerprint: str) -> Backends | None:
 
 def _run_probe_process() -> Backends:
     try:
-        process = subprocess.run(
-            PROBE_COMMAND,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=PROBE_TIMEOUT_SECONDS,
-            check=False,
-            start_new_session=True,
-        )
+        process = run_probe(PROBE_COMMAND, PROBE_TIMEOUT_SECONDS)
         result: object = json.loads(process.stdout) if process.returncode == 0 else None
-    except subprocess.TimeoutExpired:
-        return Backends(fault=f"mlx probe timed out after {PROBE_TIMEOUT_SECONDS:.0f} s")
+    except TimeoutError as error:
+        return Backends(fault=f"mlx probe {error}")
     except (OSError, ValueError) as error:
         return Backends(fault=f"mlx probe failed ({error})")
     match result:
@@ -302,7 +295,7 @@ def _run_probe_process() -> Backends:
             found = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(memory))
             return replace(found, kernel_fault=cast("dict[str, str]", result).get("kernel_fault"))
         case _:
-            lines = (process.stdout or process.stderr).decode(errors="replace").strip().splitlines()
+            lines = (process.stdout or process.stderr).strip().splitlines()
             return Backends(fault=lines[-1][:500] if lines else f"mlx probe exited with code {process.returncode}")
 
 

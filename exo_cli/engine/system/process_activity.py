@@ -1,6 +1,9 @@
 """What a process and its descendants do, seen from outside: CPU time, disk I/O, suspension, and what they wait for."""
 
-from collections.abc import Mapping
+import mmap
+import subprocess
+import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +14,12 @@ import psutil
 from exo_cli.engine.system.machine.resources import ROOT, is_frozen
 
 _STOPPED_STATUSES = frozenset({psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP})
+_POLL_SECONDS = 0.5
+_MAX_PROBE_SLOWDOWN = 10
+_MIN_STARVED_WAIT_SECONDS = 0.05
+"""A thread that polls or yields on a busy CPU is also queued most of the time, but each of its waits is short."""
+_RSS_FIELD = 21
+"""In a thread's `stat`, counted from its state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,12 +84,44 @@ def _count_disk_io(process: psutil.Process) -> int:
     return int(getattr(process.memory_info(), "pageins", 0))
 
 
+def run_probe(argv: Sequence[str], timeout_seconds: float) -> subprocess.CompletedProcess[str]:
+    """Run a short command. While it makes progress, only its CPU time counts, so a busy machine is not a failure.
+
+    Raises:
+        OSError: It cannot be started, or has timed out (TimeoutError).
+    """
+    pipe, used_seconds = subprocess.PIPE, 0.0
+    with subprocess.Popen(
+        argv, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True, errors="replace", start_new_session=True
+    ) as process:
+        sampler, deadline = ProcessSampler(process.pid), time.monotonic() + _MAX_PROBE_SLOWDOWN * timeout_seconds
+        try:
+            while used_seconds < timeout_seconds and time.monotonic() < deadline:
+                with suppress(subprocess.TimeoutExpired):
+                    output, errors = process.communicate(timeout=_POLL_SECONDS)
+                    return subprocess.CompletedProcess(argv, process.returncode, output, errors)
+                activity = sampler.sample(find_children=True)
+                is_working = activity.is_runnable or activity.has_disk_io or activity.cpu_seconds > 0
+                used_seconds += min(activity.cpu_seconds, _POLL_SECONDS) if is_working else _POLL_SECONDS
+        finally:
+            process.kill()
+    raise TimeoutError(f"timed out after {timeout_seconds:.0f} s")
+
+
 class ThreadUsage(NamedTuple):
-    """What threads have got and waited for. One that `is_blocked` is in an uninterruptible wait, as for a disk."""
+    """What threads have got and waited for.
+
+    Attributes:
+        queued_seconds: The waits for a CPU, of which there were `n_time_slices`.
+        resident_bytes: The resident set of the process, for its main thread.
+        is_blocked: A thread is in an uninterruptible wait, as for a disk.
+    """
 
     cpu_seconds: float = 0.0
     queued_seconds: float = 0.0
+    n_time_slices: int = 0
     io_bytes: int = 0
+    resident_bytes: int = 0
     is_blocked: bool = False
 
 
@@ -90,23 +131,37 @@ def read_thread_usage(pid: int, root: Path = ROOT) -> dict[str, ThreadUsage]:
     with suppress(psutil.Error, OSError):
         pids += [child.pid for child in psutil.Process(pid).children(recursive=True)]
     for each in pids:
-        with suppress(OSError, ValueError, KeyError):  # A thread may end meanwhile.
+        with suppress(OSError, ValueError, LookupError):  # A thread may end meanwhile.
             for task in (root / "proc" / str(each) / "task").iterdir():
-                cpu_ns, queued_ns, _ = map(int, (task / "schedstat").read_text().split())
+                cpu_ns, queued_ns, n_time_slices = map(int, (task / "schedstat").read_text().split())
                 io = dict(line.split(": ") for line in (task / "io").read_text().splitlines())
                 # A network file system may count only characters, and a mapped file only bytes.
                 io_bytes = max(int(io["rchar"]), int(io["read_bytes"])) + int(io["wchar"])
-                state = (task / "stat").read_bytes().rpartition(b")")[2].split()[:1]
-                usage[task.name] = ThreadUsage(cpu_ns / 1e9, queued_ns / 1e9, io_bytes, state == [b"D"])
+                stat = (task / "stat").read_bytes().rpartition(b")")[2].split()
+                usage[task.name] = ThreadUsage(
+                    cpu_seconds=cpu_ns / 1e9,
+                    queued_seconds=queued_ns / 1e9,
+                    n_time_slices=n_time_slices,
+                    io_bytes=io_bytes,
+                    resident_bytes=int(stat[_RSS_FIELD]) * mmap.PAGESIZE if task.name == str(each) else 0,
+                    is_blocked=stat[0] == b"D",
+                )
     return usage
 
 
 def sum_usage_since(before: Mapping[str, ThreadUsage], now: Mapping[str, ThreadUsage]) -> ThreadUsage:
-    """Return what all threads have used between two readings."""
+    """Return what all threads have used between two readings. Only long waits for a CPU count."""
     pairs = [(before.get(thread_id, ThreadUsage()), usage) for thread_id, usage in now.items()]
     return ThreadUsage(
         cpu_seconds=sum(new.cpu_seconds - old.cpu_seconds for old, new in pairs),
-        queued_seconds=sum(new.queued_seconds - old.queued_seconds for old, new in pairs),
+        queued_seconds=sum(_count_starved_seconds(old, new) for old, new in pairs),
+        n_time_slices=sum(new.n_time_slices - old.n_time_slices for old, new in pairs),
         io_bytes=sum(new.io_bytes - old.io_bytes for old, new in pairs),
+        resident_bytes=sum(max(0, new.resident_bytes - old.resident_bytes) for old, new in pairs),
         is_blocked=any(usage.is_blocked for usage in now.values()),
     )
+
+
+def _count_starved_seconds(old: ThreadUsage, new: ThreadUsage) -> float:
+    seconds, n_waits = new.queued_seconds - old.queued_seconds, new.n_time_slices - old.n_time_slices
+    return seconds if seconds >= n_waits * _MIN_STARVED_WAIT_SECONDS else 0.0

@@ -18,11 +18,11 @@ RECLAIM = {"allocstall_normal": 9}
 class Host:
     """Counters that grow by a given rate in each sample."""
 
-    def __init__(self, root, status=None):
+    def __init__(self, root, status=None, command=None):
         self._root, self._totals, self.board = root, {}, ConditionBoard("a")
         for process in ("self", os.getpid()):
             self.write(f"proc/{process}/cgroup", "4:memory:/app\n0::/app\n")
-        runner = SimpleNamespace(status_name=status, shard=SimpleNamespace(offload=None))
+        runner = SimpleNamespace(status_name=status, pending_command=command, shard=SimpleNamespace(offload=None))
         runner.instance = SimpleNamespace(model_card=SimpleNamespace(path="/nas/m.gguf"))
         runners = [(runner, SimpleNamespace(pid=os.getpid()))] if status else []
         self._monitor = HostMonitor(self.board, lambda: runners, root)
@@ -94,24 +94,32 @@ def test_cpu_throttling_lasts_as_long_as_the_quota(
     assert not host.run({}, CLEAR_SAMPLES)
 
 
-@pytest.mark.parametrize(
-    ("status", "state", "cpus", "queued_share", "read_rate", "expected"),
-    [
-        ("RunnerRunning", "R", 0.002, 0.99, 0, "a runner is starved by other programs, and gets 0.2% of one CPU"),
-        ("RunnerRunning", "R", 0.2, 0.8, 0, ""),
-        ("RunnerRunning", "S", 0.002, 0.01, 0, ""),  # It waits for a GPU.
-        ("RunnerLoading", "D", 0.002, 0, 65_536, "it reads 64 KiB/s while loading /nas/m.gguf"),
-        ("RunnerLoading", "D", 0.002, 0, 20 << 20, ""),
-        ("RunnerLoading", "S", 0.002, 0, 0, ""),
-        ("RunnerRunning", "D", 0.002, 0, 65_536, ""),
-    ],
-)
-def test_runner_that_waits_for_a_cpu_or_a_disk(tmp_path, status, state, cpus, queued_share, read_rate, expected):
-    host, task = Host(tmp_path, status), f"proc/{os.getpid()}/task/7"
-    host.write(f"{task}/stat", f"7 (a) b) {state} 1")
+STARVED = "a runner is starved by other programs, and gets 0.2% of one CPU"
+CRAWLS = "it reads 64 KiB/s while loading /nas/m.gguf"
+WAIT_CASES = {
+    "starved": ("RunnerRunning", None, "R", {"queued": 0.99}, STARVED),
+    "shares the CPU": ("RunnerRunning", None, "R", {"cpu": 0.2, "queued": 0.8}, ""),
+    "yields while it waits for a rank": ("RunnerRunning", None, "R", {"queued": 0.99, "slices": 300}, ""),
+    "waits for a GPU": ("RunnerRunning", None, "S", {"queued": 0.01}, ""),
+    "disk crawls": ("RunnerLoading", None, "D", {"read": 65_536}, CRAWLS),
+    "node reads the header": ("RunnerIdle", "LoadModel", "D", {"read": 65_536}, CRAWLS),
+    "hard disk": ("RunnerLoading", None, "D", {"read": 20 << 20}, ""),
+    "mapped from FUSE": ("RunnerLoading", None, "D", {"pages": 5000}, ""),
+    "compiles for a GPU": ("RunnerWarmingUp", None, "D", {"cpu": 0.5}, ""),
+    "download is flushed": ("RunnerIdle", None, "D", {}, ""),
+    "load sleeps": ("RunnerLoading", None, "S", {}, ""),
+    "pages experts": ("RunnerRunning", None, "D", {"read": 65_536}, ""),
+}
+
+
+@pytest.mark.parametrize(("status", "command", "state", "rates", "expected"), WAIT_CASES.values(), ids=WAIT_CASES)
+def test_runner_that_waits_for_a_cpu_or_a_disk(tmp_path, status, command, state, rates, expected):
+    host, task = Host(tmp_path, status, command), f"proc/{os.getpid()}/task/{os.getpid()}"
+    rates = {"cpu": 0.002, "queued": 0, "slices": 1, "read": 0, "pages": 0} | rates
     for number in range(RAISE_SAMPLES + 1):
-        seconds = number * SAMPLE_SECONDS
-        host.write(f"{task}/schedstat", f"{cpus * seconds * 1e9:.0f} {queued_share * seconds * 1e9:.0f} 1")
-        host.write(f"{task}/io", f"rchar: 0\nwchar: 0\nread_bytes: {read_rate * seconds:.0f}\n")
+        total = SimpleNamespace(**{name: rate * number * SAMPLE_SECONDS for name, rate in rates.items()})
+        host.write(f"{task}/stat", f"7 (a) b) {state} {'0 ' * 20}{total.pages:.0f} 0")
+        host.write(f"{task}/schedstat", f"{total.cpu * 1e9:.0f} {total.queued * 1e9:.0f} {total.slices:.0f}")
+        host.write(f"{task}/io", f"rchar: 0\nwchar: 0\nread_bytes: {total.read:.0f}\n")
         host.run({}, 1)
     assert "".join(condition.detail for condition in host.board.conditions) == expected

@@ -113,6 +113,12 @@ def test_failed_probe_reports_reason_and_is_not_cached(monkeypatch, tmp_path, co
     assert not (tmp_path / "cache").exists()
 
 
+def test_probe_that_gets_little_cpu_time_outlasts_its_timeout(monkeypatch, tmp_path):
+    trickle = "import time\nfor _ in range(7):\n    time.sleep(0.15)\n    sum(range(10**6))\n"
+    stub_probe_process(monkeypatch, tmp_path, f"{trickle}print({json.dumps(PROBE_OUTPUT)!r})", deadline_seconds=1.0)
+    assert probe_backends().engines == ("mlx",)
+
+
 def test_probe_node_collects_facts(monkeypatch, tmp_path):
     stub_probe_process(monkeypatch, tmp_path, f"print({json.dumps(PROBE_OUTPUT)!r})")
     facts = probe_node("laptop", ("10.0.0.5:7101",), log_dir="/x/log", cache=tmp_path)

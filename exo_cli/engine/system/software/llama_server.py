@@ -7,7 +7,6 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -230,19 +229,9 @@ def _list_wheel_devices(_stamp: tuple[int, ...]) -> LlamaBuild:
 
 def run_listing(argv: Sequence[str], *, with_stderr: bool = False) -> str:
     """Return a command's output. Raises OSError with the cause of a failure."""
-    try:
-        process = subprocess.run(
-            argv,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            timeout=LIST_TIMEOUT_SECONDS,
-            check=False,
-            start_new_session=True,
-        )
-    except subprocess.TimeoutExpired:
-        raise TimeoutError(f"timed out after {LIST_TIMEOUT_SECONDS:.0f} s") from None
+    from exo_cli.engine.system.process_activity import run_probe  # Short commands avoid importing psutil.
+
+    process = run_probe(argv, LIST_TIMEOUT_SECONDS)
     if process.returncode:
         last_line = process.stderr.strip().rpartition("\n")[2][:300]
         raise ChildProcessError(last_line or f"exit code {process.returncode}")
