@@ -18,14 +18,6 @@ DISPATCH_TABLES = {
     "exo_cli/engine/core/replay/history.py:describe_event",
     "exo_cli/engine/core/scheduler/decider.py:_dispatch",
 }
-# Do not add to this list.
-NOT_YET_REWRITTEN = {
-    "exo_cli/engine/core/cards.py:card_from_config",
-    "exo_cli/engine/core/protocol/instance_json.py:instance_item",
-    "exo_cli/engine/core/protocol/instance_json.py:instance_status",
-    "exo_cli/engine/core/protocol/instance_json.py:runner_item",
-    "exo_cli/engine/inference/llamacpp/tokenizer_metadata.py:TokenizerMetadata.__init__",
-}
 
 
 def find_complex_functions(root):
@@ -41,12 +33,11 @@ def find_complex_functions(root):
 
 def main():
     found = find_complex_functions(ROOT)
-    exempt = DISPATCH_TABLES | NOT_YET_REWRITTEN
-    for name in sorted(found.keys() - exempt):
+    for name in sorted(found.keys() - DISPATCH_TABLES):
         print(f"error: {name} has a complexity of {found[name]}; the limit is {MAX_COMPLEXITY}", file=sys.stderr)
-    for name in sorted(exempt - found.keys()):
+    for name in sorted(DISPATCH_TABLES - found.keys()):
         print(f"error: {name} no longer needs its exemption; remove it from tools/complexity.py", file=sys.stderr)
-    return 0 if found.keys() == exempt else 1
+    return 0 if found.keys() == DISPATCH_TABLES else 1
 
 
 if __name__ == "__main__":

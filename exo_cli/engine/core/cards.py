@@ -162,23 +162,21 @@ def card_from_config(
     """
     with suppress(ValueError):  # The card needs few settings. The loader reports the others.
         config = normalize_config(config)
-    fields = get_text_config(config)
-    fields = {**{canonical: fields[alias] for alias, canonical in _CONFIG_ALIASES.items() if alias in fields}, **fields}
+    fields = _resolve_aliases(get_text_config(config))
+    hidden = _require_positive_int(fields, "hidden_size")
     # Recurrent models have no attention heads. Counting one reserves memory for their state.
-    hidden, heads = (
-        _require_positive_int(fields, "hidden_size"),
-        _require_positive_int(fields, "num_attention_heads", 1),
-    )
-    quantization = fields.get("quantization") or fields.get("quantization_config")
-    float_bits = 32 if fields.get("dtype", fields.get("torch_dtype")) == "float32" else None
-    bits = quantization.get("bits") if isinstance(quantization, dict) else float_bits
+    heads = _require_positive_int(fields, "num_attention_heads", 1)
     vocab = _require_positive_int(fields, "vocab_size")
-    bits = bits if isinstance(bits, int) else None
-    n_embeddings = 1 if fields.get("tie_word_embeddings", True) else 2
+    quantization = fields.get("quantization") or fields.get("quantization_config")
+    bits = _read_bits(fields, quantization)
     foreign = read_foreign_quantization(config)
-    embedding_bits, bits = (None, foreign.bits or bits) if foreign else (bits, bits)
-    widths = [_module_bits(quantization, name) or embedding_bits or 16 for name in ("embed_tokens", "lm_head")]
-    embedding_bytes = min(storage_bytes, vocab * hidden * sum(widths[:n_embeddings]) // 8)
+    embedding_bits = None if foreign else bits  # Other libraries do not quantize embeddings.
+    bits_per_entry = _sum_embedding_bits(fields, quantization, embedding_bits)
+    embedding_bytes = min(storage_bytes, vocab * hidden * bits_per_entry // 8)
+    loaded_bytes = None
+    if foreign:
+        bits = foreign.bits or bits
+        loaded_bytes = embedding_bytes + math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
     card = ModelCard(
         model_id=model_id,
         n_layers=len(list_blocks(fields)) or _require_positive_int(fields, "num_hidden_layers"),
@@ -189,14 +187,12 @@ def card_from_config(
         vocab_size=vocab,
         storage_bytes=storage_bytes,
         embedding_bytes=embedding_bytes,
-        loaded_bytes=embedding_bytes + math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
-        if foreign
-        else None,
+        loaded_bytes=loaded_bytes,
         context_length=_require_positive_int(fields, "max_position_embeddings", 2048),
         family=str(config.get("model_type") or fields.get("model_type", "unknown"))[:64],
         bits=bits,
         group_size=_group_size(quantization),
-        inner_size=math.gcd(*(parse_optional_size(fields.get(key)) or 0 for key in _INTERMEDIATE_SIZE_KEYS)) or None,
+        inner_size=_read_inner_size(fields),
         source=source,
         path=path,
         commit=commit,
@@ -207,10 +203,7 @@ def card_from_config(
         tensor_units=count_tensor_units(config),
     )
     if card.supports("embedding") or card.supports("rerank"):
-        model = EMBEDDING_MODELS.get(card.family)
-        positions = max(1, card.context_length - (model.reserved_positions if model else 0))
-        limit = parse_optional_size(fields.get("max_seq_length")) or positions
-        return card.model_copy(update={"context_length": min(positions, limit, MAX_EMBEDDING_CONTEXT)})
+        return card.model_copy(update={"context_length": _limit_embedding_context(card, fields)})
     dimensions = CardDimensions(*(getattr(card, name) for name in CardDimensions._fields))
     dimensions = dimensions._replace(storage_bytes=card.weight_bytes, bits=embedding_bits)
     return card.model_copy(update={"layout": layout_from_config(dimensions, fields)})
@@ -224,6 +217,44 @@ _CONFIG_ALIASES = {
 }
 """Alternative config keys used by architectures such as GPT-2, DBRX and EXAONE."""
 _INTERMEDIATE_SIZE_KEYS = ("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
+
+
+def _resolve_aliases(fields: Mapping[str, object]) -> dict[str, object]:
+    """Add the usual name of each key that the config has only under an alias."""
+    aliased = {canonical: fields[alias] for alias, canonical in _CONFIG_ALIASES.items() if alias in fields}
+    return {**aliased, **fields}
+
+
+def _read_bits(fields: Mapping[str, object], quantization: object) -> int | None:
+    """Return the bits per weight, or None for 16-bit floats and for a quantization that does not say."""
+    if isinstance(quantization, dict):
+        bits = quantization.get("bits")
+        return bits if isinstance(bits, int) else None
+    dtype = fields.get("dtype", fields.get("torch_dtype"))
+    return 32 if dtype == "float32" else None
+
+
+def _sum_embedding_bits(fields: Mapping[str, object], quantization: object, default_bits: int | None) -> int:
+    """Return the bits per weight of the embeddings, plus those of the output head unless the two are tied."""
+    modules = ["embed_tokens"]
+    if not fields.get("tie_word_embeddings", True):
+        modules.append("lm_head")
+    return sum(_module_bits(quantization, name) or default_bits or 16 for name in modules)
+
+
+def _read_inner_size(fields: Mapping[str, object]) -> int | None:
+    """Return the greatest common divisor of the MLP widths, or None if the config has none."""
+    sizes = [parse_optional_size(fields.get(key)) or 0 for key in _INTERMEDIATE_SIZE_KEYS]
+    return math.gcd(*sizes) or None
+
+
+def _limit_embedding_context(card: ModelCard, fields: Mapping[str, object]) -> int:
+    """Return the longest input of an embedding or reranking model, in tokens."""
+    model = EMBEDDING_MODELS.get(card.family)
+    n_reserved = model.reserved_positions if model else 0
+    positions = max(1, card.context_length - n_reserved)
+    limit = parse_optional_size(fields.get("max_seq_length")) or positions
+    return min(positions, limit, MAX_EMBEDDING_CONTEXT)
 
 
 def _module_bits(quantization: object, name: str) -> int | None:

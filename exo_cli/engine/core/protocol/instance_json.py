@@ -9,14 +9,14 @@ from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition, ConditionKind, describe_condition
 from exo_cli.engine.core.ids import instance_id_from_runner_id
-from exo_cli.engine.core.instance import FailedPlan, Instance, display_value
+from exo_cli.engine.core.instance import FailedPlan, Instance, Shard, display_value
 from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import reservation_items
 from exo_cli.engine.core.protocol.fallback_json import fallback_items
 from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerLoading
-from exo_cli.engine.core.state import Failures, State
+from exo_cli.engine.core.state import Failures, Runner, State
 
 _STATUS_DESCRIPTIONS = {
     "RunnerIdle": "has started",
@@ -89,39 +89,67 @@ def add_process_findings(items: list[rpc.Runner], conditions: Iterable[Condition
 
 def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.Runner:
     """Return the JSON view of a runner. An orphaned one has no `instance`."""
-    runner = state.runners.get(runner_id)
-    shard = instance.shard_for_runner(runner_id) if instance else None
-    failures = state.failures.get(instance.instance_id) if instance else None
+    runner = _find_reporting_runner(state, runner_id, instance)
     error, cause = _find_runner_error(state, runner_id, instance)
-    previous_error = failures.last_error if failures is not None and failures.runner_id == runner_id else None
-    is_serving = runner is not None and runner.status.type in SERVING
-    leader = state.runners.get(instance.runner_ids[0]) if instance and is_serving else None
-    if leader is not None and leader.status.type == "RunnerRunning":  # It stands for all ranks.
-        runner = leader
     item: rpc.Runner = {
         "runner_id": runner_id,
         "instance_id": instance.instance_id if instance else instance_id_from_runner_id(runner_id),
-        "node_id": shard.node_id if shard else None,
-        "model": instance.served_card.model_id if instance else None,
-        "engine": instance.engine if instance else None,
-        "strategy": instance.strategy if instance else None,
-        "rank": shard.rank if shard else None,
-        "world_size": shard.world_size if shard else None,
-        "layers": [shard.start_layer, shard.end_layer] if shard else None,
+        "node_id": None,
+        "model": None,
+        "engine": None,
+        "strategy": None,
+        "rank": None,
+        "world_size": None,
+        "layers": None,
         "status": runner.status.type if runner else None,
         "since": format_rfc3339(runner.since) if runner else None,
-        "error": error or (None if is_serving else previous_error),
-        "last_error": error or previous_error,
-        "failures": failures.count if failures else 0,
-        "given_up": failures is not None and failures.terminal,
+        "error": error,
+        "last_error": error,
+        "failures": 0,
+        "given_up": False,
     }
     if cause:
         item["cause"] = cause.value
-    if instance and shard and shard.devices:
-        item["reservations"] = reservation_items(shard)
-    if instance and shard and (fallbacks := fallback_items(state, instance, shard)):
-        item["fallbacks"] = fallbacks
+    if instance is None:
+        return item
+    item["model"] = instance.served_card.model_id
+    item["engine"] = instance.engine
+    item["strategy"] = instance.strategy
+    if failures := state.failures.get(instance.instance_id):
+        item["failures"] = failures.count
+        item["given_up"] = failures.terminal
+        if not error and failures.runner_id == runner_id:
+            item["last_error"] = failures.last_error
+            item["error"] = None if _is_serving(runner) else failures.last_error
+    if shard := instance.shard_for_runner(runner_id):
+        _add_shard_fields(item, state, instance, shard)
     return item
+
+
+def _add_shard_fields(item: rpc.Runner, state: State, instance: Instance, shard: Shard) -> None:
+    item["node_id"] = shard.node_id
+    item["rank"] = shard.rank
+    item["world_size"] = shard.world_size
+    item["layers"] = [shard.start_layer, shard.end_layer]
+    if shard.devices:
+        item["reservations"] = reservation_items(shard)
+    if fallbacks := fallback_items(state, instance, shard):
+        item["fallbacks"] = fallbacks
+
+
+def _is_serving(runner: Runner | None) -> bool:
+    return runner is not None and runner.status.type in SERVING
+
+
+def _find_reporting_runner(state: State, runner_id: str, instance: Instance | None) -> Runner | None:
+    """Return the runner whose status is shown for `runner_id`. A running rank 0 stands for all serving ranks."""
+    runner = state.runners.get(runner_id)
+    if instance is None or not _is_serving(runner):
+        return runner
+    leader = state.runners.get(instance.runner_ids[0])
+    if leader is not None and leader.status.type == "RunnerRunning":
+        return leader
+    return runner
 
 
 def _find_runner_error(
@@ -145,10 +173,8 @@ def instance_items(state: State) -> list[rpc.Instance]:
 def instance_item(state: State, instance: Instance) -> rpc.Instance:
     """Return the JSON view of an instance, including its status and progress. A lost one has no runners."""
     pending = state.pending_placements.get(instance.placement_id)
-    failures = state.failures.get(instance.instance_id)
     status, progress = instance_status(state, instance)
     options = {key: display_value(value) for key, value in option_values(instance, InstanceOptions).items()}
-    download_errors = (_download_error(state, progress) for progress in state.downloads_of(instance))
     item: rpc.Instance = {
         "instance_id": instance.instance_id,
         "model": instance.served_card.model_id,
@@ -160,25 +186,42 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         "placement_id": instance.placement_id,
         "reschedule": instance.placement is None or instance.placement.reschedule,
         "pending_reason": pending.reason.value if pending else None,
-        "runners": [] if pending else list(instance.runner_ids),
-        "nodes": [] if pending else list(instance.node_ids),
+        "runners": [],
+        "nodes": [],
         "progress": progress,
-        "error": next(filter(None, download_errors), failures.last_error if failures else None),
+        "error": _find_instance_error(state, instance),
     }
     if original_tokens := instance.shortened_from_tokens:
         item["shortened_from_tokens"] = original_tokens
     if instance.failed_plans:
         item["replaced_because"] = _describe_failed_plan(state, instance.failed_plans[-1])
-    if instance.shares and not pending:
-        item["shares"] = list(instance.shares)
-    if not pending and (parts := [part for shard in instance.shards for part in reservation_items(shard)]):
-        item["reservations"] = parts
+    if not pending:
+        _add_layout_fields(item, instance)
     fallbacks = [each for shard in instance.shards for each in fallback_items(state, instance, shard)]
     if fallbacks and status == "ready":
         item["fallbacks"] = fallbacks
     if instance.adapter:
         item["base_model"] = instance.model_card.model_id
     return cast("rpc.Instance", {**item, **options})
+
+
+def _add_layout_fields(item: rpc.Instance, instance: Instance) -> None:
+    """Add where the instance runs, and what it reserves there."""
+    item["runners"] = list(instance.runner_ids)
+    item["nodes"] = list(instance.node_ids)
+    if instance.shares:
+        item["shares"] = list(instance.shares)
+    if reservations := [part for shard in instance.shards for part in reservation_items(shard)]:
+        item["reservations"] = reservations
+
+
+def _find_instance_error(state: State, instance: Instance) -> str | None:
+    """Return the error of a failed download, or else the last failure of a runner."""
+    for progress in state.downloads_of(instance):
+        if error := _download_error(state, progress):
+            return error
+    failures = state.failures.get(instance.instance_id)
+    return failures.last_error if failures else None
 
 
 def _describe_failed_plan(state: State, failed: FailedPlan) -> str:
@@ -234,29 +277,41 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
     if failures is not None and failures.terminal:
         return "failed", f"{failures.summary}: {_describe_last_error(state, failures)}"
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
-    ready = sum(runner is not None and runner.status.type in SERVING for runner in runners)
-    if ready == len(runners):
-        return "ready", f"{ready}/{len(runners)} runners ready"
+    if all(map(_is_serving, runners)):
+        return "ready", f"{len(runners)}/{len(runners)} runners ready"
+    if download_status := _find_download_status(state, instance):
+        return download_status
+    for runner in runners:
+        if runner is not None and isinstance(runner.status, RunnerLoading):
+            return "loading", f"loading layer {runner.status.layers_loaded}/{runner.status.total_layers}"
+    if edge := find_blocked_hop(state, instance):
+        return "loading", describe_blocked_port(state, edge)
+    if failures is not None:
+        return "loading", _describe_restart(state, failures)
+    if ranks := _describe_ranks(runners):
+        return "loading", ranks
+    return "pending", "waiting for runners"
+
+
+def _find_download_status(state: State, instance: Instance) -> tuple[str, str] | None:
+    """Return the status and progress message of an instance that waits for a download."""
     # Permanent failures take precedence over downloads in progress.
     for progress in sorted(state.downloads_of(instance), key=lambda download: not download.permanent):
         if progress.kind == DownloadKind.ONGOING:
             percent = 100 * progress.downloaded_bytes // max(1, progress.total_bytes)
             return "downloading", f"downloading {percent} % on {progress.node_id}"
         if error := _download_error(state, progress):
-            return "failed" if progress.permanent else "downloading", error
-    for runner in runners:
-        if runner is not None and isinstance(runner.status, RunnerLoading):
-            return "loading", f"loading layer {runner.status.layers_loaded}/{runner.status.total_layers}"
-    if edge := find_blocked_hop(state, instance):
-        return "loading", describe_blocked_port(state, edge)
-    rank_statuses = [
+            status = "failed" if progress.permanent else "downloading"
+            return status, error
+    return None
+
+
+def _describe_ranks(runners: Iterable[Runner | None]) -> str:
+    return ", ".join(
         f"rank {rank} {_STATUS_DESCRIPTIONS[runner.status.type]}"
         for rank, runner in enumerate(runners)
         if runner is not None
-    ]
-    if failures is not None:
-        return "loading", _describe_restart(state, failures)
-    return ("loading" if rank_statuses else "pending"), ", ".join(rank_statuses) or "waiting for runners"
+    )
 
 
 def _describe_restart(state: State, failures: Failures) -> str:

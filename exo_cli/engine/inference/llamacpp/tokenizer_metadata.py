@@ -35,35 +35,16 @@ class TokenizerMetadata:
         """Read the GGUF header. Raises EngineError if the file is invalid."""
         metadata = _read_metadata(file)
         tokens, token_types = _get_list(metadata, _TOKENS_KEY), _get_list(metadata, _TOKEN_TYPES_KEY)
-        ids_by_name = {
-            name: token_id
-            for name in {*_TEMPLATE_VARIABLES, *_EOS_TOKEN_NAMES}
-            if isinstance(token_id := metadata.get(f"tokenizer.ggml.{name}_token_id"), int)
-            and 0 <= token_id < len(tokens)
-        }
-        special_token_ids = {
-            token: token_id
-            for token_id, (token, token_type) in enumerate(zip(tokens, token_types, strict=False))
-            if token_type == CONTROL or (token_type == USER_DEFINED and token.startswith("<"))
-        }
-        special_token_ids |= {
-            tokens[ids_by_name[name]]: ids_by_name[name] for name in _EOS_TOKEN_NAMES if name in ids_by_name
-        }
+        ids_by_name = _read_named_token_ids(metadata, len(tokens))
+        eos_token_ids = [ids_by_name[name] for name in _EOS_TOKEN_NAMES if name in ids_by_name]
         self.vocab_size = len(tokens)
-        self.eos_token_ids = {ids_by_name[name] for name in _EOS_TOKEN_NAMES if name in ids_by_name}
+        self.eos_token_ids = set(eos_token_ids)
         self.default_sampling = parse_gguf_sampling(metadata)
         self.max_token_characters = max(map(len, tokens), default=0)
-        # Longest first, because one token may be a prefix of another.
-        self.special_token_ids = {
-            special_token: special_token_ids[special_token]
-            for special_token in sorted(special_token_ids, key=len, reverse=True)
-            if special_token
-        }
+        self.special_token_ids = _find_special_tokens(tokens, token_types, eos_token_ids)
         self.special_tokens = tuple(self.special_token_ids)
-        source, tool_source = (
-            value if isinstance(value := metadata.get(key), str) else ""
-            for key in ("tokenizer.chat_template", "tokenizer.chat_template.tool_use")
-        )
+        source = _get_string(metadata, "tokenizer.chat_template")
+        tool_source = _get_string(metadata, "tokenizer.chat_template.tool_use")
         vocab = frozenset(tokens)
         self.first_byte_token = tokens.index("<0x00>") if "<0x00>" in vocab else None
         self.reasoning_markers = detect_reasoning_markers(vocab.__contains__, source)
@@ -74,13 +55,7 @@ class TokenizerMetadata:
         self.template = ChatTemplate(source, variables | thinking_defaults(vocab.__contains__), tool_source)
         if metadata.get("general.architecture") == "deepseek32" and not self.template.source:
             self.template = create_deepseek_template()
-        types = dict(zip(tokens, token_types, strict=False))
-        self.control_tokens = ControlTokens(
-            [*(token for token in types if types[token] in (CONTROL, _UNKNOWN)), *map(str, variables.values())],
-            # llama.cpp also treats tokens as special if they look like the end of a turn.
-            (token for token in tokens if types.get(token) == USER_DEFINED or token.startswith(("<|", "<end_of"))),
-            source + tool_source,
-        )
+        self.control_tokens = _build_control_tokens(tokens, token_types, variables, source + tool_source)
         self._character_ids = {token: token_id for token_id, token in enumerate(tokens) if len(token) == 1}
         self._is_byte_level = metadata.get("tokenizer.ggml.model") == BYTE_LEVEL
         self._bos_token = variables.get("bos_token")
@@ -141,6 +116,38 @@ def has_same_vocabulary(target: Path, draft: Path) -> bool:
     return all(left == right for left, right in zip(*vocabularies, strict=False))
 
 
+def _read_named_token_ids(metadata: dict[str, object], vocab_size: int) -> dict[str, int]:
+    """Return the valid IDs that the header gives for tokens such as `bos` and `eot`."""
+    ids_by_name: dict[str, int] = {}
+    for name in (*_TEMPLATE_VARIABLES, *_EOS_TOKEN_NAMES):
+        token_id = metadata.get(f"tokenizer.ggml.{name}_token_id")
+        if isinstance(token_id, int) and 0 <= token_id < vocab_size:
+            ids_by_name[name] = token_id
+    return ids_by_name
+
+
+def _find_special_tokens(tokens: list[str], token_types: list[int], eos_token_ids: list[int]) -> dict[str, int]:
+    """Return the ID of each special token, longest first, because one token may be a prefix of another."""
+    token_ids: dict[str, int] = {}
+    for token_id, (token, token_type) in enumerate(zip(tokens, token_types, strict=False)):
+        if token_type == CONTROL or (token_type == USER_DEFINED and token.startswith("<")):
+            token_ids[token] = token_id
+    for token_id in eos_token_ids:
+        token_ids[tokens[token_id]] = token_id
+    return {token: token_ids[token] for token in sorted(token_ids, key=len, reverse=True) if token}
+
+
+def _build_control_tokens(
+    tokens: list[str], token_types: list[int], variables: dict[str, object], template_source: str
+) -> ControlTokens:
+    types = dict(zip(tokens, token_types, strict=False))
+    declared = [token for token in types if types[token] in (CONTROL, _UNKNOWN)]
+    declared += map(str, variables.values())
+    # llama.cpp also treats tokens as special if they look like the end of a turn.
+    candidates = (token for token in tokens if types.get(token) == USER_DEFINED or token.startswith(("<|", "<end_of")))
+    return ControlTokens(declared, candidates, template_source)
+
+
 def _read_metadata(file: Path) -> dict[str, object]:
     try:
         with file.open("rb") as stream, mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
@@ -152,3 +159,8 @@ def _read_metadata(file: Path) -> dict[str, object]:
 def _get_list(metadata: dict[str, object], name: str) -> list[Any]:
     value = metadata.get(name)
     return value if isinstance(value, list) else []
+
+
+def _get_string(metadata: dict[str, object], name: str) -> str:
+    value = metadata.get(name)
+    return value if isinstance(value, str) else ""
