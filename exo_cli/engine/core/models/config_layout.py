@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from exo_cli.engine.core.models.config_fields import as_mapping, as_sequence, read_size
-from exo_cli.engine.core.models.families import FAMILIES, find_family
+from exo_cli.engine.core.models.families import find_family
 from exo_cli.engine.core.models.families.record import CacheLayout, HeadShape
 from exo_cli.engine.core.models.layout import (
     KV_GROUP_SIZE,
@@ -23,9 +23,6 @@ from exo_cli.engine.core.models.layout import (
 )
 from exo_cli.engine.core.models.weight_files import is_known_architecture, parse_layer_index
 
-SPARSE_ATTENTION = {
-    name for family in FAMILIES if family.layout.mixer == "sparse_latent" for name in family.architectures
-}
 _LATENT_MIXERS = ("latent", "expanded_latent", "sparse_latent")
 _MLP_MATRIX = re.compile(r"\.(?:mlp|switch_mlp|experts|switch_glu)\.(?:gate_proj|up_proj|down_proj|fc1|fc2)$")
 _MIXER_MATRIX = re.compile(r"\.(?:self_attn|linear_attn)\.")
