@@ -16,6 +16,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device, DeviceReservation, OffloadPlan
 from exo_cli.engine.core.models.families import find_family
+from exo_cli.engine.core.models.layout import GgufLayout
 from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.gguf_drafts import (
     count_draft_tokens,
@@ -114,6 +115,15 @@ def _split_name(llamacpp_name: str) -> tuple[str, int]:
     """Split a name such as `CUDA10` into its backend and its index."""
     backend = llamacpp_name.rstrip("0123456789")
     return backend, int(llamacpp_name.removeprefix(backend) or 0)
+
+
+def can_cache_experts(layout: GgufLayout, n_gpus: int, first_expert_layer: int) -> bool:
+    """Return whether an unsplit model can use an expert cache: its only GPU must hold some experts, but not all.
+
+    The GPUs hold the experts from `first_expert_layer` on.
+    """
+    has_experts = [layer.expert_bytes > 0 for layer in layout.layers]
+    return n_gpus == 1 and any(has_experts[:first_expert_layer]) and any(has_experts[first_expert_layer:])
 
 
 class _GpuPart(NamedTuple):
@@ -216,12 +226,12 @@ class _Planner:
         return max(options, key=self._count_gpu_weights)
 
     def _use_expert_cache(self, assignment: _Assignment) -> _Assignment:
-        """On request, turn the room of a card's experts into a cache, if it holds some of them but not all."""
-        if not self._command.expert_cache or self._stage is not None or len(assignment.devices) != 1:
+        """On request, turn the room of a card's experts into a cache."""
+        if not self._command.expert_cache or self._stage is not None:
+            return assignment
+        if not can_cache_experts(self._layout, len(assignment.devices), assignment.first_expert_layer):
             return assignment
         _, room_bytes = self._count_gpu_weights(assignment)
-        if not 0 < room_bytes < self._expert_sums[self._end]:
-            return assignment
         return assignment._replace(first_expert_layer=self._n_layers, expert_cache_bytes=room_bytes)
 
     def _list_assignments(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool) -> Iterator[_Assignment]:

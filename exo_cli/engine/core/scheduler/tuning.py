@@ -13,6 +13,7 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
+from exo_cli.engine.core.placement.offload import can_cache_experts
 from exo_cli.engine.core.placement.speed import COPIED_FRACTION, TYPICAL_OUTPUT_TOKENS, TYPICAL_PROMPT_TOKENS
 from exo_cli.engine.core.protocol.commands import PlaceInstance, ReconfigureInstance, SaveTuning
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance
@@ -112,15 +113,14 @@ def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
 
 
 def _list_expert_caches(_state: State, instance: Instance) -> Iterator[object]:
-    """The cache takes the place of the experts on a card that holds only some."""
     shard, *others = instance.shards
     layout = instance.model_card.gguf_layout
-    if others or layout is None or shard.offload is None or len(shard.devices) != 1:
+    if others or layout is None or shard.offload is None:
         return
-    n_expert_layers = sum(layer.expert_bytes > 0 for layer in layout.layers)
+    first_expert_layer = max(shard.offload.cpu_expert_layers, default=-1) + 1
     if shard.offload.expert_cache_bytes:
         yield None
-    elif not instance.expert_cache and 0 < len(shard.offload.cpu_expert_layers) < n_expert_layers:
+    elif not instance.expert_cache and can_cache_experts(layout, len(shard.devices), first_expert_layer):
         yield True
 
 

@@ -10,7 +10,7 @@ from exo_cli.engine.core.errors import BadStateError, InfeasibleError, UsageErro
 from exo_cli.engine.core.instance import TunableOptions
 from exo_cli.engine.core.protocol.commands import DeleteInstance
 from exo_cli.engine.core.scheduler.drainer import plan_replacement
-from exo_cli.engine.core.scheduler.tuning import Profile
+from exo_cli.engine.core.scheduler.tuning import Profile, list_trial_values
 from exo_cli.engine.rpc.handlers import tune
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.store.catalogue import load_catalog
@@ -88,6 +88,14 @@ def test_expert_cache_is_tried_where_it_has_an_effect(run_tune):
     assert node.place(MOE, expert_cache=False, dry_run=True)["item"]["matching_instances"] == [placed]
     [warning] = make_node(make_gpu(48, llamacpp="cuda")).place(MOE, expert_cache=True)["item"]["gpu_warnings"]
     assert warning["message"].startswith("--expert-cache has no effect")
+
+
+def test_expert_cache_is_not_tried_on_a_card_without_experts():
+    node = make_node(make_gpu(4, llamacpp="cuda"))
+    node.place(MOE, context_tokens=32768)
+    instance = find_instance(node)
+    assert 0 < len(instance.shards[0].offload.cpu_expert_layers) < instance.model_card.n_layers
+    assert list_trial_values(node.state, instance, "expert_cache") == []
 
 
 def test_tuning_again_can_return_to_the_default(run_tune):
