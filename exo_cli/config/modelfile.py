@@ -118,7 +118,7 @@ def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[
 
     `draft` is among those, since it may be a path. Raises ValueError.
     """
-    modelfile, implied, ignored = Modelfile(""), JsonObject(), list[str]()
+    modelfile, ignored = Modelfile(""), list[str]()
     for name, values in parameters.items():
         if values is None:
             continue
@@ -130,11 +130,7 @@ def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[
                 target, setting = _parse_value(key, name, str(value))
             except ValueError as error:
                 raise ValueError(f"{name}: {error}") from None
-            modelfile.set(target, setting, line=0)
-            if target != key:
-                implied[target] = setting
-    if implied:
-        modelfile.params["sampling"] |= implied
+            modelfile.set(target, setting, line=0, is_implied=target != key)
     return modelfile.params, ignored
 
 
@@ -148,12 +144,19 @@ class Modelfile:
     file: str
     params: dict[str, Any] = field(default_factory=dict[str, Any])
     lines: dict[str, int] = field(default_factory=dict[str, int])
+    _implied: dict[str, object] = field(default_factory=dict[str, object])
 
-    def set(self, key: str, value: object, line: int) -> None:
+    def set(self, key: str, value: object, line: int, *, is_implied: bool) -> None:
+        """Set a parameter, or add to a repeatable one.
+
+        A sampling value that another parameter implies wins: `repeat_last_n 0` disables even a later line's penalty.
+        """
         if key in _REPEATABLE:
             self.params.setdefault(key, []).append(value)
         elif key in SAMPLING_OPTIONS:
-            self.params.setdefault("sampling", {})[key] = value
+            if is_implied:
+                self._implied[key] = value
+            self.params.setdefault("sampling", {})[key] = self._implied.get(key, value)
         else:
             self.params[key] = value
         self.lines[key] = line
@@ -189,7 +192,7 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
     Raises:
         BadDataError: the text is not a valid Modelfile.
     """
-    modelfile, implied = Modelfile(file), JsonObject()
+    modelfile = Modelfile(file)
     for line, instruction, name, value in _scan_instructions(text, modelfile):
         key = find_parameter(name) if instruction == "PARAMETER" else instruction.lower()
         if key is None or instruction in _IGNORED_INSTRUCTIONS:
@@ -201,13 +204,9 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
                 setting = _resolve_model(value, file, normalize)
         except ValueError as error:
             raise modelfile.build_error(line, f"{name or instruction:.40}: {error}") from None
-        modelfile.set(target, setting, line)
-        if key in SAMPLING_OPTIONS and target != key:
-            implied[target] = setting
+        modelfile.set(target, setting, line, is_implied=target != key)
     if "from" not in modelfile.params:
         raise modelfile.build_error(1, "expected a FROM instruction, which names the model")
-    if implied:  # `repeat_last_n 0` disables the penalty, even one that a later line sets.
-        modelfile.params["sampling"] |= implied
     return modelfile
 
 

@@ -6,7 +6,7 @@ from typing import Any, Literal, Unpack
 
 from pydantic import Field, ValidationInfo, field_validator
 
-from exo_cli.api import ExoError, JsonObject, chat_options, rpc
+from exo_cli.api import ExoError, JsonObject, convert_ollama_parameters, rpc
 from exo_serve.apis.chat_types import (
     AnyTool,
     Message,
@@ -103,17 +103,19 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
         for name in ("format", "grammar", "json_schema"):
             if (options.model_extra or {}).get(name) and not self.format:
                 raise field_error(f"options.{name}", "not supported; use the top-level format field")
-        limit, repeat_window = options.num_predict or options.max_tokens or self.max_tokens, options.repeat_last_n
+        limit = options.num_predict or options.max_tokens or self.max_tokens
         sampling = build_sampling_params(options.temperature, options.top_p) | drop_none(
             top_k=options.top_k,
             min_p=options.min_p,
-            repetition_penalty=1.0 if repeat_window == 0 else options.repeat_penalty or None,
-            repetition_context=chat_options.WHOLE_CONTEXT if repeat_window == -1 else repeat_window or None,
+            repetition_penalty=options.repeat_penalty or None,
             presence_penalty=options.presence_penalty,
             frequency_penalty=options.frequency_penalty,
             seed=options.seed,
             max_tokens=limit if limit is not None and limit > 0 else None,
         )
+        if options.repeat_last_n is not None:
+            settings, _ = convert_ollama_parameters({"repeat_last_n": options.repeat_last_n})
+            sampling |= settings["sampling"]
         schema = self.format if isinstance(self.format, dict) else None
         response_format = ObjectFormat(type="json_object", schema=schema) if self.format not in (None, "") else None
         system = [{"role": "system", "content": self.system}] if self.system else []
