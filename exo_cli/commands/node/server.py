@@ -12,8 +12,13 @@ from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.waits import waiting_for
 
 
-def check_typed_server(host: Host, options: NodeOptions, typed: JsonObject) -> None:
-    """Raise ExoError if the user has just asked for a server that cannot start. A remembered one is only retried."""
+def check_typed_server(
+    host: Host, options: NodeOptions, typed: JsonObject, node_command: str = "exo node start"
+) -> None:
+    """Raise ExoError if the user has just asked for a server that cannot start. A remembered one is only retried.
+
+    The error's hints name `node_command`.
+    """
     if typed.keys().isdisjoint({"serve", "api_key_file"}):
         return
     if not options.serves_http:
@@ -23,7 +28,7 @@ def check_typed_server(host: Host, options: NodeOptions, typed: JsonObject) -> N
     address, colon, port = str(options.serve).rpartition(":")
     if _find_running_url().endswith(f":{port}"):  # The node will free that port.
         options = replace(options, serve=f"{address}{colon}0")
-    check_server(options, host.paths)
+    check_server(options, host.paths, node_command)
 
 
 def _find_running_url() -> str:

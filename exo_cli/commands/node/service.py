@@ -10,9 +10,7 @@ import typer
 
 from exo_cli.api import (
     ConflictError,
-    ExoError,
     Host,
-    JsonObject,
     UsageError,
 )
 from exo_cli.commands.node.options import (
@@ -89,7 +87,7 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
         if (installed := find_installed_service(sys.platform, spec, os.environ)) is not None:
             raise ConflictError(f"a service is already defined in {installed.file}", "exo node service uninstall")
         check_no_node_running()  # a manually started node would hold the lock
-    _check_server(host, options, typed)
+    check_typed_server(host, options, typed, "exo node service install")
     is_new = install_service(service)
     host.console.info(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
     if options.serves_http:
@@ -97,14 +95,6 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     for hint in service.hints:
         host.console.hint(hint)
     host.console.data(service.spec.name)
-
-
-def _check_server(host: Host, options: NodeOptions, typed: JsonObject) -> None:
-    try:
-        check_typed_server(host, options, typed)
-    except ExoError as error:
-        error.hints = tuple(hint.replace("exo node start", "exo node service install") for hint in error.hints)
-        raise
 
 
 def _uninstall_service(ctx: typer.Context) -> None:

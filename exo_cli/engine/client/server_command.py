@@ -24,19 +24,23 @@ def build_server_argv(options: NodeOptions, paths: Paths) -> list[str]:
     return [*argv, f"--api-key-file={options.api_key_file}"] if options.api_key_file else argv
 
 
-def parse_server_error(exit_code: int, stderr: str) -> ExoError:
-    """Return the error with which the server exited."""
+def parse_server_error(exit_code: int, stderr: str, node_command: str) -> ExoError:
+    """Return the error with which the server exited.
+
+    The server's hints give options to `exo node start`. They are changed to name `node_command`.
+    """
     last_line = stderr.strip().rpartition("\n")[2]
     with suppress(ValueError, KeyError, TypeError):
         error = json.loads(last_line)["error"]
-        return error_class_for_exit_code(error["exit"])(error["message"], *error["hints"], code=error["code"])
+        hints = [hint.replace("exo node start", node_command) for hint in error["hints"]]
+        return error_class_for_exit_code(error["exit"])(error["message"], *hints, code=error["code"])
     if exit_code < 0:
         return FailedError(f"it was killed by signal {-exit_code}")
     return FailedError(f"it exited with code {exit_code}" + (f": {last_line}" if exit_code and last_line else ""))
 
 
 @waiting_for("the HTTP server to be checked")
-def check_server(options: NodeOptions, paths: Paths) -> None:
+def check_server(options: NodeOptions, paths: Paths, node_command: str) -> None:
     """Raise the error with which the server would exit, such as a missing package, key file or port."""
     try:
         result = subprocess.run(
@@ -51,4 +55,4 @@ def check_server(options: NodeOptions, paths: Paths) -> None:
         message = f"the HTTP server did not start within {SERVER_START_TIMEOUT_SECONDS:g} s"
         raise FailedError(message, "exo doctor") from None
     if result.returncode:
-        raise parse_server_error(result.returncode, result.stderr)
+        raise parse_server_error(result.returncode, result.stderr, node_command)

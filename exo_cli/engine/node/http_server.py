@@ -42,8 +42,7 @@ class ServerSupervisor:
             if error.message != self.item.get("error"):
                 _LOG.warning("the HTTP server is down: %s", error.message)
             state = "restarting" if self.item["state"] == "running" else "failed"
-            hints = [hint.replace("exo node start", "exo node restart") for hint in error.hints]
-            self.item = {"state": state, "error": error.message, "hints": hints}
+            self.item = {"state": state, "error": error.message, "hints": list(error.hints)}
             if trio.current_time() - started_at > MAX_RETRY_SECONDS:
                 delay_seconds = MIN_RETRY_SECONDS
             await trio.sleep(delay_seconds)
@@ -70,7 +69,7 @@ class ServerSupervisor:
                 await process.wait()
             finally:
                 await _stop(process)
-        return parse_server_error(await process.wait(), last_line)
+        return parse_server_error(await process.wait(), last_line, "exo node restart")
 
     async def _read_address(self, stream: trio.abc.ReceiveStream, pid: int) -> None:
         async for line in _read_lines(stream):
