@@ -250,7 +250,8 @@ class Host(OutputPrinter):
 
     def wait_until_ready(self, client: Client, item: rpc.Instance, timeout_seconds: float | None) -> rpc.Instance:
         """Wait until a placed instance is ready and return the updated item. Progress goes to stderr."""
-        instance_id, previous_message = item["instance_id"], self.interrupt_message
+        instance_id = item["instance_id"]
+        previous_message = self.interrupt_message
         if not client.hello.get("solo"):  # a solo node and its instances exit with the client
             notice = f"{instance_id} is still being placed (exo delete {instance_id} cancels it)"
             self.interrupt_message = f"interrupted; {notice}"
@@ -268,7 +269,8 @@ class Host(OutputPrinter):
                 self.console.info(line)
         item = {**item, **ready}
         if self.console.can_redraw:
-            model, nodes = shorten_model_name(str(item.get("model"))), ", ".join(item.get("nodes") or ())
+            model = shorten_model_name(str(item.get("model")))
+            nodes = ", ".join(item.get("nodes") or ())
             elapsed = format_elapsed(time.monotonic() - started_at)
             self.console.success(self.console.names.substitute(f"{model} is ready on {nodes} ({elapsed})"))
         else:
@@ -437,7 +439,8 @@ def _check_fields(ctx: typer.Context, host: "Host", option: str, paths: Sequence
     if paths:
         from exo_cli.ui.output import validate_fields
 
-        command, source = _command_name(ctx), option_source(ctx, option)
+        command = _command_name(ctx)
+        source = option_source(ctx, option)
         fields_hint = (
             f"exo {command} --fields help" if any(param.name == "fields" for param in ctx.command.params) else ""
         )

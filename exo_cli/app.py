@@ -215,7 +215,8 @@ class LazyGroup(TyperGroup):
         return next((HelpStub(cmd_name, help=summary, rich_markup_mode=None) for summary in summaries), None)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        name, rest = args[0], args[1:]
+        name = args[0]
+        rest = args[1:]
         check_settings(ctx, name, rest)
         if name == "doctor" or name not in CONFIG_EXEMPT_COMMANDS:
             for warning in get_settings(ctx).format_warnings(lambda: [plugin.name for plugin in _active_plugins(ctx)]):
@@ -428,11 +429,13 @@ def _find_command_path(argv: Sequence[str]) -> str:
     """Derive the command path from argv, for parse errors that carry no context."""
     from exo_cli.completion.command_table import TABLE as TREE
 
-    path, node = "exo", TREE
+    path = "exo"
+    node = TREE
     for arg in argv:
         if arg not in node["commands"]:
             break
-        path, node = f"{path} {arg}", node["commands"][arg]
+        path = f"{path} {arg}"
+        node = node["commands"][arg]
     return path
 
 

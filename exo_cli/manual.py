@@ -226,10 +226,8 @@ def _format_literal(value: object, indent: str) -> str:
 
 
 def _build_completion_node(command: Any, context: Any) -> dict[str, Any]:
-    option_entries, fields = (
-        dict[str, tuple[str, CompletionKind]](),
-        [*get_command_fields(context.command_path.partition(" ")[2]), "help"],
-    )
+    option_entries = dict[str, tuple[str, CompletionKind]]()
+    fields = [*get_command_fields(context.command_path.partition(" ")[2]), "help"]
     for option in visible_options(command, context):
         kind = fields if option.name == "fields" else _completion_kind(option, context)
         for name in _option_flags(option, long_last=False):

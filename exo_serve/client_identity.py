@@ -15,7 +15,8 @@ _SALT = os.urandom(32)
 def identify_client(request: Request, body: object) -> rpc.RoutingParams:
     """Return the account (an API key, or else an address) and its user (a name, or else a program at an address)."""
     address = request.client.host if request.client else ""
-    key, user = read_client_key(request.headers), _find_user(body)
+    key = read_client_key(request.headers)
+    user = _find_user(body)
     return {
         "account_id": _digest(("key", key) if key else ("address", address)),
         "user_id": _digest(("user", user) if user else ("program", address, request.headers.get("user-agent"))),

@@ -70,13 +70,15 @@ class Generation:
 
     def __init__(self, generation_id: str, node: "AsyncClient", request: NodeRequest) -> None:
         self.generation_id = generation_id
-        self._node, self.request = node, request
+        self._node = node
+        self.request = request
         self.results = list[ChoiceResult]()
         """Results of the choices that have finished."""
         self.has_output = False
         """Whether any choice has produced output."""
         self._error: ExoError | None = None
-        self._wait_reason, self._heard_at = "", 0.0
+        self._wait_reason = ""
+        self._heard_at = 0.0
         self._scopes = [trio.CancelScope() for _ in request.choices[:MAX_CONCURRENT_CHOICES]]
         self._send, self._events = trio.open_memory_channel[GenerationEvent](MAX_BUFFERED_EVENTS)
 

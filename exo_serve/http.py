@@ -35,7 +35,8 @@ class Exchange:
     """
 
     def __init__(self, request: "Request", send: "Send", nursery: trio.Nursery) -> None:
-        self.request, self.nursery = request, nursery
+        self.request = request
+        self.nursery = nursery
         self.headers = dict[str, str]()
         """Headers added to any response, including errors."""
         self.status = 0

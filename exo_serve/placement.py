@@ -40,7 +40,8 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
     `num_ctx` is a minimum: a larger instance is reused, and the node may give a new one more. If all are smaller, they
     are replaced once the request has succeeded.
     """
-    request, seconds = context.build_node_request(body), parse_keep_alive(body.keep_alive)
+    request = context.build_node_request(body)
+    seconds = parse_keep_alive(body.keep_alive)
     if seconds is None and body.num_ctx is None:
         yield request
         return

@@ -100,7 +100,8 @@ def _upload_error() -> UsageError:
 
 
 async def _add_preset(context: ServerContext, name: str, source: str, settings: JsonObject) -> None:
-    name, source = name.removesuffix(":latest"), source.removesuffix(":latest")
+    name = name.removesuffix(":latest")
+    source = source.removesuffix(":latest")
     if not (context.may_place(name) and context.may_place(source)) or name in context.aliases:
         raise UsageError(f"cannot create {name}: {context.refusal_reason}", "exo create --help")
     params: JsonObject = {**settings, "name": name, "from": context.aliases.get(source, source), "replace": True}

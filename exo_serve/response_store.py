@@ -17,7 +17,8 @@ class ResponseStore:
     """
 
     def __init__(self, max_bytes: int = MAX_STORE_BYTES) -> None:
-        self._max_bytes, self._size_bytes = max_bytes, 0
+        self._max_bytes = max_bytes
+        self._size_bytes = 0
         self._entries = OrderedDict[str, bytes]()
 
     def add_response(self, response_id: str, history: Sequence[JsonObject], output: Sequence[JsonObject]) -> None:

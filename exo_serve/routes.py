@@ -144,7 +144,8 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
     """Create an embedding or rerank endpoint. `truncated` in a response lists the cut inputs."""
 
     async def handle(context: ServerContext, exchange: Exchange) -> None:
-        body, started_at = parse_body(await exchange.read_body(), body_type), trio.current_time()
+        body = parse_body(await exchange.read_body(), body_type)
+        started_at = trio.current_time()
         await body.prepare()
         async with _open_generation(context, exchange, "embd-", body) as generation:
             exchange.headers["x-request-id"] = generation.generation_id
@@ -283,7 +284,8 @@ async def _handle_request(context: ServerContext, routes: Mapping[str, Route], e
 
 
 async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[str, Route]) -> None:
-    request, format_error = exchange.request, _select_error_formatter(exchange.request["path"], routes)
+    request = exchange.request
+    format_error = _select_error_formatter(exchange.request["path"], routes)
     try:
         exchange.headers.update(context.access_policy.check_origin(request.headers))
         if request.method == "OPTIONS":
@@ -312,7 +314,8 @@ def _select_error_formatter(path: str, routes: Mapping[str, Route]) -> ErrorForm
 
 
 def _no_route_error(exchange: Exchange, routes: Mapping[str, Route]) -> ExoError:
-    method, path = exchange.request.method, exchange.request["path"]
+    method = exchange.request.method
+    path = exchange.request["path"]
     if routes:
         allow = ", ".join(routes)
         return UsageError(

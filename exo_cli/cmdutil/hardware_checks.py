@@ -121,7 +121,8 @@ def check_wsl_network() -> Iterator[CheckResult]:
 
 def load_start_options(host: Host) -> NodeOptions:
     """Return the hardware options that `exo node start` would use."""
-    configured, remembered = _load_configured_options(), read_options(host.paths)
+    configured = _load_configured_options()
+    remembered = read_options(host.paths)
     return NodeOptions(
         devices=tuple(remembered.get("device", configured.devices)),
         llama_server=remembered.get("llama_server", configured.llama_server),
@@ -132,7 +133,8 @@ def load_start_options(host: Host) -> NodeOptions:
 def _load_configured_options() -> NodeOptions:
     """Return the hardware options that `exo node start` would take from the settings."""
     settings = Settings()
-    server, device = settings.find("node.start.llama-server"), settings.find("node.start.device")
+    server = settings.find("node.start.llama-server")
+    device = settings.find("node.start.device")
     value = device.value if device else []
     names = map(str, cast("list[object]", value)) if isinstance(value, list) else str(value).split()
     if server is None or (os.environ.get(LLAMA_SERVER_ENV) and not server.source.startswith("EXO_")):

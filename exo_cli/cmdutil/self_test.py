@@ -84,7 +84,8 @@ _TRIAL_SUMMARY = replace(
 
 def _print_tables(host: Host, report: rpc.SelfTest) -> None:
     """Print every column, as a bug report needs, unless the rows would wrap on the terminal."""
-    nodes, trials = views.build_table(_NODE, report["nodes"]), views.build_table(_TRIAL, report["trials"])
+    nodes = views.build_table(_NODE, report["nodes"])
+    trials = views.build_table(_TRIAL, report["trials"])
     width = max(len(line) for table in (nodes, trials) for line in align_rows((table.headers, *table.rows)))
     is_narrow = host.truncates_lines and width > (host.console.columns or width)
     if is_narrow:

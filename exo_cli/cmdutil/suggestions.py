@@ -61,7 +61,9 @@ def suggest_options(ctx: Any, option: str, argv: Sequence[str]) -> list[str]:
     position = next((index for index, word in enumerate(argv) if word.partition("=")[0] == option), None)
     if position is None:
         return []
-    before, word, after = argv[:position], argv[position], argv[position + 1 :]
+    before = argv[:position]
+    word = argv[position]
+    after = argv[position + 1 :]
     replacement = _translate_option(option, flags)
     if replacement == "--listen" and option != "--bind":
         default_port = "8000" if "serve" in argv else "7101"
@@ -98,7 +100,9 @@ def _join(words: Iterable[str]) -> str:
 
 def _join_host_and_port(argv: Sequence[str], default_port: str) -> list[str]:
     """Replace `--host` and `--port` with `--listen`."""
-    values, others, words = {"--host": "127.0.0.1", "--port": default_port}, list[str](), iter(argv)
+    values = {"--host": "127.0.0.1", "--port": default_port}
+    others = list[str]()
+    words = iter(argv)
     for word in words:
         flag, has_value, value = word.partition("=")
         if flag in values:

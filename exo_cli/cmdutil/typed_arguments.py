@@ -29,7 +29,8 @@ class CommandLine:
     @classmethod
     def parse(cls, argv: Sequence[str]) -> "CommandLine":
         """Parse the words after `exo`, without validating them."""
-        line, words = cls(), iter(argv)
+        line = cls()
+        words = iter(argv)
         for word in words:
             if word == "--":
                 line.arguments += [word, *words]

@@ -7,7 +7,9 @@ class CommandEntry:
     __slots__ = ("name", "summary", "target")
 
     def __init__(self, name: str, summary: str, target: str) -> None:
-        self.name, self.summary, self.target = name, summary, target
+        self.name = name
+        self.summary = summary
+        self.target = target
 
 
 COMMANDS = (

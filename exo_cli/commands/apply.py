@@ -74,7 +74,10 @@ class ChangeApplier:
 
     def __init__(self, host: Host, client: Client, timeout: float | None, *, wait: bool) -> None:
         """`timeout` limits all waits together, from the first plan on. Without it, each ends when progress stops."""
-        self._host, self._client, self._timeout, self._wait = host, client, timeout, wait
+        self._host = host
+        self._client = client
+        self._timeout = timeout
+        self._wait = wait
         self._deadline: float | None = None
         self._reported: dict[str | None, InstanceChange] = {}
 
@@ -82,7 +85,8 @@ class ChangeApplier:
         """Apply a plan, and return the changes of this and all earlier ones. The first failure skips the rest."""
         if self._deadline is None and self._timeout is not None:
             self._deadline = time.monotonic() + self._timeout
-        self._plan, self._starting_ids = plan, list[str]()
+        self._plan = plan
+        self._starting_ids = list[str]()
         self._desired = [change for change in plan.changes if change.action != "deleted"]
         self._pending_deletes = [change for change in plan.changes if change.action == "deleted"]
         for change in self._desired:

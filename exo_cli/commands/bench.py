@@ -140,7 +140,8 @@ def bench(
     --tune reloads the model for each trial and times one stream. It keeps an option only if that is at least 10% faster
     in two comparisons. Later placements of the model on the same nodes get it too, unless they set their own value.
     """
-    host, streams = Host.of(ctx), _parse_concurrency(concurrency)
+    host = Host.of(ctx)
+    streams = _parse_concurrency(concurrency)
     params: rpc.BenchParams = {
         "instance": instance and normalize_model_name(instance.removeprefix("instance/")),
         "prompt_tokens": prompt_tokens,
@@ -206,6 +207,7 @@ def _show_ranks(host: Host, items: list[rpc.Benchmark]) -> None:
 
 
 def _format_rank(rank: rpc.BenchmarkRank) -> tuple[str, ...]:
-    compute, wait = rank["compute_seconds"], rank["wait_seconds"]
+    compute = rank["compute_seconds"]
+    wait = rank["wait_seconds"]
     busy = f"{compute / (compute + wait):.0%}" if compute and wait is not None else "-"
     return str(rank["rank"]), rank["node_name"], _format_seconds(compute), _format_seconds(wait), busy

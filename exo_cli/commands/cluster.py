@@ -128,7 +128,8 @@ def init(
     host = Host.of(ctx)
     with lock_membership(host, "init"), ExitStack() as stack:
         _check_listen_option(listen)
-        secret, client = read_secret(host.paths.secret), connect_if_running()
+        secret = read_secret(host.paths.secret)
+        client = connect_if_running()
         if client is not None:
             stack.enter_context(client)
             _check_node_secret(client, secret)
@@ -165,7 +166,8 @@ def _check_listen_option(listen: str | None) -> None:
 
 def _add_remembered_options(host: Host, *omitted: str, **options: object) -> JsonObject:
     """Add the remembered options, except `omitted`, to those that are set, and report both. Raises ExoError."""
-    changes, remembered = {name: value for name, value in options.items() if value}, read_options(host.paths)
+    changes = {name: value for name, value in options.items() if value}
+    remembered = read_options(host.paths)
     # Without a secret a node listens on loopback, where no other machine could reach the new cluster.
     stale = {*omitted} if host.paths.secret.exists() else {*omitted, "listen"}
     if dropped := {name: remembered.pop(name) for name in (stale & remembered.keys()) - changes.keys()}:
@@ -220,7 +222,8 @@ def leave(
     """
     host = Host.of(ctx)
     with lock_membership(host, "leave"):
-        paths, client = host.paths, connect_if_running()
+        paths = host.paths
+        client = connect_if_running()
         if client is None and not paths.secret.exists() and not paths.log.exists():
             host.console.info("this machine is not in a cluster")
             return
@@ -270,7 +273,8 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
 
     Otherwise the cluster would stall for 10 seconds, or forever in strict mode.
     """
-    deadline, failed_ids = time.monotonic() + HANDOVER_TIMEOUT_SECONDS, set[str]()
+    deadline = time.monotonic() + HANDOVER_TIMEOUT_SECONDS
+    failed_ids = set[str]()
     while time.monotonic() < deadline:
         nodes = client.call(rpc.nodes())["items"]
         peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
@@ -345,7 +349,8 @@ def _request_rotation(host: Host, client: Client, *, yes: bool) -> rpc.ItemResul
     except ConflictError as error:
         if error.code != "away" or not host.console.stdin_is_tty:
             raise
-        question, action = f"{sanitize(error.message)}. Continue?", "nodes may be excluded"
+        question = f"{sanitize(error.message)}. Continue?"
+        action = "nodes may be excluded"
         confirm.require_confirmation(host.console, question, subject=action, hint="exo cluster rotate --yes")
         return client.call(rpc.rotate(yes=True), deadline_seconds=ROTATE_TIMEOUT_SECONDS)
 

@@ -146,7 +146,8 @@ def explain(
     headers: HeadersOption = True,
 ) -> None:
     """Show configured values and the variable or file that sets each."""
-    host, settings = Host.of(ctx), get_settings(ctx)
+    host = Host.of(ctx)
+    settings = get_settings(ctx)
     option_kinds = dict(iter_config_options(TABLE))
     if key is not None:
         _lookup_option_kind(ctx, key)

@@ -164,10 +164,12 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
             node_id, links = client.hello.get("node_id"), host.follow(client.stream(rpc.topology()))["items"]
     except ExoError:
         return [], []
-    dialed, failed = list[str](), list(map(_describe_link_condition, conditions))
+    dialed = list[str]()
+    failed = list(map(_describe_link_condition, conditions))
     explained = {(condition.get("peer_id"), condition["id"]) for condition in conditions}
     for link in links:
-        is_ring, sink = link["state"] == "blocked", link["sink_name"]
+        is_ring = link["state"] == "blocked"
+        sink = link["sink_name"]
         if link["source"] == node_id:
             dialed += [] if link["state"] in {"unreachable", "unmeasured"} else [link["address"]]
         elif (link["source"], link["sink"]) in explained:
@@ -447,7 +449,8 @@ def _build_report(host: Host, results: Sequence[CheckResult]) -> JsonObject:
     from exo_cli.engine.core.state import load
     from exo_cli.engine.system.hardware import install_fingerprint
 
-    redaction, state = Redactor(), _load_state(host)
+    redaction = Redactor()
+    state = _load_state(host)
     redacted_state = None if state is None else redaction.redact_state(load(state)).dump()
     return {
         "kind": "Report",

@@ -67,7 +67,8 @@ def embed(
     embedding. Input is processed as it arrives, on all replicas of the model. Requires the multimodal extra.
     """
     host = Host.of(ctx)
-    lines, n_truncated = _read_input(host, texts or [], file), 0
+    lines = _read_input(host, texts or [], file)
+    n_truncated = 0
     with host.connect_or_start("command", start=start) as client:
         instances = [
             item for item in client.call(rpc.instances())["items"] if "embedding" in item.get("capabilities", ())
@@ -91,7 +92,8 @@ def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line
     from exo_cli.config.input_files import iter_lines
 
     if texts == ["-"] and file is None:
-        texts, file = [], "-"
+        texts = []
+        file = "-"
     if texts and file is not None:
         raise UsageError("--file cannot be combined with TEXT arguments", "exo embed --help")
     if not all(text.strip() for text in texts):

@@ -32,7 +32,8 @@ def show_help(
     ] = None,
 ) -> None:
     """Show the manual page for a command or topic."""
-    host, pages = Host.of(ctx), _find_man_pages()
+    host = Host.of(ctx)
+    pages = _find_man_pages()
     if not about:
         topics = sorted(name for name, page in pages.items() if page.suffix != ".1")
         host.console.data(f"{ctx.find_root().get_help()}\n\nTopics:\n  {'  '.join(topics)}")

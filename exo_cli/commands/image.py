@@ -88,8 +88,10 @@ def image(
     host = Host.of(ctx)
     _check_sampling(size, guidance)
     _check_destination(host, out, count)
-    text, source = _read_prompt(host, prompt, edit), None if edit is None else _read_source(edit)
-    first_seed, paths = secrets.randbits(31) if seed is None else seed, dict[int, str]()
+    text = _read_prompt(host, prompt, edit)
+    source = None if edit is None else _read_source(edit)
+    first_seed = secrets.randbits(31) if seed is None else seed
+    paths = dict[int, str]()
 
     def on_event(event: rpc.GenerationEvent) -> None:
         if event["type"] == "image" and not event["partial"]:

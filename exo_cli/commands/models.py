@@ -227,7 +227,8 @@ def list_models(
     ] = False,
 ) -> None:
     """List the models on a machine (same as exo models)."""
-    host, sort = Host.of(ctx), sort or (ctx.parent.params.get("sort") if ctx.parent else None)
+    host = Host.of(ctx)
+    sort = sort or (ctx.parent.params.get("sort") if ctx.parent else None)
     if not cluster:
         _print_models(host, sort, prefix, cache=cache)
         return
@@ -337,7 +338,8 @@ def _for_each_model(
     ctx: typer.Context, names: Sequence[str], action: Callable[[str], rpc.ItemResult[rpc.Model]], field: str = ""
 ) -> None:
     """Act on each model, even after one fails, and print each result or its `field`. JSON for several is one list."""
-    host, errors = Host.of(ctx), list[ExoError]()
+    host = Host.of(ctx)
+    errors = list[ExoError]()
     results: rpc.ListResult[rpc.Model] = {"revision": None, "items": []}
     is_list = len(names) > 1 and host.format is Format.JSON
     for name in dict.fromkeys(map(normalize_model_name, names)):
@@ -386,7 +388,8 @@ def search(
 
     Without keywords, lists the whole catalog. Pass any result to exo place or exo models pull.
     """
-    host, query = Host.of(ctx), " ".join(words or ())
+    host = Host.of(ctx)
+    query = " ".join(words or ())
     is_staged = query and host.console.on_terminal and host.format is Format.TABLE  # The catalog need not wait.
     shown = call_model_rpc(host, rpc.search_models(words=query, catalog_only=True))["items"] if is_staged else []
     if shown:
@@ -530,7 +533,8 @@ def convert(
     By default, each matrix gets 4 to 8 bits, for about the size of a Q4_K_M file. Downloads the model first if needed.
     Takes a few minutes and as much memory as the model's largest file.
     """
-    host, name = Host.of(ctx), normalize_model_name(model)
+    host = Host.of(ctx)
+    name = normalize_model_name(model)
     host.interrupt_message = f"interrupted; {name} was not converted"
     to = to and normalize_hub_name(to.removeprefix("model/"))
     reply = call_model_rpc(host, rpc.convert_model(model=name, bits=bits, name=to))

@@ -51,9 +51,11 @@ def _drop_conflicts(model: str | None, plan: str | None, flags: JsonObject, impl
     given |= {key: option.flag_for(flags[key]) for key, option in _OPTIONS.items() if option.is_set(flags[key])}
     given |= {"every": "--all"} if flags["every"] else {}
     if plan:
-        winner, conflicts = "--plan", list(given)
+        winner = "--plan"
+        conflicts = list(given)
     elif "layers" in given:
-        winner, conflicts = given["layers"], [key for key in given if key in {"nodes", "min_nodes"}]
+        winner = given["layers"]
+        conflicts = [key for key in given if key in {"nodes", "min_nodes"}]
     else:
         return flags
     for key in conflicts:

@@ -28,10 +28,8 @@ SLOW_IMPORT_MS = 200.0
 def _column(header: str, key: str, *, wide: bool = False) -> views.Column:
     """Build a column. A pipe gets the released form of a renamed value, which scripts match."""
     released = RELEASED_KEYS["Plugin"].get(key)
-    cell, labels = (
-        views.field_formatter(released.key if released else key),
-        released.standard_values if released else {},
-    )
+    cell = views.field_formatter(released.key if released else key)
+    labels = released.standard_values if released else {}
     return views.Column(header, cell, wide=wide, elastic=key == "summary", value_labels=labels)
 
 
@@ -117,7 +115,8 @@ def _plugin_item(plugin: PluginInfo) -> Plugin:
 
 
 def _health_item(plugin: PluginInfo, probe: JsonObject) -> Plugin:
-    milliseconds, error = probe.get("import_ms"), probe.get("error")
+    milliseconds = probe.get("import_ms")
+    error = probe.get("error")
     status = "not checked" if milliseconds is None else "slow to import" if milliseconds > SLOW_IMPORT_MS else "ok"
     return {
         **_plugin_item(plugin),

@@ -125,7 +125,8 @@ def logs(
     """Print a runner's logs."""
     host = Host.of(ctx)
     with host.connect() as client:
-        runner_id, has_output = _normalize_selector(runner), False
+        runner_id = _normalize_selector(runner)
+        has_output = False
         for event in client.stream(rpc.runner_logs(runner_id=runner_id, lines=lines, follow=follow)):
             if event.get("type") == "line":
                 has_output = True

@@ -23,7 +23,8 @@ def schema(
     ] = None,
 ) -> None:
     """Print the JSON Schema of an output document, or list the document kinds."""
-    host, names = Host.of(ctx), {name: standard_kind(name) for name in schemas.list_kinds()}
+    host = Host.of(ctx)
+    names = {name: standard_kind(name) for name in schemas.list_kinds()}
     kinds = {alias.lower(): name for released, name in names.items() for alias in (name, released)}
     if kind is None:
         for candidate in sorted(names.values()):

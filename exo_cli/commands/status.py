@@ -48,7 +48,8 @@ def status(
 
 def _poll_until_healthy(host: Host, timeout_seconds: float) -> rpc.ItemResult[rpc.Status]:
     """Return the first healthy status, or the last one before the timeout. Name each problem that is waited for."""
-    deadline, announced = time.monotonic() + timeout_seconds, set[tuple[str, str | None]]()
+    deadline = time.monotonic() + timeout_seconds
+    announced = set[tuple[str, str | None]]()
     while True:
         reply = host.call(rpc.status())
         remaining_seconds = deadline - time.monotonic()

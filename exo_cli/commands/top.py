@@ -52,7 +52,8 @@ class SnapshotPoller:
         self.snapshot = initial
         self._endpoint = endpoint
         self._page_request: tuple[str, TopEntry] | None = None
-        self._wakeup, self._stopped = threading.Event(), False
+        self._wakeup = threading.Event()
+        self._stopped = False
         threading.Thread(target=self._poll_loop, daemon=True).start()
 
     def request_page(self, page_name: str | None, subject: TopEntry | None) -> None:
@@ -123,10 +124,12 @@ class Dashboard:
 
     def __init__(self, host: Host, client: Client) -> None:
         """Fetch the first snapshot and start polling. Raises ExoError if the node does not respond."""
-        self._host, self._client = host, client
+        self._host = host
+        self._client = client
         self._poller = SnapshotPoller(host.endpoint, fetch_snapshot(client))
         self._selected: TopEntry | None = None
-        self._page, self._status_line = "", ""
+        self._page = ""
+        self._status_line = ""
         # Target of the open confirmation prompt, which stays fixed even if the selection changes.
         self._pending_delete: TopEntry | None = None
 
@@ -203,7 +206,8 @@ class Dashboard:
         self._status_line = f"{instance if subject.kind == 'runner' else f'cancel {subject.name}?'} [y/N]"
 
     def _handle_confirmation(self, key: str, target: TopEntry) -> None:
-        self._pending_delete, self._status_line = None, ""
+        self._pending_delete = None
+        self._status_line = ""
         if key not in {"y", "Y"}:
             return
         kind, name, item = target

@@ -179,7 +179,8 @@ def _complete_argument(parsed: _ParsedWords, current: str) -> Candidates | None:
     """Return the candidates for a positional argument, except those already given. The last may be variadic."""
     from exo_cli.completion.command_table import TABLE
 
-    declared, given = parsed.command["arguments"], parsed.arguments
+    declared = parsed.command["arguments"]
+    given = parsed.arguments
     if given and parsed.path == ["help"]:
         topic = _ParsedWords(TABLE, given)
         return [] if topic.arguments else [(name, child["help"]) for name, child in topic.command["commands"].items()]
@@ -331,13 +332,15 @@ def split_partial_line(line: str) -> tuple[list[str], str]:
     word, quote, escaped, started = "", "", False, False
     for char in line:
         if escaped:
-            word, escaped = word + char, False
+            word = word + char
+            escaped = False
         elif char == "\\" and quote != "'":
             escaped = started = True
         elif quote:
             quote, word = ("", word) if char == quote else (quote, word + char)
         elif char in "'\"":
-            quote, started = char, True
+            quote = char
+            started = True
         elif char in " \t\n":
             if started or word:
                 words.append(word)

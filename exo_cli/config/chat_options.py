@@ -233,7 +233,8 @@ def _parse_logit_bias_option(text: str) -> tuple[int, float]:
 
 def _resolve_conflicts(ctx: typer.Context) -> dict[str, Any]:
     """Return the options, without the settings that a typed option contradicts. Raise UsageError if both are typed."""
-    options, implicit = dict(ctx.params), implicit_options(ctx)
+    options = dict(ctx.params)
+    implicit = implicit_options(ctx)
     conflicts = {
         ("response_format", "json_schema"): options["json_schema"] is not None and "--format and --json-schema",
         ("reasoning_effort", "think"): options["think"] is False and "--reasoning-effort and --no-think",
@@ -254,7 +255,9 @@ def read_system_prompt(ctx: typer.Context) -> str | None:
     """
     from exo_cli.config.input_files import read_text
 
-    text, file, implicit = ctx.params["system"], ctx.params["system_file"], implicit_options(ctx)
+    text = ctx.params["system"]
+    file = ctx.params["system_file"]
+    implicit = implicit_options(ctx)
     if text is not None and "system" not in implicit:
         if "system_file" not in implicit:
             raise UsageError("--system cannot be used with --system-file", f"{ctx.command_path} --help")

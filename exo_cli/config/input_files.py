@@ -162,7 +162,8 @@ def _explain_toml_error(message: str, text: str) -> TextError:
     position = len(text)
     if match := re.match(r"line (\d+), column (\d+)", location):
         position += int(match[2]) - 1 - len(text.split("\n", int(match[1]) - 1)[-1])
-    before, rest = text[:position], text[position:]
+    before = text[:position]
+    rest = text[position:]
     if reason.startswith("Expected ']'") and rest.startswith(("/", ":", "@")):
         reason = f"a name that contains {rest[0]!a} must be quoted"
     elif reason.startswith("Cannot overwrite"):

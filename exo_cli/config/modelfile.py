@@ -118,7 +118,8 @@ def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[
 
     `draft` is among those, since it may be a path. Raises ValueError.
     """
-    modelfile, ignored = Modelfile(""), list[str]()
+    modelfile = Modelfile("")
+    ignored = list[str]()
     for name, values in parameters.items():
         if values is None:
             continue

@@ -30,8 +30,12 @@ class Plugin:
 
     def __init__(self, name: str, source: str, target: str, dist: str, version: str, summary: str) -> None:
         """Store the metadata. `target` is `module:attribute` or an executable's path."""
-        self.name, self.source, self.target = name, source, target
-        self.dist, self.version, self.summary = dist, version, summary
+        self.name = name
+        self.source = source
+        self.target = target
+        self.dist = dist
+        self.version = version
+        self.summary = summary
         self.status = ACTIVE
 
     @property

@@ -169,7 +169,9 @@ def probe_plugin(name: str, target: str) -> int:
     )
     import traceback
 
-    start, error, trace = time.perf_counter(), None, ""
+    start = time.perf_counter()
+    error = None
+    trace = ""
     try:
         load_plugin(plugin)
     except InternalError as reason:

@@ -63,7 +63,8 @@ def render_schema_files() -> dict[str, str]:
 
 
 def _build_document_schema(item_type: type, key: str) -> JsonObject:
-    name, suffix = item_type.__name__, "List" if key == "items" else ""
+    name = item_type.__name__
+    suffix = "List" if key == "items" else ""
     head = {field: {"const": value} for field, value in kind_fields(name, suffix).items()}
     properties = {**head, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
     return _build_envelope_schema(item_type, properties, key, f"Output of -o json: {name}{suffix}.")

@@ -108,7 +108,8 @@ class Console:
 
     def __init__(self) -> None:
         """Capture the current streams and make them escape unencodable characters instead of raising."""
-        self.out, self.err = sys.stdout, sys.stderr
+        self.out = sys.stdout
+        self.err = sys.stderr
         for stream in (self.out, self.err):
             if callable(reconfigure := getattr(stream, "reconfigure", None)):
                 reconfigure(errors="backslashreplace")
@@ -280,7 +281,8 @@ class Console:
 
     def _claim_progress_line(self, line: str) -> bool:
         """Decide whether to print a line that cannot be redrawn. Its phase is the text before its first figure."""
-        phase, now = re.split(r" \d", line, maxsplit=1)[0], time.monotonic()
+        phase = re.split(r" \d", line, maxsplit=1)[0]
+        now = time.monotonic()
         last_line, printed_at = self._printed_phases.get(phase, ("", now))
         if line == last_line or (last_line and now - printed_at < PIPED_PROGRESS_SECONDS):
             return False

@@ -50,7 +50,8 @@ class DisplayNames:
         return _LABELED_NODE_ID.sub(self._format_host, text)
 
     def _format_host(self, match: re.Match[str]) -> str:
-        name, label = self._hosts[match[1]], match[2] or ""
+        name = self._hosts[match[1]]
+        label = match[2] or ""
         return name if label == f" ({name})" else name + label
 
     def substitute_message(self, text: str) -> str:

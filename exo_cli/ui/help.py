@@ -178,7 +178,8 @@ def _write_sections(command: Any, path: str, ctx: Any, formatter: Any) -> None:
 
         with formatter.section("Ollama's commands"):
             formatter.write_text(f"{', '.join(ALIASES)} (see exo COMMAND --help)")
-    arguments, options = list[tuple[str, str]](), dict[str, tuple[str, str]]()
+    arguments = list[tuple[str, str]]()
+    options = dict[str, tuple[str, str]]()
     panels: dict[str, str] = {}  # Generated flags name their own group.
     for parameter in command.get_params(ctx):
         if (row := parameter.get_help_record(ctx)) and parameter.param_type_name == "argument":

@@ -32,7 +32,8 @@ class InputHistory(History):
     def __init__(self, path: Path, is_enabled: Callable[[], bool]) -> None:
         """Use the file only while `is_enabled()`. Entries are always kept in memory."""
         super().__init__()
-        self._path, self._is_enabled = path, is_enabled
+        self._path = path
+        self._is_enabled = is_enabled
 
     def load_history_strings(self) -> list[str]:
         """Return the stored entries, newest first. A damaged file counts as empty."""
@@ -56,7 +57,8 @@ class CommandCompleter(Completer):
 
     def __init__(self, commands: Mapping[str, str], path_commands: Collection[str]) -> None:
         """`commands` maps each command or subcommand, such as `/set system`, to its description."""
-        self._commands, self._path_commands = commands, path_commands
+        self._commands = commands
+        self._path_commands = path_commands
 
     def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterator[Completion]:
         """Yield the candidates for the word before the cursor."""

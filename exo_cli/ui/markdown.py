@@ -39,7 +39,8 @@ class Block(NamedTuple):
 
 def parse_blocks(source: str) -> list[Block]:
     """Split a sanitized document into its top-level blocks."""
-    lines, blocks = source.split("\n"), list[Block]()
+    lines = source.split("\n")
+    blocks = list[Block]()
     for token in _PARSER.parse(source):
         if token.level == 0 and token.map is not None:
             blocks.append(Block(token.map[0], "\n".join(lines[token.map[0] : token.map[1]]), []))

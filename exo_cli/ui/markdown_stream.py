@@ -33,13 +33,15 @@ class MarkdownPainter:
         """Add sanitized text to the document and redraw its end."""
         console = self._console
         self._source += text
-        source_lines, blocks = self._source.split("\n"), parse_blocks(self._source)
+        source_lines = self._source.split("\n")
+        blocks = parse_blocks(self._source)
         lines: list[Text] = []
         n_complete = 0
         for block in blocks:
             # A block ends the one before it only once its first line is whole: "#" may yet become "#1".
             if block.start < len(source_lines) - 1:
-                n_complete, self._source = len(lines), "\n".join(source_lines[block.start :])
+                n_complete = len(lines)
+                self._source = "\n".join(source_lines[block.start :])
             if rendered := render_block(console, block):
                 lines += [Text(), *rendered] if lines or self._has_earlier_block else rendered
         self._has_earlier_block |= n_complete > 0
@@ -67,7 +69,8 @@ class MarkdownStream:
         """Start painting. The caller must call `close`."""
         self._painter = MarkdownPainter(console)
         self._pending: list[str] = []
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         threading.Thread(target=self._paint_loop, daemon=True).start()
 
     def write(self, text: str) -> None:
@@ -77,7 +80,8 @@ class MarkdownStream:
     def flush(self, *, is_final: bool = False) -> None:
         """Paint the queued text. Nothing else is drawn until the next `write`."""
         with self._lock:
-            text, self._pending = "".join(self._pending), []
+            text = "".join(self._pending)
+            self._pending = []
             if text or is_final:
                 self._painter.append(text, is_final=is_final)
 

@@ -107,7 +107,8 @@ class OutputPrinter:
                 self._validate_path(f"{kind.document}List")
             self._show_lines(kind, items)
         elif items or not (empty_message and self.console.on_terminal):
-            wide, is_piped = self.format is Format.WIDE, not self.console.on_terminal
+            wide = self.format is Format.WIDE
+            is_piped = not self.console.on_terminal
             table = (
                 build_field_table(items, self.fields)
                 if self.fields

@@ -31,7 +31,8 @@ RECOMMENDATION = Kind(
 
 def describe_recommendation(item: rpc.Recommendation) -> str:
     """Format the size, context and speed, as in `5.5 GiB, 32k context, ~20 tok/s observed`."""
-    tokens, speed = item["context_tokens"], item["tokens_per_second"]
+    tokens = item["context_tokens"]
+    speed = item["tokens_per_second"]
     rate = f"~{speed:.0f} tok/s" if speed and speed >= 1 else "under 1 tok/s"
     parts = [
         "downloaded" if item["local"] else format_bytes(item["total_bytes"]),

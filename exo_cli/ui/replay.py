@@ -75,7 +75,9 @@ _NUMBER = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
 
 def build_replay_summary(item: reports.Replay, *, checked: bool) -> Table:
     """Build the key-value table that summarizes a replayed log."""
-    state, findings, differences = item["state"], item["findings"], item.get("upstream_differences")
+    state = item["state"]
+    findings = item["findings"]
+    differences = item.get("upstream_differences")
     sizes = [format_count(len(state[key]), key[:-1]) for key in ("nodes", "instances", "runners", "tasks")]
     rows = (
         ("format", format_cell(item["format"])),
@@ -232,7 +234,8 @@ def _find_repetition(patterns: Sequence[object], start: int) -> tuple[int, int]:
     """Return the period and repeat count of the longest repetition at `start`, or (1, 1) if there is none."""
     best = (1, 1)
     for period in range(1, MAX_PERIOD + 1):
-        cycle, repeats = patterns[start : start + period], 1
+        cycle = patterns[start : start + period]
+        repeats = 1
         while patterns[start + period * repeats : start + period * (repeats + 1)] == cycle:
             repeats += 1
         if repeats >= MIN_REPEATS and period * repeats > best[0] * best[1]:

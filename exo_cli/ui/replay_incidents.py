@@ -66,7 +66,8 @@ def format_pattern(incident: Incident) -> str:
     """Format how a fault recurs, e.g. `every 42.0 s on average, typically for 12.0 s; last at ...`."""
     if (pattern := incident["pattern"]) is None:
         return ""
-    period, length = pattern["period_seconds"], pattern["typical_seconds"]
+    period = pattern["period_seconds"]
+    length = pattern["typical_seconds"]
     parts = (
         period and f"every {format_elapsed(period)} on average",
         length and f"typically for {format_elapsed(length)}",
@@ -94,7 +95,9 @@ def format_title(incident: Incident) -> str:
     """Format an incident's kind, hosts and models, e.g. `node lost: studio (qwen3-4b)`."""
     if incident["kind"] == "master_changed":
         return f"{_format_kind(incident)}{',' * (incident['count'] > 1)} from {incident['host']}"
-    name, host, models = None, incident["host"], ", ".join(incident["models"])
+    name = None
+    host = incident["host"]
+    models = ", ".join(incident["models"])
     if incident["root_cause"] in {"partition", "link"} and incident["peer"]:  # Either end may be at fault.
         host = f"{host} and {incident['peer']}"
     if incident["kind"] == "node_lost":

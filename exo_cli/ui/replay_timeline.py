@@ -31,7 +31,8 @@ class SpanSegment:
 
 def split_lane(timeline: Timeline, lane: Lane) -> Iterator[SpanSegment]:
     """Clip a lane's spans to the timeline's range and split them wherever a finding starts or ends."""
-    first, range_end = timeline["first_index"], timeline["last_index"] + 1
+    first = timeline["first_index"]
+    range_end = timeline["last_index"] + 1
     for span in lane["spans"]:
         begin = max(span["from_index"], first)
         end = range_end if span["to_index"] is None else min(span["to_index"], range_end)
@@ -51,7 +52,8 @@ def split_lane(timeline: Timeline, lane: Lane) -> Iterator[SpanSegment]:
 
 def select_visible_findings(timeline: Timeline) -> list[FindingJson]:
     """Return the findings that overlap the timeline's record range."""
-    first, last = timeline["first_index"], timeline["last_index"]
+    first = timeline["first_index"]
+    last = timeline["last_index"]
     finding_ranges = [(finding, *_finding_range(finding)) for finding in timeline["findings"]]
     return [finding for finding, since, until in finding_ranges if since <= last and (until is None or until > first)]
 
@@ -73,7 +75,8 @@ def render_html_timeline(name: str, timeline: Timeline) -> str:
     Log content is embedded only as JSON data. The Content Security Policy blocks network requests and allows only the
     page's own script and style, by hash, so injected markup could not run.
     """
-    style, script = _read_asset("replay.css"), _read_asset("replay.js")
+    style = _read_asset("replay.css")
+    script = _read_asset("replay.js")
     policy = (
         f"default-src 'none'; script-src '{_csp_hash(script)}'; style-src '{_csp_hash(style)}'; base-uri 'none'; "
         "form-action 'none'"
@@ -97,7 +100,8 @@ def _csp_hash(text: str) -> str:
 
 
 def _build_page_data(timeline: Timeline) -> dict[str, object]:
-    in_range, incidents = select_visible_findings(timeline), timeline["incidents"]
+    in_range = select_visible_findings(timeline)
+    incidents = timeline["incidents"]
     return {
         **timeline,
         "lanes": [
@@ -210,7 +214,8 @@ def _format_lane_label(lane: Lane) -> str:
 
 def _rasterize_lane(timeline: Timeline, lane: Lane, columns: int) -> list[Glyph | None]:
     """Choose each column's glyph: findings and failures first, otherwise the status that covers most of it."""
-    first, records = timeline["first_index"], timeline["last_index"] - timeline["first_index"] + 1
+    first = timeline["first_index"]
+    records = timeline["last_index"] - timeline["first_index"] + 1
     best_priority: list[tuple[bool, bool, float]] = [(False, False, 0.0)] * columns
     row: list[Glyph | None] = [None] * columns
     for segment in split_lane(timeline, lane):

@@ -66,11 +66,13 @@ def format_request_report(report: "RequestReport", name: Callable[[str], str]) -
 
 
 def _format_miss_report(report: "RequestReport") -> Iterator[str]:
-    explanation, miss = report["cache_miss"], report["task"].get("cache_miss")
+    explanation = report["cache_miss"]
+    miss = report["task"].get("cache_miss")
     if explanation and miss:
         yield ""
         yield f"cache miss: {explanation['what']}"
-        tokens, seconds = format_count(miss["lost_tokens"], "token"), format_latency(miss.get("lost_seconds"))
+        tokens = format_count(miss["lost_tokens"], "token")
+        seconds = format_latency(miss.get("lost_seconds"))
         yield f"  {tokens} were prefilled again, which took about {seconds}"
         yield from (f"  {line}" for line in format_hint(explanation["remedy"]))
 
@@ -102,7 +104,8 @@ def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Itera
         yield ""
         yield f"  {'PHASE':<8}{'TIME':>11}{'USUAL':>11}"
         for phase in report["phases"]:
-            seconds, usual = format_latency(phase["seconds"]), format_latency(phase["usual_seconds"])
+            seconds = format_latency(phase["seconds"])
+            usual = format_latency(phase["usual_seconds"])
             yield f"  {phase['phase']:<8}{seconds:>11}{usual:>11}  {phase['detail']}"
         if n_compared := report["compared_requests"]:
             yield f"  (medians of {format_count(n_compared, 'other request')}, scaled to these token counts)"

@@ -41,7 +41,8 @@ class ProgressDisplay(Progress):
 
     def set_rows(self, rows: Sequence[ProgressRow]) -> None:
         """Replace the rows, which must be sanitized. A row's rate estimate restarts with each phase."""
-        previous, self._task_ids = self._task_ids, {}
+        previous = self._task_ids
+        self._task_ids = {}
         for index, row in enumerate(rows):
             key = (index, row.phase, row.total)
             if (task_id := previous.pop(key, None)) is None:

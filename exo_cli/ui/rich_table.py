@@ -60,7 +60,8 @@ class _ColumnLayout:
     """
 
     def __init__(self, table: Table, widths: dict[int, int], max_width: int) -> None:
-        self._table, self._max_width = table, max_width
+        self._table = table
+        self._max_width = max_width
         self.widths = dict(widths)
         self.notes: list[int] = []
         self._narrow_or_move_messages()

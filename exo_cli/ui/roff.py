@@ -101,7 +101,8 @@ class _TextRenderer:
         self.lines: list[str] = []
         self._words: list[str] = []
         self._indent = 7
-        self._expects_tag, self._fill_mode = False, True
+        self._expects_tag = False
+        self._fill_mode = True
 
     def handle_request(self, name: str, args: list[str]) -> None:
         """Apply a roff request or macro, such as `.SH` or `.TP`."""
@@ -124,7 +125,8 @@ class _TextRenderer:
         """Add a text line as a `.TP` tag, as part of the current paragraph, or verbatim in no-fill mode."""
         if self._expects_tag:
             self.lines.append(" " * 7 + text)
-            self._indent, self._expects_tag = 14, False
+            self._indent = 14
+            self._expects_tag = False
         elif self._fill_mode:
             self._words.append(text)
         else:

@@ -28,7 +28,8 @@ def summarize_runners(
     runners_by_id = {runner[key]: runner for runner in runners for key in ("instance_id", "runner_id")}
     progress = {instance["instance_id"]: instance.get("progress") for instance in instances}
     for reason in reasons:
-        runner_id, status = reason["runner_id"], reason["status"]
+        runner_id = reason["runner_id"]
+        status = reason["status"]
         runner = runners_by_id.get(runner_id) or {"runner_id": runner_id}
         is_pending = status == "pending"
         activity = _ACTIVITIES.get(status, status)

@@ -34,7 +34,9 @@ class Screen:
     """
 
     def __init__(self) -> None:
-        self._fd, self._saved_termios, self._input_buffer = sys.stdin.fileno(), list[Any](), ""
+        self._fd = sys.stdin.fileno()
+        self._saved_termios = list[Any]()
+        self._input_buffer = ""
         self._last_frame: Sequence[str] = ("",)
         self._size = 0, 0
         self._saved_handlers: dict[int, Any] = {}
@@ -103,7 +105,8 @@ class Screen:
 
         Return "" on timeout, resize or an unknown key sequence; the caller should then redraw.
         """
-        size, deadline = self._size, time.monotonic() + timeout_seconds
+        size = self._size
+        deadline = time.monotonic() + timeout_seconds
         while (
             not self._input_buffer
             and not select.select([self._fd], [], [], min(timeout_seconds, _RESIZE_POLL_SECONDS))[0]

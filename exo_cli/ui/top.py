@@ -24,7 +24,8 @@ from exo_cli.ui.views import (
 
 
 def _format_used_memory(item: rpc.Node) -> str:
-    total, available = item.get("memory_bytes"), item.get("memory_available_bytes")
+    total = item.get("memory_bytes")
+    available = item.get("memory_available_bytes")
     used = total - available if isinstance(total, int) and isinstance(available, int) else None
     return f"{format_bytes(used)} of {format_bytes(total)}"
 

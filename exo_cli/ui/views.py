@@ -519,7 +519,9 @@ def format_force_warning(item: rpc.Instance) -> str:
 def format_chat_stats(item: rpc.Completion) -> str:
     """Format response statistics: `16 tokens, 41.0 tokens/s, first token after 0.21 s, prompt 35 tokens, seed 7`."""
     usage = item.get("usage") or cast("rpc.Usage", {})
-    tokens, ttft_seconds, seconds = usage.get("tokens", 0), usage.get("first_token_seconds"), usage.get("seconds", 0)
+    tokens = usage.get("tokens", 0)
+    ttft_seconds = usage.get("first_token_seconds")
+    seconds = usage.get("seconds", 0)
     parts = [f"{tokens} tokens"]
     if ttft_seconds is not None and tokens > 1 and seconds > ttft_seconds:
         parts.append(f"{(tokens - 1) / (seconds - ttft_seconds):.1f} tokens/s")

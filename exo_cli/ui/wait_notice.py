@@ -18,7 +18,8 @@ class WaitNotice:
 
     def __init__(self, stream: TextIO, get_free_width: Callable[[], int]) -> None:
         """`get_free_width` returns the width of the cursor's line, or 0 while other output occupies it."""
-        self._stream, self._get_free_width = stream, get_free_width
+        self._stream = stream
+        self._get_free_width = get_free_width
         self._lock = threading.Lock()
         self._subject: str | None = None
         self._line = ""
@@ -29,7 +30,8 @@ class WaitNotice:
         """Start a wait, or end it with None. Consecutive short waits add up to one silence."""
         with self._lock:
             self._draw("")
-            self._subject, self._started_at = subject, time.monotonic()
+            self._subject = subject
+            self._started_at = time.monotonic()
             if subject is not None and not self._is_polling:
                 self._is_polling = True
                 threading.Thread(target=self._poll, daemon=True).start()

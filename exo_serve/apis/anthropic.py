@@ -301,7 +301,8 @@ class MessageSerializer(ResponseSerializer):
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
         self._common_fields = {"id": generation_id, "type": "message", "role": "assistant", "model": body.model}
-        self._includes_thinking, self._displays_thinking = body.includes_thinking, body.displays_thinking
+        self._includes_thinking = body.includes_thinking
+        self._displays_thinking = body.displays_thinking
         self._hidden_reasoning = list[str]()
         self._block_index = -1
         self._open_block_type: _BlockType | None = None
@@ -376,7 +377,8 @@ class MessageSerializer(ResponseSerializer):
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         [end] = ends
-        outputs, blocks = merge_content_blocks(pieces), list[JsonObject]()
+        outputs = merge_content_blocks(pieces)
+        blocks = list[JsonObject]()
         for output in outputs:
             if output["type"] != "reasoning":
                 blocks.append(_format_block(output))
@@ -389,13 +391,15 @@ class MessageSerializer(ResponseSerializer):
         return {**self._common_fields, "content": blocks, **stop_fields, "usage": usage, **format_warning(end.item)}
 
     def _start_block(self, kind: _BlockType, call_id: str = "", name: str = "") -> bytes:
-        stop_event, self._open_block_type = self._close_block(), kind
+        stop_event = self._close_block()
+        self._open_block_type = kind
         self._block_index += 1
         block = _format_block({"type": kind, "text": "", "arguments": "{}", "id": call_id, "name": name})
         return stop_event + _encode_event("content_block_start", index=self._block_index, content_block=block)
 
     def _close_block(self) -> bytes:
-        was_open, self._open_block_type = self._open_block_type, None
+        was_open = self._open_block_type
+        self._open_block_type = None
         signature = b""
         if was_open == "reasoning":
             delta = {"type": "signature_delta", "signature": self._pop_signature()}
@@ -404,7 +408,8 @@ class MessageSerializer(ResponseSerializer):
 
     def _pop_signature(self) -> str:
         """Return the signature of a thinking block. Clients discard a block that has none, even if it has text."""
-        hidden, self._hidden_reasoning = "".join(self._hidden_reasoning), []
+        hidden = "".join(self._hidden_reasoning)
+        self._hidden_reasoning = []
         return encode_reasoning(hidden)
 
 
@@ -427,7 +432,8 @@ def _format_block(output: rpc.GenerationEvent) -> JsonObject:
 
 
 def _format_stop_reason(end: ChoiceResult, *, has_tool_calls: bool) -> JsonObject:
-    reason, stop = _STOP_REASONS[end.item["finish_reason"]], end.item.get("stopped_by")
+    reason = _STOP_REASONS[end.item["finish_reason"]]
+    stop = end.item.get("stopped_by")
     if reason == "end_turn" and (stop or has_tool_calls):
         reason = "stop_sequence" if stop else "tool_use"
     return {"stop_reason": reason, "stop_sequence": stop}

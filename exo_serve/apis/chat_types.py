@@ -101,7 +101,8 @@ def to_json_schema(response_format: TextFormat | ObjectFormat | SchemaFormat | N
 def build_schema_params(response_format: TextFormat | ObjectFormat | SchemaFormat | NamedSchema | None) -> JsonObject:
     """Build the node's `json_schema` and `relax_schema` for a response format."""
     named = response_format.json_schema if isinstance(response_format, SchemaFormat) else response_format
-    schema, is_strict = to_json_schema(named), isinstance(named, NamedSchema) and named.strict
+    schema = to_json_schema(named)
+    is_strict = isinstance(named, NamedSchema) and named.strict
     return chat_params(json_schema=schema, relax_schema=None if schema is None or is_strict else True)
 
 
@@ -362,7 +363,8 @@ class Message(RequestModel):
 
 def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
     """Convert messages to the node's format. A tool result without an ID answers the first matching open call."""
-    converted, open_calls = list[JsonObject](), dict[str, str]()
+    converted = list[JsonObject]()
+    open_calls = dict[str, str]()
     fallbacks = choose_fallbacks([message.role for message in messages])
     for index, message in enumerate(messages):
         content = message.to_parts(fallbacks[index])

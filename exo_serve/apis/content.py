@@ -82,11 +82,15 @@ def convert_image(source: object, fallback: Fallback) -> Parts:
 
 def build_content_fields(content: str | Parts) -> dict[str, Any]:
     """Build the `content` and `images` of a node message. Consecutive texts are joined with newlines."""
-    texts, images, length, separator = list[str](), list[dict[str, Any]](), 0, ""
+    texts = list[str]()
+    images = list[dict[str, Any]]()
+    length = 0
+    separator = ""
     for part in [content] if isinstance(content, str) else content:
         if isinstance(part, str):
             texts.append(separator + part)
-            length, separator = length + len(texts[-1]), "\n"
+            length = length + len(texts[-1])
+            separator = "\n"
         else:
             images.append({"data": part.data, "offset": length, "optional": part.optional})
             separator = ""

@@ -38,7 +38,9 @@ class EmbeddingResult:
 
 def merge_results(request_id: str, results: Sequence[ChoiceResult], seconds: float) -> EmbeddingResult:
     """Concatenate task results in input order."""
-    vectors, truncated, decoded = list[str](), list[int](), list[int]()
+    vectors = list[str]()
+    truncated = list[int]()
+    decoded = list[int]()
     for result in sorted(results, key=lambda result: result.choice):
         truncated += [len(vectors) + index for index in result.item["truncated"]]
         decoded += [len(vectors) + index for index in result.item.get("decoded", ())]

@@ -82,7 +82,8 @@ def format_model_details(instance: rpc.Instance | None, info: rpc.ModelInfo) -> 
 def _format_details(info: rpc.ModelInfo) -> JsonObject:
     if not info:
         return {}
-    count, bits = info["parameters"], info["bits"] or 16
+    count = info["parameters"]
+    bits = info["bits"] or 16
     return {
         "family": info["family"],
         "families": [info["family"]],

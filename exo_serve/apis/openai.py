@@ -105,7 +105,8 @@ class ChatRequest(SamplingRequest, ThinkingBudget):
 def format_openai_error(status: int, error: ExoError) -> JsonObject:
     """Build an OpenAI error body."""
     error_type = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "server_error")
-    code, param = _ERROR_CODES.get(error.code, error.code), error.details.get("param")
+    code = _ERROR_CODES.get(error.code, error.code)
+    param = error.details.get("param")
     return {"error": {"message": format_error_message(error), "type": error_type, "param": param, "code": code}}
 
 
@@ -171,14 +172,14 @@ class ChatSerializer(_ChoicesSerializer):
 
     def _format_call_delta(self, choice: int, event: rpc.GenerationEvent) -> JsonObject:
         """Format the next part of a call. Only the first has the ID, type and name, which clients would concatenate."""
-        call, header, name = self._last_calls.get(choice), {}, {}
+        call = self._last_calls.get(choice)
+        header = {}
+        name = {}
         if call is None or not call.is_continued_by(event):
             call = self._last_calls[choice] = StreamedCall(event, is_custom=event["name"] in self._custom_tools)
             self._n_calls[choice] += 1
-            header, name = (
-                {"id": event["id"], "type": "custom" if call.is_custom else "function"},
-                {"name": event["name"]},
-            )
+            header = {"id": event["id"], "type": "custom" if call.is_custom else "function"}
+            name = {"name": event["name"]}
         kind, field = ("custom", "input") if call.is_custom else ("function", "arguments")
         return {"index": self._n_calls[choice] - 1, **header, kind: {**name, field: call.add_event(event)}}
 
@@ -385,7 +386,8 @@ class CompletionSerializer(_ChoicesSerializer):
         if piece.event["type"] == "prompt_logprobs":
             self._prompt_logprobs[piece.choice] += logprobs
             return []
-        echo, text = self._pop_echo(piece.choice), piece.event["text"]
+        echo = self._pop_echo(piece.choice)
+        text = piece.event["text"]
         offsets = accumulate((len(entry["token"]) for entry in logprobs[:-1]), initial=self._text_lengths[piece.choice])
         self._text_lengths[piece.choice] += len(text)
         return [*echo, (text, _format_completion_logprobs(logprobs, list(offsets)))]

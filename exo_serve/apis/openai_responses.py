@@ -165,7 +165,8 @@ class _ItemLoader:
     """Loads the stored items of one request, up to the size that the request itself could have had."""
 
     def __init__(self, store: ResponseStore) -> None:
-        self._store, self._remaining_bytes = store, MAX_BODY_BYTES
+        self._store = store
+        self._remaining_bytes = MAX_BODY_BYTES
 
     def load(self, key: str, param: str, code: str) -> list[InputItem]:
         if (data := self._store.get_items(key)) is None:
@@ -277,7 +278,8 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
 
     def resolve_references(self, store: ResponseStore) -> "ResponseRequest":
         """Return this request with the whole conversation in `input`. Raises UsageError for an unknown ID."""
-        items, loader = list[InputItem](), _ItemLoader(store)
+        items = list[InputItem]()
+        loader = _ItemLoader(store)
         if self.previous_response_id:
             items += loader.load(self.previous_response_id, "previous_response_id", "previous_response_not_found")
         for item in self.items:
@@ -329,7 +331,8 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
 
     def _build_tool_params(self) -> JsonObject:
         tools = [tool.to_node_tool() | {"name": name} for name, (_, tool) in self.flatten_tools().items()]
-        choice, hosted = self.tool_choice, list_hosted_tools(tool for _, tool in self._list_tools())
+        choice = self.tool_choice
+        hosted = list_hosted_tools(tool for _, tool in self._list_tools())
         if choice is None or isinstance(choice, str):
             return build_tool_params(tools, choice, hosted=hosted)
         mode, chosen = (choice.mode, choice.tools) if isinstance(choice, ChosenTools) else ("required", [choice])
@@ -346,7 +349,8 @@ class ResponsesApiSerializer(ResponseSerializer):
 
     def __init__(self, generation_id: str, body: ResponseRequest, store: ResponseStore | None = None) -> None:
         """Add the finished response to `store`, unless the request opts out."""
-        self._store, self._input = None if body.store is False else store, body.items
+        self._store = None if body.store is False else store
+        self._input = body.items
         self._response: JsonObject = {
             "id": generation_id,
             "object": "response",
@@ -431,7 +435,9 @@ class ResponsesApiSerializer(ResponseSerializer):
     # -- items --------------------------------------------------------------------------------------------------------
 
     def _start_text_item(self, block: rpc.GenerationEvent) -> bytes:
-        self._open_block, self._text_deltas, self._logprobs = block, [], []
+        self._open_block = block
+        self._text_deltas = []
+        self._logprobs = []
         item = {**self._format_item(len(self._output), block, "in_progress"), "content": []}
         added = self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
         return added + self._encode_event(
@@ -457,7 +463,8 @@ class ResponsesApiSerializer(ResponseSerializer):
 
     def _encode_call_event(self, event: rpc.GenerationEvent) -> bytes:
         """Start, extend or complete a call item."""
-        call, data = self._open_call, b""
+        call = self._open_call
+        data = b""
         if call is None or not call.is_continued_by(event):
             data = self._close_item("completed")
             _, tool = self._tools.get(event["name"], (None, None))
@@ -467,7 +474,8 @@ class ResponsesApiSerializer(ResponseSerializer):
         delta = call.add_event(event)
         item = self._format_call(call, "completed" if event["type"] == "call" else "in_progress")
         field = "input" if call.is_custom else "arguments"
-        name, location = f"response.{item['type']}_{field}", {"item_id": item["id"], "output_index": len(self._output)}
+        name = f"response.{item['type']}_{field}"
+        location = {"item_id": item["id"], "output_index": len(self._output)}
         data += self._encode_event(f"{name}.delta", **location, delta=delta) if delta else b""
         if event["type"] != "call":
             return data

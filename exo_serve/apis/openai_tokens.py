@@ -34,7 +34,8 @@ class _Vocabulary:
 
     def __init__(self) -> None:
         self._encoding: Encoding | None = None
-        self._retry_at, self._failure = -math.inf, ""
+        self._retry_at = -math.inf
+        self._failure = ""
 
     async def load(self) -> "Encoding":
         """Raise _UnavailableError if it is not on disk, and cannot or may not be downloaded."""

@@ -12,7 +12,8 @@ class StreamedCall:
     """A call that began with a `call_start` event or a complete `call`. A custom tool's deltas are text, not JSON."""
 
     def __init__(self, header: rpc.GenerationEvent, *, is_custom: bool = False) -> None:
-        self.header, self.is_custom = header, is_custom
+        self.header = header
+        self.is_custom = is_custom
         self.arguments = ""
         self._sent_characters = 0
 

@@ -33,16 +33,24 @@ class Dispatcher:
     """Runs pending rows and appends their records to the journal."""
 
     def __init__(self, host: Host, file: str, index: RowIndex, journal: Journal, n_pending: int) -> None:
-        self._console, self._node, self._file = host.console, host.async_client(), file
-        self._index, self._journal, self._n_pending = index, journal, n_pending
-        self.n_done, self.n_failed = index.n_rows - n_pending, 0
+        self._console = host.console
+        self._node = host.async_client()
+        self._file = file
+        self._index = index
+        self._journal = journal
+        self._n_pending = n_pending
+        self.n_done = index.n_rows - n_pending
+        self.n_failed = 0
         self._window = trio.CapacityLimiter(1)
-        self._started_at, self._finished_at = math.inf, time.monotonic()
-        self._wait_reason, self._warnings = "", set[str]()
+        self._started_at = math.inf
+        self._finished_at = time.monotonic()
+        self._wait_reason = ""
+        self._warnings = set[str]()
 
     def run(self, model: str, capability: str) -> None:
         """Run the pending rows of a model. Raises ExoError or OSError if the job cannot go on."""
-        self._started_at, self._finished_at = min(self._started_at, time.monotonic()), time.monotonic()
+        self._started_at = min(self._started_at, time.monotonic())
+        self._finished_at = time.monotonic()
         try:
             trio.run(self._dispatch, model, capability)
         except BaseExceptionGroup as group:
@@ -80,7 +88,8 @@ class Dispatcher:
             await trio.sleep(_POLL_SECONDS)
 
     def _show_progress(self) -> None:
-        now, n_left = time.monotonic(), self._index.n_rows - self.n_done
+        now = time.monotonic()
+        n_left = self._index.n_rows - self.n_done
         parts = [f"rows: {self.n_done}/{self._index.n_rows}"]
         if self.n_failed:
             parts.append(f"{self.n_failed} failed")
@@ -103,11 +112,13 @@ class Dispatcher:
                 self._console.info(f"warning: {format_position(self._file, line)}: {error.message}")
         self._index.add_records([(key, self._journal.append(record))])
         self.n_done += 1
-        self._finished_at, self._wait_reason = time.monotonic(), ""
+        self._finished_at = time.monotonic()
+        self._wait_reason = ""
         self._window.release_on_behalf_of(key)
 
     async def _retry(self, key: str, request: RowRequest) -> JsonObject:
-        n_crashes, failed_at = 0, math.inf
+        n_crashes = 0
+        failed_at = math.inf
         while True:
             try:
                 return await self._generate(key, request)
@@ -123,7 +134,8 @@ class Dispatcher:
             await trio.sleep(_RETRY_SECONDS)
 
     async def _generate(self, key: str, request: RowRequest) -> JsonObject:
-        body, deltas = request.parse(), list[ChoiceDelta]()
+        body = request.parse()
+        deltas = list[ChoiceDelta]()
         if isinstance(body, EmbeddingRequest):
             await body.prepare()
         params: rpc.RoutingParams = {"client": "exo batch", "background": True}

@@ -69,7 +69,9 @@ def _check_rows(
     file: str, rows: Iterable[Row | BadDataError], builder: RequestBuilder, index: RowIndex, *, is_csv: bool
 ) -> list[str]:
     """Validate and index every row, and return the names of their fields if `is_csv`. Raises BadDataError."""
-    errors, n_errors, columns = list[BadDataError](), 0, dict[str, None]()
+    errors = list[BadDataError]()
+    n_errors = 0
+    columns = dict[str, None]()
     for row in rows:
         error = row if isinstance(row, BadDataError) else _index_row(file, row, builder, index, is_csv=is_csv)
         if error is not None:

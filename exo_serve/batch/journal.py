@@ -32,7 +32,9 @@ class Journal:
 
     def __init__(self, path: Path, input_columns: Sequence[str] | None) -> None:
         """Open or create the file, as CSV if there are `input_columns`. Raises ConflictError for a foreign file."""
-        self._path, self._columns, self._header = path, input_columns, b""
+        self._path = path
+        self._columns = input_columns
+        self._header = b""
         if input_columns is not None:
             names = [f"input_{name}" if name in _RESULT_COLUMNS else name for name in input_columns]
             # Without the byte order mark, Excel assumes a legacy encoding.
@@ -51,7 +53,8 @@ class Journal:
             first = file.readline(1 << 20)
         if self._columns is None:
             # The first record may be torn. A user's own IDs, such as `row_1`, are no digests.
-            start, digits = first[: len(_JSONL_START)], first[len(_JSONL_START) :][:KEY_DIGITS]
+            start = first[: len(_JSONL_START)]
+            digits = first[len(_JSONL_START) :][:KEY_DIGITS]
             return _JSONL_START.startswith(start) and re.fullmatch(rb"[0-9a-f]*", digits) is not None
         return self._header.startswith(first) or first.endswith(_format_csv(_RESULT_COLUMNS))
 
@@ -75,7 +78,8 @@ class Journal:
 
     def _split_records(self) -> Iterator[bytes]:
         """Yield each complete record. A line break between quotes does not end a CSV record."""
-        lines, n_quotes = list[bytes](), 0
+        lines = list[bytes]()
+        n_quotes = 0
         with self._path.open("rb") as file:
             for line in file:
                 lines.append(line)
@@ -99,12 +103,14 @@ class Journal:
         if self._columns is None:
             return self._write(f"{json.dumps(record, ensure_ascii=False)}\n".encode(errors="backslashreplace"))
         cells = [record["input"].get(name) for name in self._columns]
-        output, error = record.get("tool_calls") or record["output"], record["error"] and record["error"]["message"]
+        output = record.get("tool_calls") or record["output"]
+        error = record["error"] and record["error"]["message"]
         return self._write(_format_csv([*cells, output, record["finish_reason"], error, record["id"]]))
 
     def _write(self, data: bytes) -> Extent:
         """Append all of `data` or none of it."""
-        extent, remaining = Extent(self._size, len(data)), memoryview(data)
+        extent = Extent(self._size, len(data))
+        remaining = memoryview(data)
         try:
             while remaining:
                 remaining = remaining[self._file.write(remaining) :]
@@ -122,7 +128,8 @@ class Journal:
 
     def set_aside(self, extents: Iterable[Extent]) -> Path:
         """Append records to `FILE.old`, and return that path."""
-        path, mode = self._path.with_name(f"{self._path.name}.old"), self._path.stat().st_mode & 0o777
+        path = self._path.with_name(f"{self._path.name}.old")
+        mode = self._path.stat().st_mode & 0o777
         with open(path, "ab", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             file.writelines(map(self._read, extents))
             file.flush()

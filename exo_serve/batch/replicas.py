@@ -50,7 +50,8 @@ def provide_replicas(
 
 
 def _spread(host: Host, client: Client, model: str, instances: list[rpc.Instance]) -> Iterator[str]:
-    first, occupied = cast("JsonObject", instances[0]), {node_id for item in instances for node_id in item["nodes"]}
+    first = cast("JsonObject", instances[0])
+    occupied = {node_id for item in instances for node_id in item["nodes"]}
     params = {name: first[name] for name in _SHARED_OPTIONS if first.get(name) is not None}
     params |= {"model": first.get("base_model") or model, "adapter": first.get("adapter")}
     params |= {"new": True, "reschedule": False, "keep_alive_seconds": _KEEP_ALIVE_SECONDS}

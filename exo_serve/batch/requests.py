@@ -78,7 +78,8 @@ class RowRequest(NamedTuple):
         return {"id": key, "input": self.fields, **result, "error": None}
 
     def _format_answer(self, response: JsonObject) -> JsonObject:
-        message, reason = response["choices"][0]["message"], response["choices"][0]["finish_reason"]
+        message = response["choices"][0]["message"]
+        reason = response["choices"][0]["finish_reason"]
         if reason == "length" and (not message["content"] or {"json_schema", "tools"} & self.defaults.keys()):
             raise BadStateError("the token limit or the context cut off the answer", code="truncated")
         details = drop_none(reasoning=message.get("reasoning_content"), tool_calls=message.get("tool_calls"))
@@ -122,9 +123,13 @@ class RequestBuilder:
 
     def build(self, row: Row, model: str) -> RowRequest:
         """Build and validate a row's request. Raises UsageError."""
-        url, body, custom_id = EMBEDDING_URL if self.embeds else CHAT_URL, {}, None
+        url = EMBEDDING_URL if self.embeds else CHAT_URL
+        body = {}
+        custom_id = None
         if row.prompt is None:
-            url, body, custom_id = row.fields.get("url", url), row.fields["body"], row.fields.get("custom_id")
+            url = row.fields.get("url", url)
+            body = row.fields["body"]
+            custom_id = row.fields.get("custom_id")
             if not isinstance(custom_id, str):
                 raise field_error("custom_id", "a string is required")
             if not isinstance(url, str) or url not in _BODY_TYPES:

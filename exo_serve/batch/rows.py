@@ -87,7 +87,8 @@ def _guess_format(first: Line, names: set[str]) -> InputFormat:
 def _build_row(file: str, line: int, fields: JsonObject, template: str | None) -> Row | BadDataError:
     if template is None and isinstance(fields.get("body"), dict):
         return Row(line, fields, None)
-    values, texts = {_normalize(name): value for name, value in fields.items()}, list[str]()
+    values = {_normalize(name): value for name, value in fields.items()}
+    texts = list[str]()
 
     def substitute(match: re.Match[str]) -> str:
         if (name := match[1] or match[2]) is None:

@@ -76,7 +76,8 @@ def launch(
     if api_key_file is not None and not print_only:
         raise UsageError("--api-key-file requires --print, since the private server needs no key", "exo launch --help")
     AGENTS[agent].check_managed_settings()
-    name, options = normalize_model_name(model) if model else "", _list_other_options(host, print_only, api_key_file)
+    name = normalize_model_name(model) if model else ""
+    options = _list_other_options(host, print_only, api_key_file)
     request = ModelRequest(AGENTS[agent], name, context, kv_bits, options, tuple(arguments or ()))
     if print_only:
         _print_script(host, request, api_key_file)
@@ -111,7 +112,8 @@ def _run_session(host: Host, request: ModelRequest) -> int:
         model, instances = find_instances(client, request)
         item = prepare_instance(host, client, replace(request, model=model), instances)
         is_preset = model == item.get("preset") or model in item.get("presets", ())
-        name, context_tokens = model if is_preset else item["model"], item["context_tokens"]
+        name = model if is_preset else item["model"]
+        context_tokens = item["context_tokens"]
         backend = _describe_backend(host, name, context_tokens, _fetch_model_info(client, model, item))
         placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(item)}
         server = SessionContext(host.async_client(), aliases={name: model}, model=name, placement=placement)
@@ -137,7 +139,9 @@ def _mention_saved_prefixes(host: Host, client: Client) -> None:
 
 def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) -> None:
     """Print the settings for the local node's server, or else for `exo serve` on its default address."""
-    item, info, server = None, rpc.ModelInfo(), None
+    item = None
+    info = rpc.ModelInfo()
+    server = None
     try:
         with _connect(host, request, start=False) as client:
             model, instances = find_instances(client, request)
@@ -147,11 +151,13 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
     except UnavailableError:
         if not request.model:
             raise
-    url, commands = f"http://{DEFAULT_LISTEN}", list[list[str]]()
+    url = f"http://{DEFAULT_LISTEN}"
+    commands = list[list[str]]()
     if server is None:
         commands.append(["exo", "serve", *(("--api-key-file", str(api_key_file)) if api_key_file else ())])
     else:
-        url, api_key_file = _get_local_url(server), api_key_file or _get_key_file(host, server)
+        url = _get_local_url(server)
+        api_key_file = api_key_file or _get_key_file(host, server)
     if item is None:
         max_tokens = info.get("context_length") or find_context_length(host, request.model)
         request.check_context(max_tokens)

@@ -11,7 +11,8 @@ _MIN_DIFF_PARAMETERS = 10**10
 
 
 def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
-    name, url = f"openai/{backend.model}", f"{backend.url}/v1"
+    name = f"openai/{backend.model}"
+    url = f"{backend.url}/v1"
     metadata = {
         "litellm_provider": "openai",
         "mode": "chat",

@@ -50,7 +50,9 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
 
 def _extract_settings(arguments: Sequence[str]) -> tuple[JsonObject, list[str]]:
     """Return the content of the user's `--settings`, and the other arguments."""
-    settings, others, remaining = JsonObject(), list[str](), iter(arguments)
+    settings = JsonObject()
+    others = list[str]()
+    remaining = iter(arguments)
     for argument in remaining:
         flag, has_value, value = argument.partition("=")
         if flag == "--settings":

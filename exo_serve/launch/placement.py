@@ -209,7 +209,8 @@ def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rp
     """Replace the hints of `exo place` with launches that would work."""
     if not limits:
         return error
-    agent, longest = request.agent, limits[-1]
+    agent = request.agent
+    longest = limits[-1]
     hints = [
         replace(request, **limit).format_command()
         for limit in limits

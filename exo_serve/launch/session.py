@@ -52,7 +52,8 @@ class SessionContext(ServerContext):
 
 def run_agent(host: Host, context: ServerContext, program: str, configure: Callable[[str, Path], AgentSettings]) -> int:
     """Run `program` with the settings for the server's URL and a temporary directory. Return a shell's exit code."""
-    errors, logger = _DeferredErrors(), logging.getLogger("exo_serve")
+    errors = _DeferredErrors()
+    logger = logging.getLogger("exo_serve")
     logger.addHandler(errors)
     try:
         with TemporaryDirectory(prefix="exo-launch-") as directory:

@@ -164,7 +164,8 @@ def chat(
     """
     host = Host.of(ctx)
     text = " ".join(prompt) if prompt else None
-    files, images = file or [], image or []
+    files = file or []
+    images = image or []
     is_stdin_free = _is_stdin_unclaimed([text, tools, json_schema, system_file, *files, *images])
     typed_options = ctx.params.keys() - implicit_options(ctx).keys()
     requested_model = model and normalize_model_name(model)

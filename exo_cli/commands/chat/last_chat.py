@@ -48,7 +48,8 @@ def get_question_path(host: Host) -> Path:
 
 def find_last_chat(host: Host, *, prefers_session: bool = False) -> Path:
     """Return the file of the latest conversation, or of the latest session if there is one and it is preferred."""
-    session, question = get_session_path(host), get_question_path(host)
+    session = get_session_path(host)
+    question = get_question_path(host)
     paths = (session, question) if prefers_session else (question, session)
     return next(filter(os.path.exists, paths), session)
 
@@ -101,7 +102,8 @@ def resume_last_chat(host: Host, conversation: Conversation, path: Path, typed_o
         raise NotFoundError("--continue: no conversation is saved; only those at a terminal are", "exo chat") from None
     fields, messages = load_saved_chat(path, host.console.info, "--continue", ("model", "settings"))
     system_prompt = conversation.system_prompt
-    conversation.messages, conversation.unanswered_prompt = messages, None
+    conversation.messages = messages
+    conversation.unanswered_prompt = None
     is_system_typed = "system" in typed_options or "system_file" in typed_options
     if system_prompt and (is_system_typed or not conversation.system_prompt):
         conversation.set_system_prompt(system_prompt)

@@ -164,7 +164,9 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
 
     On failure, move that message from the history to `unanswered_prompt`.
     """
-    host, client, conversation = repl.host, repl.client, repl.conversation
+    host = repl.host
+    client = repl.client
+    conversation = repl.conversation
     conversation.start_turn()
     interrupted = host.interrupt_message
     try:
@@ -208,10 +210,12 @@ def _stream_with_reconnect(host: Host, client: Client, conversation: Conversatio
 def _run_slash_command(repl: Repl, name: str, argument: str) -> None:
     word, rest = _split_word(argument)
     if (subcommand := f"{name} {word}") in SLASH_COMMANDS:
-        name, argument = subcommand, rest
+        name = subcommand
+        argument = rest
     if (command := SLASH_COMMANDS.get(_ALIASES.get(name, name))) is None:
         raise UsageError(f"unknown command {name}", "/help")
-    before, exchanges = build_snapshot(repl.conversation), _list_exchanges(repl.conversation)
+    before = build_snapshot(repl.conversation)
+    exchanges = _list_exchanges(repl.conversation)
     output = command.handler(repl, argument)
     # A setting that follows the last response belongs to that conversation too.
     is_same_conversation = exchanges and exchanges == _list_exchanges(repl.conversation)
@@ -246,7 +250,8 @@ def _exit(_repl: Repl, _argument: str) -> None:
 
 
 def _regenerate(repl: Repl, _argument: str) -> None:
-    host, conversation = repl.host, repl.conversation
+    host = repl.host
+    conversation = repl.conversation
     if conversation.unanswered_prompt is not None:
         conversation.messages.append(conversation.unanswered_prompt)
         _run_turn(repl)
@@ -258,7 +263,8 @@ def _regenerate(repl: Repl, _argument: str) -> None:
     saved_messages = list(conversation.messages)
     del conversation.messages[user_indices[-1] + 1 :]
     if not _run_turn(repl):
-        conversation.messages, conversation.unanswered_prompt = saved_messages, None
+        conversation.messages = saved_messages
+        conversation.unanswered_prompt = None
 
 
 def _system_messages(conversation: Conversation) -> list[JsonObject]:
@@ -267,8 +273,10 @@ def _system_messages(conversation: Conversation) -> list[JsonObject]:
 
 def _clear_history(repl: Repl, _argument: str) -> str:
     conversation = repl.conversation
-    conversation.messages, conversation.unanswered_prompt = _system_messages(conversation), None
-    conversation.pending_images, conversation.pending_files = [], []
+    conversation.messages = _system_messages(conversation)
+    conversation.unanswered_prompt = None
+    conversation.pending_images = []
+    conversation.pending_files = []
     repl.own_files.clear()
     return "history cleared"
 
@@ -375,7 +383,8 @@ def parse_path_argument(argument: str, hint: str) -> Path:
 
 def _set_parameter(repl: Repl, argument: str) -> str:
     (name, text), conversation = _split_word(argument), repl.conversation
-    key, hint = find_parameter(name), "/set parameter temperature 0.2"
+    key = find_parameter(name)
+    hint = "/set parameter temperature 0.2"
     if key == "context_tokens":
         raise UsageError("the context length is set when a model is placed", "exo place MODEL --context TOKENS")
     if not text or key is None or key not in {*SAMPLING_OPTIONS, "stop"}:

@@ -21,7 +21,8 @@ def read_attachments(host: Host, files: Sequence[str], option: str = "--file") -
         BadDataError: a file is unreadable or is not text.
         UsageError: the files together exceed `MAX_PROMPT_BYTES`.
     """
-    texts, remaining_bytes = list[str](), MAX_PROMPT_BYTES
+    texts = list[str]()
+    remaining_bytes = MAX_PROMPT_BYTES
     for file in files:
         text = _read_required_stdin(host) if file == "-" else read_prompt_file(file, option)
         remaining_bytes -= len(text.encode())

@@ -69,8 +69,10 @@ class Conversation:
         return "\n".join(str(message["content"]) for message in self.messages if message["role"] == "system")
 
     def add_prompt(self, text: str) -> None:
-        images, self.pending_images = self.pending_images, []
-        text, self.pending_files = "\n\n".join([text, *self.pending_files]), []
+        images = self.pending_images
+        self.pending_images = []
+        text = "\n\n".join([text, *self.pending_files])
+        self.pending_files = []
         self.messages.append({"role": "user", "content": text, **({"images": images} if images else {})})
 
     def set_system_prompt(self, text: str) -> None:
@@ -352,9 +354,12 @@ def _to_option_error(error: ExoError, conversation: Conversation) -> ExoError:
 
 def _report_truncation(host: Host, item: rpc.Generation, writer: AnswerWriter, conversation: Conversation) -> None:
     """Say which limit ended the response. Raise BadStateError if it left no answer, or JSON that may be incomplete."""
-    usage, options = item["usage"], conversation.request_options
+    usage = item["usage"]
+    options = conversation.request_options
     tokens = usage.get("tokens", 0)
-    limit, cause, hint = "max_tokens", "--max-tokens", f"exo chat --max-tokens {max(4 * tokens, 1024)}"
+    limit = "max_tokens"
+    cause = "--max-tokens"
+    hint = f"exo chat --max-tokens {max(4 * tokens, 1024)}"
     if tokens != conversation.sampling.get("max_tokens"):
         cause = "the preset's max_tokens"
         if tokens != writer.metadata.get("max_tokens"):
@@ -381,11 +386,9 @@ _MIN_PREFILL_PROGRESS_TOKENS = 256
 
 
 def _show_prefill(host: Host, event: rpc.GenerationEvent) -> None:
-    done, total, cached = (
-        event.get("prefilled_tokens", 0),
-        event.get("prompt_tokens", 0),
-        event.get("cached_tokens", 0),
-    )
+    done = event.get("prefilled_tokens", 0)
+    total = event.get("prompt_tokens", 0)
+    cached = event.get("cached_tokens", 0)
     if total - cached >= _MIN_PREFILL_PROGRESS_TOKENS:
         line = f"prefilling {done}/{total} tokens" + (f" ({cached} cached)" if cached else "")
         host.console.progress(line, completed=done - cached, total=total - cached)

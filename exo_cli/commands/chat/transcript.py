@@ -35,7 +35,8 @@ def load_saved_chat(
     path: Path, warn: Callable[[str], None], option: str, known_fields: Sequence[str] = ()
 ) -> tuple[JsonObject, list[JsonObject]]:
     """Like `load_transcript`, but also return the fields beside the messages. `option` names the caller in errors."""
-    file, hint = str(path.absolute()), f"head -c 500 {quote_path(path)}"
+    file = str(path.absolute())
+    hint = f"head -c 500 {quote_path(path)}"
     match parse_json(read_text(file, option, MAX_REQUEST_BYTES), file, hint, option=option):
         case list(entries):
             fields = JsonObject()
@@ -43,7 +44,8 @@ def load_saved_chat(
             fields = {str(key): value for key, value in other_fields.items()}
         case _:
             raise BadDataError(f"{path} is not a saved conversation: expected a list of messages", hint)
-    messages, keys = [], [key for key in fields if key not in known_fields]
+    messages = []
+    keys = [key for key in fields if key not in known_fields]
     for number, entry in enumerate(entries, 1):
         try:
             messages.append(_parse_message(entry))

@@ -49,13 +49,15 @@ class Installer:
     """Installs from the release or the archive that was selected last. Its methods raise ExoError."""
 
     def __init__(self, host: Host) -> None:
-        self._console, self._options = host.console, load_start_options(host)
+        self._console = host.console
+        self._options = load_start_options(host)
         self._source: ReleaseSource | Path = Path()
 
     def select_release(self, tag: str, mirror: str | None, backend: str) -> list[Package]:
         """Return the packages to try, in order."""
         self._source = ReleaseSource(tag, mirror, self._console.info)
-        offered, backends = self._source.fetch_packages(), [backend]
+        offered = self._source.fetch_packages()
+        backends = [backend]
         if backend == AUTO:
             build = choose_build(AUTO)
             # Unlike CUDA's, the ROCm archive has no runtime.

@@ -58,7 +58,9 @@ def restart(
 
     For the local node, options of exo node start are added to the remembered ones.
     """
-    host, typed, reset = Host.of(ctx), collect_typed_options(ctx), ctx.params["reset"]
+    host = Host.of(ctx)
+    typed = collect_typed_options(ctx)
+    reset = ctx.params["reset"]
     query = node and node.removeprefix("node/")
     is_local = host.selected_endpoint is None
     is_local_by_default = is_local and query is None
@@ -165,7 +167,8 @@ def _replace_older_node(ctx: Any, client: Client, typed: JsonObject, *, reset: b
     """Stop and start a node of a release that can neither restart nor remember, with the options it was given."""
     import psutil
 
-    host, given = Host.of(ctx), {}
+    host = Host.of(ctx)
+    given = {}
     try:
         argv = psutil.Process(client.hello["pid"]).cmdline()
         arguments = argv[argv.index("start") + 1 :]

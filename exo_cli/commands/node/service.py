@@ -64,7 +64,9 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     On macOS, the default is a launchd agent, which needs a GUI login and Local Network access. With --system, the node
     needs neither, and still runs as you.
     """
-    host, typed, reset = Host.of(ctx), collect_typed_options(ctx), ctx.params["reset"]
+    host = Host.of(ctx)
+    typed = collect_typed_options(ctx)
+    reset = ctx.params["reset"]
     options = parse_node_options(ctx.params | recall_options(host, typed, reset=reset))
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())

@@ -48,7 +48,8 @@ class Call:
 
 def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
     """Run the alias that `ctx` names, with the unparsed `ctx.args`."""
-    host, name = Host.of(ctx), str(ctx.info_name)
+    host = Host.of(ctx)
+    name = str(ctx.info_name)
     alias = ALIAS_SPECS[name]
     arguments = split_arguments(name, ctx.args, alias.options)
     if not {"-h", "--help"}.isdisjoint(arguments.options):
@@ -150,7 +151,8 @@ def _find_instances(host: Host, name: str) -> list[str]:
 
 def _find_instances_of_files(host: Host, name: str) -> list[str]:
     """Return the instances of a stored model, whether they were placed by its name or by its path."""
-    names, stored = [name], _find_stored(host, name)
+    names = [name]
+    stored = _find_stored(host, name)
     if stored and stored.get("source") != "preset":  # A preset's path is that of its base model.
         names += filter(None, (stored["model"], stored.get("path")))
     return list(dict.fromkeys(each for other in dict.fromkeys(names) for each in _find_instances(host, other)))
@@ -204,7 +206,8 @@ def _remove(call: Call, name: str) -> None:
 def _create(call: Call) -> None:
     from exo_cli.commands.models import load_modelfile
 
-    own, name = call.arguments.own, call.arguments.positional[0].removesuffix(":latest")
+    own = call.arguments.own
+    name = call.arguments.positional[0].removesuffix(":latest")
     file = own.get("--file") or own.get("-f") or "Modelfile"
     if bits := own.get("--quantize") or own.get("-q"):
         source = load_modelfile(file, call.host.console.info).params["from"]

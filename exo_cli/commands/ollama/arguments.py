@@ -26,7 +26,8 @@ def split_arguments(alias: str, words: Sequence[str], own_options: Mapping[str, 
     for name in ALIASES[alias].split():
         command = command["commands"][name]
     takes_value = {flag: kind is not None for flag, (_, kind) in command["options"].items()} | dict(own_options)
-    arguments, remaining = Arguments(), iter(words)
+    arguments = Arguments()
+    remaining = iter(words)
     for word in remaining:
         flag, has_value, value = word.partition("=")
         if word == "--":

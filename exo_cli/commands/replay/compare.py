@@ -29,7 +29,8 @@ def run_compare(args: ReplayArgs) -> int:
 
 
 def _print_comparison(args: ReplayArgs, item: LogComparison) -> None:
-    console, names = args.host.console, Names(item["hosts"])
+    console = args.host.console
+    names = Names(item["hosts"])
     # Hide the empty log that a node abandons when it first joins a cluster.
     visible_logs = [log for log in item["logs"] if log["current"] or log["last_index"] >= 0]
     table = views.build_table(ui_replay.LOG_ALIGNMENT, visible_logs)

@@ -207,7 +207,8 @@ class ReplayArgs(ReplayOptions):
     @property
     def time_range(self) -> tuple[datetime | None, datetime | None]:
         """The --from and --to values, where they are times."""
-        since, until = self._range_start, self._range_end
+        since = self._range_start
+        until = self._range_end
         return since if isinstance(since, datetime) else None, until if isinstance(until, datetime) else None
 
     @cached_property

@@ -110,7 +110,9 @@ def print_history(args: ReplayArgs, history: History) -> None:
 
 
 def _print_text_report(args: ReplayArgs, item: Replay) -> None:
-    console, names, logs = args.host.console, Names(item["hosts"]), args.paths
+    console = args.host.console
+    names = Names(item["hosts"])
+    logs = args.paths
     item = names.substitute_prose(item)
     if "history" in item:
         print_history(args, item["history"])

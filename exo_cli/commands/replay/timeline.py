@@ -97,7 +97,9 @@ def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: N
         view = cursor.view_at(position, min(CONTEXT_ROWS, max(1, lines // 6)))
         status_line = f"record {view.rows[view.selected_row]['index']} ({position + 1} of {len(cursor)}){note}"
         screen.draw(render_stepper(view, status_line, columns, lines, prompt, names.substitute, color=color))
-        key, note, direction = screen.read_key(), "", None
+        key = screen.read_key()
+        note = ""
+        direction = None
         if key == "gone" or (key == "q" and prompt is None):
             return
         if prompt is not None:
@@ -157,10 +159,8 @@ def run_timeline(args: ReplayArgs) -> int:
         _output_html(args, args.html, replay_timeline.render_html_timeline(_get_display_name(path), named_timeline))
     if args.timeline and args.output is ReplayFormat.TEXT:
         console = args.host.console
-        width, color = (
-            console.columns or replay_timeline.PIPE_COLUMNS,
-            should_use_color(console.out, console.color, os.environ),
-        )
+        width = console.columns or replay_timeline.PIPE_COLUMNS
+        color = should_use_color(console.out, console.color, os.environ)
         args.print_lines(replay_timeline.render_text_timeline(named_timeline, width=width, color=color))
     elif args.timeline:
         args.print_json(views.item_document("Timeline", result["revision"], timeline))

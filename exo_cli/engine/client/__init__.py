@@ -39,7 +39,8 @@ class LocalConnection:
 
     def __init__(self, endpoint: Endpoint, path: str) -> None:
         """Connect and read the node's hello message."""
-        self._endpoint, self._path = endpoint, path
+        self._endpoint = endpoint
+        self._path = path
         self._decoder = FrameDecoder(endpoint)
         self._last_id = 0
         self.hello: rpc.Hello = {}
@@ -53,7 +54,8 @@ class LocalConnection:
     def request(self, method: str, params: JsonObject, deadline_seconds: float | None) -> ResponseStream:
         """Send a request, yield its events and return its result. Late responses to canceled requests are skipped."""
         self._last_id += 1
-        request_id, finished = self._last_id, False
+        request_id = self._last_id
+        finished = False
         deadline = None if deadline_seconds is None else time.monotonic() + deadline_seconds
         self._send({"id": request_id, "method": method, "params": params})
         try:
@@ -187,7 +189,8 @@ class Client:
 
     def reconnect(self) -> None:
         """Open a new connection, then close the old one, canceling its requests."""
-        new, old = _open_connection(self.endpoint), self._connection
+        new = _open_connection(self.endpoint)
+        old = self._connection
         self._connection = new
         old.close()
 

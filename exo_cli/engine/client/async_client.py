@@ -89,7 +89,8 @@ class AsyncClient:
     @asynccontextmanager
     async def stream(self, method: Any, /, **params: Any) -> AsyncIterator[AsyncResponseStream[Any, Any]]:
         """Call a streaming method. Leaving the block cancels an unfinished call. Raises UnavailableError."""
-        request, path = check_request(method, params), self.endpoint.socket_path
+        request = check_request(method, params)
+        path = self.endpoint.socket_path
         if path is None:
             with self._stream_in_thread(request) as receive:
                 yield AsyncResponseStream(receive)
@@ -151,7 +152,8 @@ class _FrameReader:
     """Reads control messages from a trio socket stream."""
 
     def __init__(self, endpoint: Endpoint, stream: trio.SocketStream) -> None:
-        self._decoder, self._stream = FrameDecoder(endpoint), stream
+        self._decoder = FrameDecoder(endpoint)
+        self._stream = stream
 
     async def receive(self) -> JsonObject:
         """Return the next message. Raises UnavailableError at end of stream."""

@@ -258,7 +258,8 @@ def wait_for_restart(
         FailedError: the node, which `is_local` to this machine, has exited.
         WaitTimeoutError: it has not rejoined in time.
     """
-    started_at, node_id = time.monotonic(), old["node_id"]
+    started_at = time.monotonic()
+    node_id = old["node_id"]
     faults: list[rpc.Fault] = []
     reported_kinds: set[str] = set()
     while (elapsed_seconds := time.monotonic() - started_at) < timeout_seconds:

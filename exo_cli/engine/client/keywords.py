@@ -76,5 +76,6 @@ def _warn(message: str) -> None:
     """Warn at the line that called the API. The clients' generators and wrappers put it at varying depths."""
     frame, level = sys._getframe(), 1  # Importing `inspect` would slow down every command's start.
     while frame.f_back and frame.f_globals.get("__name__", "").startswith(_INTERNAL_MODULES):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     warnings.warn(message, stacklevel=level)

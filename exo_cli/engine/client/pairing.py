@@ -88,7 +88,8 @@ class _PairingChannel:
     """Exchanges newline-delimited pairing messages under one overall deadline."""
 
     def __init__(self, connection: socket.socket, address: str) -> None:
-        self._connection, self._address = connection, address
+        self._connection = connection
+        self._address = address
         self._deadline = time.monotonic() + PAIRING_TIMEOUT_SECONDS
 
     def send(self, message: FrozenModel) -> None:

@@ -70,7 +70,8 @@ def probe_packets(address: str) -> PortProbe | None:
     host, port = split_address(address)
     if host == "localhost" or is_local_ip(host):
         return None
-    path, sample = PathDiagnosis(address), None
+    path = PathDiagnosis(address)
+    sample = None
     path.suspect(time.monotonic())
     for _ in range(_MAX_PATH_PROBES):
         if path.is_settled or (probe := path.take_due(float("-inf"), time.monotonic())) is None:

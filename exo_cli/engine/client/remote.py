@@ -41,7 +41,8 @@ class RemoteConnection:
 
     def __init__(self, endpoint: Endpoint) -> None:
         """Connect with the local cluster secret, if any, and build `hello` from the node's status."""
-        self._endpoint, secret = endpoint, read_secret(find_paths().secret)
+        self._endpoint = endpoint
+        secret = read_secret(find_paths().secret)
         try:
             self._requester = BlockingRequester(endpoint.address, secret)
         except ValueError as error:

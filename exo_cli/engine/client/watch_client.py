@@ -39,7 +39,8 @@ class ListTracker:
 
     def update(self, event: rpc.ListChanged) -> list[Delta]:
         revision = event.get("revision")
-        before, after = self.items, {str(item.get(self._key)): item for item in event.get("items") or ()}
+        before = self.items
+        after = {str(item.get(self._key)): item for item in event.get("items") or ()}
         self.items = after
         deltas = [Delta(kind, revision, item) for kind, item in _diff_items(before, after)]
         if self._is_synced and event.get("gap") and deltas:
@@ -95,7 +96,9 @@ class ReconnectingClient:
         clock: Clock = time,
     ) -> None:
         """Retry for `reconnect_seconds` after each disconnect, passing a notice for the user to `report`."""
-        self._client, self._report, self._clock = client, report, clock
+        self._client = client
+        self._report = report
+        self._clock = clock
         # A solo node and its state disappear with the connection.
         self._reconnect_seconds = 0.0 if client.hello.get("solo") else reconnect_seconds
 
@@ -118,7 +121,8 @@ class ReconnectingClient:
                             event = next(events)
                         except StopIteration as stop:
                             return cast("ResultT", request.method.add_aliases(stop.value))
-                        lost_at, backoff = None, _INITIAL_BACKOFF_SECONDS
+                        lost_at = None
+                        backoff = _INITIAL_BACKOFF_SECONDS
                         params |= _resume_params(event)
                         yield cast("EventT", event)
             except UnavailableError as error:

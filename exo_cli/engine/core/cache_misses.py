@@ -76,9 +76,11 @@ def classify_miss(
     is_rewound = previous.needs_checkpoints and previous.client_change == "message_changed"
     cause: MissCause
     if is_mostly_changed or (is_rewound and previous.runner_change is None):
-        cause, changed_at_token = previous.client_change or "history_rewritten", unchanged_tokens
+        cause = previous.client_change or "history_rewritten"
+        changed_at_token = unchanged_tokens
     else:
-        cause, changed_at_token = previous.runner_change or "evicted", 0
+        cause = previous.runner_change or "evicted"
+        changed_at_token = 0
     return CacheMiss(
         cause=cause,
         lost_tokens=lost_tokens,

@@ -47,7 +47,8 @@ class Conversation:
 
     def digest_prefixes(self) -> list[bytes]:
         """Hash the tools with each prefix of the messages, shortest first."""
-        hasher, digests = blake2b(self.tools, digest_size=16), list[bytes]()
+        hasher = blake2b(self.tools, digest_size=16)
+        digests = list[bytes]()
         for message in self.messages:
             hasher.update(message)
             digests.append(hasher.digest())
@@ -56,7 +57,8 @@ class Conversation:
 
 def digest_conversation(request: ChatParams) -> Conversation:
     """Hash a request's tools, its template options and each of its messages."""
-    messages, replies = request.messages, list[tuple[int, bytes | None]]()
+    messages = request.messages
+    replies = list[tuple[int, bytes | None]]()
     for index, message in enumerate(messages[:-1]):
         if message.role == "assistant":
             replies.append((index, _digest_reply(message.content, message.calls[0].id if message.calls else "")))
@@ -87,9 +89,11 @@ class Destination(NamedTuple):
 
 
 def _describe_destination(state: State, instance: Instance) -> Destination:
-    model_id, processes = instance.served_card.model_id, list[tuple[int | None, int | None]]()
+    model_id = instance.served_card.model_id
+    processes = list[tuple[int | None, int | None]]()
     for shard in instance.shards:
-        node, runner = state.nodes.get(shard.node_id), state.runners.get(shard.runner_id)
+        node = state.nodes.get(shard.node_id)
+        runner = state.runners.get(shard.runner_id)
         processes.append((node.incarnation if node else None, runner.attempt if runner else None))
     replica_ids = frozenset(
         other.instance_id
@@ -154,13 +158,15 @@ class ConversationHistory:
 
     def start_turn(self, request: ChatParams, state: State, instance: Instance) -> Turn:
         """Find the request that this one follows. There is none unless it has a message from the model."""
-        conversation, destination = digest_conversation(request), _describe_destination(state, instance)
+        conversation = digest_conversation(request)
+        destination = _describe_destination(state, instance)
         return Turn(conversation, destination, self._find_previous(conversation, destination))
 
     def _find_previous(self, conversation: Conversation, destination: Destination) -> PreviousTurn | None:
         if not conversation.replies:
             return None
-        digests, reply_indexes = set(conversation.messages), {digest: index for index, digest in conversation.replies}
+        digests = set(conversation.messages)
+        reply_indexes = {digest: index for index, digest in conversation.replies}
         candidates = [
             (match, turn)
             for turn in reversed(self._turns.values())  # The most recent one wins a tie.
@@ -214,7 +220,8 @@ def _match(turn: _FinishedTurn, conversation: Conversation, reply_indexes: dict[
     After a message that differs, the same conversation repeats most of what followed. A branch does not, but shares
     more than the system prompt.
     """
-    earlier, n_common = turn.conversation.messages, 0
+    earlier = turn.conversation.messages
+    n_common = 0
     for old, new in zip(earlier, conversation.messages, strict=False):
         if old != new:
             break
@@ -236,7 +243,8 @@ def _match(turn: _FinishedTurn, conversation: Conversation, reply_indexes: dict[
 
 def _find_recurring(earlier: Sequence[bytes], messages: Sequence[bytes], start: int) -> set[int]:
     """Return the indexes, from `start` on, of the `messages` that repeat one of `earlier`, each at most once."""
-    unmatched, indexes = Counter(earlier), set[int]()
+    unmatched = Counter(earlier)
+    indexes = set[int]()
     for index in range(start, len(messages)):
         if unmatched.get(messages[index]):
             unmatched[messages[index]] -= 1

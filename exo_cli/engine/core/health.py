@@ -224,7 +224,8 @@ def affects(condition: Condition, instances: Collection[Instance], *, via: str |
 
 def diagnose_condition(condition: Condition) -> Diagnostic:
     """Return a condition's cause, with its host and evidence, and its remedy."""
-    host, peer = condition.host or condition.node_id, condition.peer_host or condition.peer_id
+    host = condition.host or condition.node_id
+    peer = condition.peer_host or condition.peer_id
     template = LINK_SEVERED if condition.is_mutual else CONDITION_TYPES[condition.kind].template
     diagnostic = template.fill(host=host, node=condition.node_id, peer=peer, subject=condition.subject)
     return diagnostic.add_evidence(condition.detail)

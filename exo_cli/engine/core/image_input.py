@@ -10,7 +10,8 @@ def replace_images(params: ChatParams, to_text: Callable[[InputImage], str]) -> 
     """Return the request with `to_text(image)` in place of each image."""
 
     def convert(message: ChatMessage) -> ChatMessage:
-        parts, start = list[str](), 0
+        parts = list[str]()
+        start = 0
         for image in sorted(message.images, key=lambda image: image.offset):
             parts += message.content[start : image.offset], to_text(image)
             start = image.offset

@@ -22,7 +22,8 @@ def parse_image_size(size: str) -> tuple[int, int] | None:
         return None
     if (match := re.fullmatch(r"([0-9]{1,6})x([0-9]{1,6})", size)) is None:
         raise ValueError("expected auto or WIDTHxHEIGHT, such as 1024x1024")
-    width, height = int(match[1]), int(match[2])
+    width = int(match[1])
+    height = int(match[2])
     if any(side % PATCH_SIZE or not MIN_IMAGE_SIDE <= side <= MAX_IMAGE_SIDE for side in (width, height)):
         raise ValueError(f"each side must be a multiple of {PATCH_SIZE} from {MIN_IMAGE_SIDE} to {MAX_IMAGE_SIDE}")
     if width * height > MAX_IMAGE_PIXELS:

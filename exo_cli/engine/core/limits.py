@@ -49,7 +49,9 @@ _INTEGER_BOUND = 10**MAX_INTEGER_DIGITS
 
 def find_violation(document: object, *, allow_nan: bool = False) -> str | None:
     """Describe the limit that parsed JSON or TOML exceeds, as the predicate of a sentence; None if there is none."""
-    level, depth, count = [document], 0, 1
+    level = [document]
+    depth = 0
+    count = 1
     while level:
         children: list[object] = []
         for value in level:
@@ -64,7 +66,8 @@ def find_violation(document: object, *, allow_nan: bool = False) -> str | None:
                 return TOO_MANY_DIGITS
             elif isinstance(value, float) and math.isnan(value) and not allow_nan:
                 return "contains NaN"
-        level, depth = children, depth + 1
+        level = children
+        depth = depth + 1
     return None
 
 

@@ -101,8 +101,10 @@ def candidate_endpoints(state: State, source: str, sink: str) -> list[Endpoint]:
     """Return the endpoints of `sink`, except those that lead back to `source`, such as a container bridge's."""
     if source == sink or source not in state.nodes or sink not in state.nodes:
         return []
-    own, endpoints = state.nodes[source].facts.endpoints, state.nodes[sink].facts.endpoints
-    own_hosts, own_addresses = {entry.host for entry in own}, {entry.address for entry in own}
+    own = state.nodes[source].facts.endpoints
+    endpoints = state.nodes[sink].facts.endpoints
+    own_hosts = {entry.host for entry in own}
+    own_addresses = {entry.address for entry in own}
     return [
         *(endpoint for endpoint in endpoints[:1] if endpoint.address not in own_addresses),  # may share the machine
         *(endpoint for endpoint in endpoints[1:] if endpoint.host not in own_hosts),
@@ -125,7 +127,8 @@ def ring_link(state: State, instance: Instance, rank: int) -> Edge | None:
 
 def should_move_ring(state: State, instance: Instance, rank: int, ring_endpoint: str, *, is_idle: bool) -> bool:
     """Return whether a rank must restart on another link: its own is gone, or it is idle and one is much better."""
-    host, best = address_host(ring_endpoint), ring_link(state, instance, rank)
+    host = address_host(ring_endpoint)
+    best = ring_link(state, instance, rank)
     if best is None or address_host(best.address) == host:
         return False
     endpoints = candidate_endpoints(state, best.source, best.sink)

@@ -88,7 +88,8 @@ class SlowdownEstimate(FrozenModel):
         """Return the estimate after a sample. It follows the median in steps, so that noise does not change plans."""
         if sample is None:
             return self
-        value, samples = self.value, (*self.samples, sample)[-_MAX_SAMPLES:]
+        value = self.value
+        samples = (*self.samples, sample)[-_MAX_SAMPLES:]
         median = median_low(samples)
         if value is None:
             value = median if len(samples) >= _MIN_SAMPLES else None
@@ -108,13 +109,15 @@ class ObservedSpeed(FrozenModel):
 
 def add_sample(speeds: tuple[ObservedSpeed, ...], sample: SpeedSample, at: datetime) -> tuple[ObservedSpeed, ...]:
     """Return `speeds`, least recently updated first, with one more sample."""
-    others, entry = list[ObservedSpeed](), ObservedSpeed(basis=sample.basis, last_at=at)
+    others = list[ObservedSpeed]()
+    entry = ObservedSpeed(basis=sample.basis, last_at=at)
     for each in speeds:
         if not each.basis.has_same_subject(sample.basis):
             others.append(each)
         elif each.basis.bytes_per_second == sample.basis.bytes_per_second:
             entry = each
-    prefill, decode = entry.prefill.add(sample.prefill), entry.decode.add(sample.decode)
+    prefill = entry.prefill.add(sample.prefill)
+    decode = entry.decode.add(sample.decode)
     return (*others, ObservedSpeed(basis=sample.basis, prefill=prefill, decode=decode, last_at=at))[-MAX_ENTRIES:]
 
 

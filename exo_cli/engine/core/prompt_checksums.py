@@ -22,7 +22,8 @@ class PromptChecksums(FrozenModel):
 
     def measure_shared_prefix(self, other: "PromptChecksums") -> float:
         """Return the fraction of this prompt with which `other` begins, rounded down to a block."""
-        block_chars, shared_chars = max(self.block_chars, other.block_chars), 0
+        block_chars = max(self.block_chars, other.block_chars)
+        shared_chars = 0
         for end in range(block_chars, min(self.n_chars, other.n_chars) + 1, block_chars):
             if self._get_checksum(end) != other._get_checksum(end):
                 break
@@ -39,7 +40,8 @@ def checksum_prompt(text: str) -> PromptChecksums:
     block_chars = _MIN_BLOCK_CHARS
     while len(text) > block_chars * _MAX_BLOCKS:
         block_chars *= 2
-    checksum, values = 0, list[str]()
+    checksum = 0
+    values = list[str]()
     for end in range(block_chars, len(text) + 1, block_chars):
         checksum = crc32(text[end - block_chars : end].encode(errors="replace"), checksum)
         values.append(f"{checksum & 0xFFFF:04x}")

@@ -118,7 +118,8 @@ def record_runner_failure(
     elif failed and network_count:
         network_count -= 1  # this crash caused the network error that a sibling reported first
     else:
-        count, network_count = count + 1, network_count + bool(status.is_network_error)
+        count = count + 1
+        network_count = network_count + bool(status.is_network_error)
     is_held = status.cause is not None and instance.placement is not None
     state.failures[instance_id] = Failures(
         count=count,
@@ -237,7 +238,8 @@ def fold_event(state: State, event: Event, index: int, at: datetime | None) -> N
 
 def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: int, at: datetime | None) -> None:
     """Update or remove a runner. This is the hot path, so failures are looked up only when needed."""
-    runner_id, status = event.runner_id, event.runner_status
+    runner_id = event.runner_id
+    status = event.runner_status
     if not vars(status).get("fallbacks"):
         status = _INTERNED_STATUSES.get(type(status), status)
     if type(status) is RunnerShutdown:
@@ -254,9 +256,11 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
         track_recovery(state, instance, status, at)
     endpoint = device_bytes = None
     if previous is not None and previous.attempt == event.attempt:
-        endpoint, device_bytes = previous.ring_endpoint, previous.device_bytes
+        endpoint = previous.ring_endpoint
+        device_bytes = previous.device_bytes
         if type(previous.status) is type(status):
-            index, at = previous.since_index, previous.since
+            index = previous.since_index
+            at = previous.since
     if type(status) is RunnerIdle:
         endpoint = status.ring_endpoint
     elif type(status) is RunnerLoaded:
@@ -531,7 +535,8 @@ def _record_outcome(state: State, command_id: str, record: Record) -> None:
     changed = _CHANGE_BY_EVENT.get(type(event), "changed")
     previous = state.outcomes.pop(command_id, None)
     if previous is not None and previous.subject is not None:
-        subject, changed = previous.subject, previous.changed
+        subject = previous.subject
+        changed = previous.changed
     state.outcomes[command_id] = Outcome(index=record.index, subject=subject, changed=changed)
     if len(state.outcomes) > MAX_OUTCOMES:
         del state.outcomes[next(iter(state.outcomes))]

@@ -45,7 +45,8 @@ class RemoteRequests:
 
     def __init__(self, send_request: PeerRequester, nursery: trio.Nursery) -> None:
         """Reach peers' data sockets with `send_request(address, message, timeout)`, and poll in `nursery`."""
-        self._send_request, self._nursery = send_request, nursery
+        self._send_request = send_request
+        self._nursery = nursery
         self._poll_groups: dict[tuple[str, str | int], _PollGroup] = {}
 
     async def open(self, address: str, request: StartGeneration) -> None:

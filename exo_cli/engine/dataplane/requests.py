@@ -80,7 +80,10 @@ class RequestManager:
         self._lone_task_id: str | None = None  # The task that has had this node to itself since its admission.
         self._admitted_ids = deque[str](maxlen=_MAX_REMEMBERED_TASKS)
         self.on_abort: Callable[[GenerationTask], None] = lambda _task: None
-        self._node_id, self._submit_input, self._send_request, self._state = node_id, submit_input, send_request, state
+        self._node_id = node_id
+        self._submit_input = submit_input
+        self._send_request = send_request
+        self._state = state
         self._nursery = nursery
         self.remote = RemoteRequests(send_request, nursery)
 
@@ -110,7 +113,8 @@ class RequestManager:
             )
         self._admitted_ids.append(task_id)
         stream = self.streams.open(task_id, instance_id)
-        stream.started_at, stream.load_seconds = trio.current_time(), load_seconds
+        stream.started_at = trio.current_time()
+        stream.load_seconds = load_seconds
         stream.previous_turn = previous_turn
         kind = GENERATION_TYPES_BY_KIND[params.kind]
         task = kind(
@@ -213,10 +217,12 @@ class RequestManager:
         await self._finish_task(Done(task_id=end.task_id, reason=reason, error=end.error, code=end.code), end.error)
 
     async def _finish_task(self, done: Done, logged_error: str | None) -> None:
-        task, params = self._tasks.pop(done.task_id, None), self.params.pop(done.task_id, None)
+        task = self._tasks.pop(done.task_id, None)
+        params = self.params.pop(done.task_id, None)
         if done.task_id in self._abandoned:
             self._abandoned.remove(done.task_id)
-            done, logged_error = done.model_copy(update={"reason": "error"}), _READER_LOST
+            done = done.model_copy(update={"reason": "error"})
+            logged_error = _READER_LOST
         usage = done.usage
         admitted = self._admitted_streams.pop(done.task_id, None)
         timing = measure_request(admitted, done, trio.current_time()) if admitted else None

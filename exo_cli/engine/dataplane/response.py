@@ -31,7 +31,8 @@ class ResponseTracker:
         self.request = request
         self.has_output = False
         self.last_output_at = self._started_at = now
-        self._request_id, self._seed = random_id("q"), random_seed()
+        self._request_id = random_id("q")
+        self._seed = random_seed()
         self._tokens: list[GeneratedToken] = []
         self._delivered = {kind: StringIO(newline="") for kind in ("text", "reasoning", "arguments", "call")}
         self._n_logprobs = self._n_prefilled = 0
@@ -63,7 +64,8 @@ class ResponseTracker:
 
     def start_attempt(self, engine: str) -> GenerationParams:
         """Return the parameters for a new attempt on `engine`."""
-        self._is_resumed, self._n_scored_in_attempt = bool(self._tokens), 0
+        self._is_resumed = bool(self._tokens)
+        self._n_scored_in_attempt = 0
         for delivered in self._delivered.values():
             delivered.seek(0)
         if not isinstance(self.request, ChatParams) or self.request.count_only or engine_name(engine) not in ENGINES:
@@ -92,7 +94,8 @@ class ResponseTracker:
                 self._n_prefilled = max(self._n_prefilled, chunk.progress.prefilled_tokens)
             return chunk  # Not output: the request can still start again elsewhere.
         if isinstance(chunk, PromptChunk):
-            is_first, self._prompt_usage = self._prompt_usage is None, self._prompt_usage or chunk.usage
+            is_first = self._prompt_usage is None
+            self._prompt_usage = self._prompt_usage or chunk.usage
             return chunk if is_first and isinstance(self.request, ChatParams) and self.request.report_prompt else None
         if isinstance(chunk, CallChunk):
             self._first_call_id = self._first_call_id or chunk.call.id

@@ -60,7 +60,8 @@ def merge_chunks(previous: Frame | None, chunk: TokenChunk, sequence: int) -> To
         return None
     if len(previous.text) + len(previous.logprobs) + len(previous.generated) >= MAX_COALESCED_LENGTH:
         return None
-    text, logprobs = previous.text + chunk.text, previous.logprobs + chunk.logprobs
+    text = previous.text + chunk.text
+    logprobs = previous.logprobs + chunk.logprobs
     generated = previous.generated + chunk.generated
     return copy_with(previous, {"text": text, "logprobs": logprobs, "generated": generated, "sequence": sequence})
 
@@ -281,7 +282,8 @@ class Stream:
 
 def collect_frames(streams: Mapping[str, Stream], after: Mapping[str, int]) -> dict[str, tuple[Frame, ...]]:
     """Batch the unread frames of several streams within `MAX_BATCH_BYTES`. The first stream may exceed it."""
-    batch, remaining_bytes = dict[str, tuple[Frame, ...]](), MAX_BATCH_BYTES
+    batch = dict[str, tuple[Frame, ...]]()
+    remaining_bytes = MAX_BATCH_BYTES
     for task_id, stream in streams.items():
         frames = stream.read_nowait(after[task_id])
         if frames and (not batch or stream.buffered_bytes <= remaining_bytes):

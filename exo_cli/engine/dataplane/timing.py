@@ -16,7 +16,8 @@ def measure_request(stream: Stream, done: Done, now: float) -> RequestTiming:
     The engine times its own part, and the rest was spent waiting for it. If the engine reported nothing, as after a
     crash, the stream's first token is the only boundary, and any wait before it counts as prefill.
     """
-    usage, elapsed = done.usage, now - stream.started_at
+    usage = done.usage
+    elapsed = now - stream.started_at
     prompt = usage if usage.prompt_tokens else stream.prefill or usage
     if usage.seconds:
         decode = 0.0 if usage.first_token_seconds is None else usage.seconds - usage.first_token_seconds

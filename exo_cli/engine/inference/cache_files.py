@@ -36,11 +36,13 @@ class CacheFiles:
 
     def __init__(self, directory: Path, limit_bytes: int) -> None:
         """`limit_bytes` applies to the parent of `directory`."""
-        self._directory, self.limit_bytes = directory, limit_bytes
+        self._directory = directory
+        self.limit_bytes = limit_bytes
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._queued: dict[str, int] = {}
         self._progress = threading.Condition()
-        self._room_bytes, self._retry_at = 0, 0.0
+        self._room_bytes = 0
+        self._retry_at = 0.0
         threading.Thread(target=self._run_jobs, name="prefix writer", daemon=True).start()
 
     def list_names(self) -> list[str]:
@@ -139,7 +141,8 @@ class CacheFiles:
 
     def _make_room(self, size: int, used_at_ns: int) -> int:
         """Evict older files until `size` bytes fit, unless they never would. Return how much may now be written."""
-        files, disk = _list_files(self._directory.parent), shutil.disk_usage(self._directory)
+        files = _list_files(self._directory.parent)
+        disk = shutil.disk_usage(self._directory)
         spare_disk_bytes = disk.free - min(_MIN_FREE_DISK_BYTES, disk.total // _MIN_FREE_DISK_DIVISOR)
         room = min(self.limit_bytes - sum(file_size for _, file_size, _ in files), spare_disk_bytes)
         # A time in the future comes from a clock that has since been set back.

@@ -46,6 +46,7 @@ def _to_rgb(image: Image.Image) -> Image.Image:
     if not image.has_transparency_data:
         return image.convert("RGB")
     # Dropping the alpha channel would put black text on a black background.
-    rgba, background = image.convert("RGBA"), Image.new("RGB", image.size, "white")
+    rgba = image.convert("RGBA")
+    background = Image.new("RGB", image.size, "white")
     background.paste(rgba, mask=rgba)
     return background

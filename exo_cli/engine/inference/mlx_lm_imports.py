@@ -57,7 +57,8 @@ def _build_with_mlx_lm(config: Config) -> Any:
     fields = config
     if architecture := ARCHITECTURES.get(str(config.get("model_type"))):
         module = import_model_module(architecture.module)
-        model_class, args_class = module.Model, module.ModelArgs
+        model_class = module.Model
+        args_class = module.ModelArgs
         if architecture.text_prefixes:
             fields = {**get_text_config(config), "model_type": config["model_type"]}
     else:

@@ -23,14 +23,16 @@ def detect_capabilities(path: Path) -> list[str]:
     if path.is_file():
         metadata = TokenizerMetadata(path)
         can_chat = metadata.template.is_python or is_valid_template(metadata.template.tool_source)
-        markers, infill_format = metadata.reasoning_markers, metadata.infill_format
+        markers = metadata.reasoning_markers
+        infill_format = metadata.infill_format
     else:
         config = load_optional_model_json(path, "tokenizer_config.json")
         source, tool_source = read_chat_templates(path, config)
         is_deepseek = uses_deepseek_template(path, load_optional_model_json(path, "config.json"), config)
         can_chat = is_deepseek or "chat_template_type" in config or is_valid_template(tool_source or source)
         has_token = _create_token_lookup(path)
-        markers, infill_format = detect_reasoning_markers(has_token, source), detect_infill_format(has_token)
+        markers = detect_reasoning_markers(has_token, source)
+        infill_format = detect_infill_format(has_token)
     supported = {"completion": True, "tools": can_chat, "thinking": can_chat and markers, "insert": infill_format}
     return [name for name, is_supported in supported.items() if is_supported]
 

@@ -50,7 +50,8 @@ def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Call
 
     A subagent with other tools leaves its parent's prompt somewhere in there. `boundaries` are the turn boundaries.
     """
-    end, interval = boundaries[0] if len(boundaries) > 1 else 0, _MIN_INTERVAL_TOKENS
+    end = boundaries[0] if len(boundaries) > 1 else 0
+    interval = _MIN_INTERVAL_TOKENS
     while (positions := range(start + interval, end - interval // 2, interval)) and not is_affordable(positions):
         interval *= 2
     return positions
@@ -58,7 +59,8 @@ def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Call
 
 def common_prefix_length(left: Sequence[int], right: Sequence[int]) -> int:
     """Return the number of leading tokens that two sequences share."""
-    low, high = 0, min(len(left), len(right))
+    low = 0
+    high = min(len(left), len(right))
     # Comparing slices is far quicker than a loop over tokens.
     while low < high:
         middle = (low + high + 1) // 2

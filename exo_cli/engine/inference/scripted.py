@@ -138,7 +138,8 @@ class Script:
 
 def parse_script(lines: Iterable[str], rank: int) -> Script:
     """Parse the directives that apply to `rank`. Raises EngineError with the number of an invalid line."""
-    script, applies_to_rank = Script(), True
+    script = Script()
+    applies_to_rank = True
     directives = script.requests.setdefault(0, [])
     for number, raw in enumerate(lines, 1):
         line = raw.strip()
@@ -149,7 +150,8 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
                 request, applies_to_rank = _parse_section(section[1], section[2], rank)
                 directives = (script.turns if section[1] == "turn" else script.requests).setdefault(request, [])
             elif section := re.fullmatch(r"after\s+(.+):", line):
-                directives, applies_to_rank = script.cues.setdefault(section[1], []), True
+                directives = script.cues.setdefault(section[1], [])
+                applies_to_rank = True
             elif line.startswith("record "):
                 script.recording = Path(line.removeprefix("record ").strip())
             elif line.startswith("seats "):
@@ -440,7 +442,9 @@ class _Interpreter:
     """Executes the directives of one request or phase."""
 
     def __init__(self, request: _ScriptRequest, cancelled: Cancelled, on_layers: Callable[[int], None] | None) -> None:
-        self.request, self._cancelled, self._on_layers = request, cancelled, on_layers
+        self.request = request
+        self._cancelled = cancelled
+        self._on_layers = on_layers
         self._start_time = time.perf_counter()
         self._first_token_seconds: float | None = None
         self._tokens = self._images = 0

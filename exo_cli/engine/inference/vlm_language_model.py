@@ -35,7 +35,8 @@ class VlmLanguageModel(nn.Module):  # type: ignore[misc]  # the base class is un
             raise _create_refusal(config, "mlx-vlm does not keep its language model apart from its encoders")
         if hasattr(whole.language_model, "generate"):  # Only a denoising loop replaces mlx-vlm's own.
             raise _create_refusal(config, "it is a diffusion model")
-        self.language_model, self._sanitize_whole = whole.language_model, getattr(whole, "sanitize", dict)
+        self.language_model = whole.language_model
+        self._sanitize_whole = getattr(whole, "sanitize", dict)
         self.language_model._batch_invariant_decode = None  # This path of Qwen's does not call its layers.
         self._is_text_half = bool(config.get(TEXT_HALF_KEY))
 

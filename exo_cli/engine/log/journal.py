@@ -82,7 +82,9 @@ class Journal:
 
     def flush(self) -> None:
         """Write the buffered lines. Lines that cannot be written are counted in `dropped_lines`."""
-        lines, self._lines, self._buffered_bytes = self._lines, [], 0
+        lines = self._lines
+        self._lines = []
+        self._buffered_bytes = 0
         self._last_flush = time.monotonic()
         for index, line in enumerate(lines):
             if not self._file.write(line):
@@ -96,7 +98,8 @@ class Journal:
         self._file.close()
 
     def _record_counts(self, seconds: float | None) -> None:
-        counts, self._counts = self._counts, Counter()
+        counts = self._counts
+        self._counts = Counter()
         self.record("counts", seconds=seconds, **{f"n_{key[:100]}": count for key, count in counts.items()})
 
 

@@ -76,7 +76,8 @@ class MemoryLog:
         assert header.base_index == self.last_index, "segments must be contiguous"
         del self._lines[: self.header.base_index + 1 - self.first_index]
         self.first_index, self._base_term = self.header.base_index + 1, self.header.base_term
-        self.header, self._segment_bytes = header, 0
+        self.header = header
+        self._segment_bytes = 0
 
     def restart(self, header: SegmentHeader) -> None:
         """Reset the log to a snapshot, moving existing lines to `abandoned`."""
@@ -106,4 +107,5 @@ class MemoryLog:
         self.header = header
         self.last_term = self._base_term = header.base_term
         self._lines: list[bytes] = []
-        self.first_index, self._segment_bytes = header.base_index + 1, 0
+        self.first_index = header.base_index + 1
+        self._segment_bytes = 0

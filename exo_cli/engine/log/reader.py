@@ -193,15 +193,21 @@ class _SegmentScanner:
 
     def scan(self) -> Iterator[ScanItem]:
         # Hot loop: the position lives in locals and is stored on `self` only for the slow path.
-        path, new, number, offset, last = self.path, tuple.__new__, self.line_number, self.offset, self.last_line
-        batch, tail = self._read_batch(), b"" if last is None else b"\n"
+        path = self.path
+        new = tuple.__new__
+        number = self.line_number
+        offset = self.offset
+        last = self.last_line
+        batch = self._read_batch()
+        tail = b"" if last is None else b"\n"
         self.may_be_log = not (self.is_file and self.is_export) or any(map(_has_line_prefix, batch))
         while batch:
             next_batch: list[bytes] | None = None
             for remaining, raw, line in zip(range(len(batch) - 1, -1, -1), batch, decode_lines(batch), strict=True):
                 number += 1
                 if last is None or isinstance(line, BadLineError):
-                    self.line_number, self.offset = number, offset
+                    self.line_number = number
+                    self.offset = offset
                     next_batch = self._read_batch() if not remaining and isinstance(line, BadLineError) else None
                     yield from self._check_line(raw, line, is_last=next_batch == [])
                     last = self.last_line
@@ -218,7 +224,8 @@ class _SegmentScanner:
         """Read a size-bounded batch of lines from a file, or a single line from a stream, which may block."""
         if self.deferred_error is not None:
             raise self.deferred_error
-        lines, budget_bytes = list[bytes](), _CHUNK_BYTES if self.is_file else 1
+        lines = list[bytes]()
+        budget_bytes = _CHUNK_BYTES if self.is_file else 1
         try:
             while budget_bytes > 0 and len(lines) < _BATCH_LINES and not self.at_eof:
                 if not (raw := self.stream.readline(MAX_LOG_LINE_BYTES)):
@@ -380,7 +387,8 @@ def _tail_segment(path: Path, directory: Path | None, wait: Callable[[], None]) 
             if is_final_read:
                 return
             # Reread the partial line next time, because a restarting node truncates it.
-            partial, is_final_read = b"", _is_segment_finished(path, directory, os.fstat(file.fileno()).st_ino)
+            partial = b""
+            is_final_read = _is_segment_finished(path, directory, os.fstat(file.fileno()).st_ino)
             if not is_final_read:
                 wait()
 

@@ -29,7 +29,8 @@ def attach_repair(log: EventLog, request: GetSnapshot, snapshot: Snapshot) -> Sn
     shared = next((end for end in islice(_iter_term_ends(log), MAX_TERM_ENDS) if end[0] in follower_ends), None)
     if shared is None:
         return snapshot
-    term, index = shared[0], min(shared[1], follower_ends[shared[0]], snapshot.index)
+    term = shared[0]
+    index = min(shared[1], follower_ends[shared[0]], snapshot.index)
     count = snapshot.index - index
     records = log.read(index + 1, limit_bytes=MAX_REPAIR_BYTES)[:count] if index + 1 >= log.first_index else []
     lines = tuple(encode_record(record).decode() for record in records) if len(records) == count else ()
@@ -52,7 +53,8 @@ def verify_repair(log: EventLog, repair: LogRepair, header: SegmentHeader) -> li
 
 def _iter_term_ends(log: EventLog) -> Iterator[tuple[int, int]]:
     """Yield (term, last index), newest first. Terms never decrease, so each boundary takes a binary search."""
-    first, index = max(0, log.first_index - 1), log.last_index
+    first = max(0, log.first_index - 1)
+    index = log.last_index
     while index >= first and (term := log.term_at(index)) is not None:
         yield term, index
         index = bisect_left(range(index), term, lo=first, key=lambda probe: log.term_at(probe) or 0) - 1

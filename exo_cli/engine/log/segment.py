@@ -52,7 +52,8 @@ class Segment:
         bytes_read = 0
         if slot >= len(offsets):
             return records, bytes_read
-        index, offset = self.first_index + slot * _INDEX_STRIDE, offsets[slot]
+        index = self.first_index + slot * _INDEX_STRIDE
+        offset = offsets[slot]
         with self.path.open("rb", buffering=_BUFFER_BYTES) as file:
             file.seek(offset)
             for raw in file:
@@ -104,7 +105,8 @@ class Segment:
     def _load_offsets(self) -> "array[int]":
         if self._offsets is None:
             self._offsets = array("Q")
-            index, offset = self.first_index, 0
+            index = self.first_index
+            offset = 0
             with self.path.open("rb", buffering=_BUFFER_BYTES) as file:
                 for raw in file:
                     if raw.startswith(_RECORD_PREFIX):

@@ -47,9 +47,11 @@ class ZstdReader(io.RawIOBase):
     """A streaming decompressor for concatenated zstd frames."""
 
     def __init__(self, compressed: BinaryIO, name: str) -> None:
-        self._compressed, self._name = compressed, name
+        self._compressed = compressed
+        self._name = name
         self._decompressor = self._new_decompressor()
-        self._unused_input, self._output = b"", memoryview(b"")
+        self._unused_input = b""
+        self._output = memoryview(b"")
         self._in_frame = False
 
     def _new_decompressor(self) -> "zstandard.ZstdDecompressionObj":
@@ -82,7 +84,8 @@ class ZstdReader(io.RawIOBase):
             self._output = memoryview(self._decompressor.decompress(chunk))
         except zstandard.ZstdError as error:
             raise self._corruption_error(f"corrupt zstd frame ({error})") from None
-        self._in_frame, self._unused_input = not self._decompressor.eof, b""
+        self._in_frame = not self._decompressor.eof
+        self._unused_input = b""
         if self._decompressor.eof:
             self._unused_input, self._decompressor = self._decompressor.unused_data, self._new_decompressor()
         return True
@@ -96,7 +99,8 @@ class _PrefetchedStream(io.RawIOBase):
 
     def __init__(self, stream: BinaryIO) -> None:
         # Peeking at a pipe may return a single byte, so read the full head up front.
-        self._stream, self._head = stream, stream.read(_PEEK_BYTES)
+        self._stream = stream
+        self._head = stream.read(_PEEK_BYTES)
 
     def readable(self) -> bool:
         return True

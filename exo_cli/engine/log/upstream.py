@@ -111,9 +111,13 @@ class _JsonArrayReader:
     """An incremental parser for a JSON array."""
 
     def __init__(self, stream: io.BufferedReader, name: str) -> None:
-        self._stream, self._name = stream, name
-        self._decoder, self._utf8 = json.JSONDecoder(), codecs.getincrementaldecoder("utf-8")()
-        self._text, self._cursor, self._buffer_start = "", 0, 0
+        self._stream = stream
+        self._name = name
+        self._decoder = json.JSONDecoder()
+        self._utf8 = codecs.getincrementaldecoder("utf-8")()
+        self._text = ""
+        self._cursor = 0
+        self._buffer_start = 0
 
     def fill_buffer(self) -> bool:
         """Read more input and return False at EOF. The buffer doubles, so long values are reparsed only a few times."""
@@ -125,7 +129,8 @@ class _JsonArrayReader:
         except UnicodeDecodeError:
             raise _corruption_error(self._name, self.position, "invalid UTF-8") from None
         self._buffer_start += self._cursor
-        self._text, self._cursor = self._text[self._cursor :] + chunk, 0
+        self._text = self._text[self._cursor :] + chunk
+        self._cursor = 0
         return bool(raw)
 
     @property

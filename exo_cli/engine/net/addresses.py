@@ -125,7 +125,8 @@ def peer_requires_tls(host: str, port: int, timeout_seconds: float) -> bool:
     import ssl  # 20 ms, only needed to diagnose a failed connection
 
     with socket.create_connection((host, port), timeout=timeout_seconds) as connection:
-        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        incoming = ssl.MemoryBIO()
+        outgoing = ssl.MemoryBIO()
         with contextlib.suppress(ssl.SSLWantReadError):
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(incoming, outgoing, server_hostname="exo").do_handshake()
         with contextlib.suppress(OSError):  # connected, but no response

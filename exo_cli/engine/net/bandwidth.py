@@ -28,7 +28,9 @@ class BandwidthServer:
 
     def __init__(self, nursery: trio.Nursery, ports: Sequence[int]) -> None:
         """Borrow one of `ports` for each test."""
-        self._nursery, self._ports, self._lock = nursery, ports, trio.Lock()
+        self._nursery = nursery
+        self._ports = ports
+        self._lock = trio.Lock()
 
     async def offer(self, host: str) -> BandwidthTestOffer | None:
         """Start listening on `host`. Return None if other tests keep the server busy or no port is free."""
@@ -90,11 +92,13 @@ async def measure_bandwidth(host: str, offer: BandwidthTestOffer) -> int | None:
     with stream.socket, trio.fail_after(TEST_SECONDS):
         await stream.send_all(offer.token.encode())
         overhead = min([await _time_block(stream, 0) for _ in range(_SAMPLES)])
-        size, samples = _MIN_BLOCK_BYTES, list[float]()
+        size = _MIN_BLOCK_BYTES
+        samples = list[float]()
         while len(samples) < _SAMPLES:
             samples.append(await _time_block(stream, size))
             if samples[-1] < max(_SAMPLE_SECONDS, 4 * overhead) and size < _MAX_BLOCK_BYTES:
-                size, samples = 4 * size, []
+                size = 4 * size
+                samples = []
     return round(size / max(min(samples) - overhead, min(samples) / 2))
 
 

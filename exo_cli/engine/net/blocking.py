@@ -23,7 +23,8 @@ class BlockingRequester:
         """Parse the address; the first request connects. Raises ValueError if the address is invalid."""
         self.address = address
         self._host, self._port = split_address(address)
-        self._secret, self._limits = secret, limits or TransportLimits()
+        self._secret = secret
+        self._limits = limits or TransportLimits()
         self._sockets: dict[int, BlockingRequestSocket] = {}
 
     def request(self, payload: bytes, timeout_seconds: float, data: bool = False) -> bytes:
@@ -76,7 +77,8 @@ class BlockingRequester:
 
         Do not probe sooner: an nng listener stalls for 100 ms after a client disconnects without a handshake.
         """
-        deadline, target = time.monotonic() + timeout_seconds, (self._host, self._port + port_offset)
+        deadline = time.monotonic() + timeout_seconds
+        target = (self._host, self._port + port_offset)
         # A plain TCP connection surfaces the operating system's error.
         socket.create_connection(target, timeout=timeout_seconds).close()
         if self._secret is None and peer_requires_tls(*target, timeout_seconds):

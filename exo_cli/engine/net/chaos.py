@@ -18,7 +18,9 @@ class FaultyTransport:
         """Take ownership of `transport`. `faults` may be replaced at any time."""
         self.address = transport.address
         self.faults = faults
-        self._transport, self._sampler, self._inbox = transport, FaultSampler(seed), DelayQueue()
+        self._transport = transport
+        self._sampler = FaultSampler(seed)
+        self._inbox = DelayQueue()
 
     @property
     def rejection_counts(self) -> dict[str, int]:

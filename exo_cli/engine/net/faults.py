@@ -105,7 +105,8 @@ def _parse_setting(name: str, value: str) -> tuple[float, float] | None:
         return (float(value),) * 2 if re.fullmatch("[0-9]{1,15}", value) else None
     if name == "delay":
         low, dash, high = value.partition("-")
-        first, last = _parse_seconds(low), _parse_seconds(high if dash else low)
+        first = _parse_seconds(low)
+        last = _parse_seconds(high if dash else low)
         return None if first is None or last is None or first > last else (first, last)
     match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?)%", value)
     probability = float(match[1]) / 100 if match else math.inf

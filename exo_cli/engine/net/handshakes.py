@@ -67,7 +67,8 @@ class HandshakeReaper:
 
 def _select_excess(oldest_first: list[_ConnectionKey]) -> list[_ConnectionKey]:
     """Select the connections over the limit: the oldest of the hosts with the most, so that other hosts can connect."""
-    counts, newer_counts = Counter[str](), dict[_ConnectionKey, int]()
+    counts = Counter[str]()
+    newer_counts = dict[_ConnectionKey, int]()
     for key in reversed(oldest_first):
         newer_counts[key] = counts[key[1]]
         counts[key[1]] += 1

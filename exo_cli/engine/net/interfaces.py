@@ -79,7 +79,8 @@ def sort_hosts(hosts: Iterable[str]) -> list[str]:
 
 def list_usable_hosts() -> list[str]:
     """List the IPv4 addresses, and that of the default route, at which other machines may reach this one."""
-    kinds, default = _classify_hosts(), default_route_ip()
+    kinds = _classify_hosts()
+    default = default_route_ip()
     hosts = (default, *(host for host in kinds if ":" not in host))
     usable = (host for host in hosts if kinds.get(host, _VIRTUAL_BRIDGE) < _VIRTUAL_BRIDGE)
     return sort_hosts(host for host in usable if not ipaddress.ip_address(host).is_loopback)[:MAX_ENDPOINTS]
@@ -92,11 +93,14 @@ def default_host() -> str:
 
 def list_endpoints(address: str, preferred: Collection[str], *, listens_on_all: bool) -> tuple[Endpoint, ...]:
     """List a node's advertised `address`, then its other IPv4 addresses (MLX's ring has no IPv6), preferred first."""
-    advertised, port = address_host(address), address.rpartition(":")[2]
-    first, others = Endpoint(address=address), dict[str, Endpoint]()
+    advertised = address_host(address)
+    port = address.rpartition(":")[2]
+    first = Endpoint(address=address)
+    others = dict[str, Endpoint]()
     for interface in list_interfaces():
         for host in (*interface.ipv4, *interface.ipv6):
-            name, is_preferred = interface.name[:64], interface.name in preferred or host in preferred
+            name = interface.name[:64]
+            is_preferred = interface.name in preferred or host in preferred
             if host == advertised:
                 first = Endpoint(address=address, interface=name, is_preferred=is_preferred)
             elif listens_on_all and host in interface.ipv4 and not ipaddress.ip_address(host).is_loopback:

@@ -141,7 +141,8 @@ class MemoryTransport:
         self._network = network
         self._closed = False
         self._cancel_scopes: set[trio.CancelScope] = set()
-        self._control, self._data = _RequestQueue(), _RequestQueue()
+        self._control = _RequestQueue()
+        self._data = _RequestQueue()
         self._subscriptions: set[tuple[str, str]] = set()
         self._inbox = DelayQueue()
         self._receive_waiters = trio.lowlevel.ParkingLot()
@@ -187,7 +188,8 @@ class MemoryTransport:
                 return await self._round_trip(peer, payload, data)
 
     async def _round_trip(self, peer: "MemoryTransport", payload: bytes, data: bool) -> bytes:
-        network, faults = self._network, self._network.faults
+        network = self._network
+        faults = self._network.faults
         await network.simulate_transit(self.address, peer.address)
         if peer.secret != self.secret:
             raise trio.BrokenResourceError(SECRET_MISMATCH)

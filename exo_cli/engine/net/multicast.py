@@ -65,7 +65,8 @@ class _MulticastChannel:
     """The sending and receiving sockets of one address family."""
 
     def __init__(self, protocol: _IPv4Multicast | _IPv6Multicast) -> None:
-        self.protocol, self._memberships = protocol, set[tuple[int, bytes]]()
+        self.protocol = protocol
+        self._memberships = set[tuple[int, bytes]]()
         self.receiver = trio.socket.socket(protocol.family, socket.SOCK_DGRAM)
         self._sender = trio.socket.socket(protocol.family, socket.SOCK_DGRAM)
         self.receiver.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -107,13 +108,15 @@ class Beacon:
 
     def __init__(self, channels: Sequence[_MulticastChannel], port: int) -> None:
         """Take ownership of bound channels."""
-        self._channels, self._port = channels, port
+        self._channels = channels
+        self._port = port
         self.send_errors: dict[str, str] = {}
 
     @classmethod
     async def open(cls, port: int = BEACON_PORT) -> "Beacon":
         """Bind the port for every available address family. Raises OSError if all of them fail."""
-        channels, last_error = list[_MulticastChannel](), OSError(errno.EAFNOSUPPORT, "no network")
+        channels = list[_MulticastChannel]()
+        last_error = OSError(errno.EAFNOSUPPORT, "no network")
         for protocol in (_IPv4Multicast(), _IPv6Multicast()):
             try:
                 channel = _MulticastChannel(protocol)
@@ -155,7 +158,8 @@ class Beacon:
 
 
 async def _receive_loop(receiver: trio.socket.SocketType, on_datagram: Callable[[bytes], None]) -> None:
-    window_start, count = trio.current_time(), 0
+    window_start = trio.current_time()
+    count = 0
     while True:
         try:
             datagram, _ = await receiver.recvfrom(MAX_BEACON_BYTES + 1)
@@ -165,7 +169,8 @@ async def _receive_loop(receiver: trio.socket.SocketType, on_datagram: Callable[
         on_datagram(datagram)
         count += 1
         if (now := trio.current_time()) - window_start >= 1.0:
-            window_start, count = now, 0
+            window_start = now
+            count = 0
         elif count >= MAX_DATAGRAMS_PER_SECOND:
             await trio.sleep(window_start + 1.0 - now)
 

@@ -52,7 +52,8 @@ class NngSocket:
 
     def rekey(self, secret: Secret) -> None:
         """Drop all established and pending connections, then listen or dial again with a new secret."""
-        listeners, dialers = self._socket.listeners, self._socket.dialers
+        listeners = self._socket.listeners
+        dialers = self._socket.dialers
         addresses = [endpoint.url.partition("://")[2] for endpoint in (*listeners, *dialers)]
         for listener in listeners:
             close_endpoint(listener, BLOCKING_GRACE_SECONDS)
@@ -262,7 +263,8 @@ def _dial(
     secret: Secret | None,
     on_pipe_event: Callable[[int, bool], None],
 ) -> pynng.Socket:
-    url, tls_config = build_url(address, port_offset, secret), psk_tls_config(secret, is_server=False)
+    url = build_url(address, port_offset, secret)
+    tls_config = psk_tls_config(secret, is_server=False)
     sock = pynng.Req0(
         recv_max_size=limits.message_bytes, resend_time=_NO_RESEND, tls_config=tls_config, **RECONNECT_OPTIONS
     )
@@ -295,7 +297,8 @@ class Subscriber:
 
     def __init__(self, topic: str, buffer: int, limits: TransportLimits, secret: Secret | None) -> None:
         """Open an unconnected socket that queues up to `buffer` messages."""
-        self._topic, self._secret = topic, secret
+        self._topic = topic
+        self._secret = secret
         self._dialers: dict[str, pynng.Dialer] = {}
         self._received_counts = dict[int, int]()
         self._unconnected_dialers = set[int]()
@@ -339,7 +342,8 @@ class Subscriber:
         """
         unconnected = {dialer.id for dialer in self._dialers.values()}
         unconnected -= {pynng.lib.nng_dialer_id(pynng.lib.nng_pipe_dialer(pipe.pipe)) for pipe in self._socket.pipes}
-        stalled, self._unconnected_dialers = unconnected & self._unconnected_dialers, unconnected
+        stalled = unconnected & self._unconnected_dialers
+        self._unconnected_dialers = unconnected
         for address in [address for address, dialer in self._dialers.items() if dialer.id in stalled]:
             self._redial(address)
         self._received_counts = close_idle_pipes(self._socket, self._received_counts)

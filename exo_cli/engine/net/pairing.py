@@ -64,7 +64,9 @@ class PairingServer:
         self, nursery: trio.Nursery, get_credentials: Callable[[], ClusterCredentials], on_reject: Callable[[str], None]
     ) -> None:
         """Serve in `nursery`. Admitted machines get `get_credentials()`; `on_reject` gets each rejection's reason."""
-        self._nursery, self._get_credentials, self._on_reject = nursery, get_credentials, on_reject
+        self._nursery = nursery
+        self._get_credentials = get_credentials
+        self._on_reject = on_reject
         self._invitations = InvitationManager()
         self._idle_connections: dict[trio.CancelScope, None] = {}
         self._logged_rejections = set[tuple[str, str]]()

@@ -45,7 +45,8 @@ def probe_path(host: str, port: int, handshakes: int = 1) -> PathSample | None:
 
 
 def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSample:
-    started_at, counters = time.monotonic(), _read_interface_counters() if handshakes > 1 else {}
+    started_at = time.monotonic()
+    counters = _read_interface_counters() if handshakes > 1 else {}
     connection, times, error = _connect(stack, host, port, handshakes)
     if connection is None:
         return PathSample(handshakes, handshakes, f"{error} ({join_address(host, port)})")
@@ -73,15 +74,20 @@ def _connect(stack: ExitStack, host: str, port: int, count: int) -> tuple[socket
     family, _, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     selector = stack.enter_context(selectors.DefaultSelector())
     pending: dict[socket.socket, tuple[float, float]] = {}  # the time of the SYN, and of the last poll without a reply
-    connection, times, error, next_at = None, list[float](), "connection timed out", 0.0
+    connection = None
+    times = list[float]()
+    error = "connection timed out"
+    next_at = 0.0
     while count or pending:
         if count and time.monotonic() >= next_at:
             sock = stack.enter_context(socket.socket(family))
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close with a reset
-            code, now = sock.connect_ex(target), time.monotonic()
-            count, next_at = count - 1, now + _HANDSHAKE_SPACING_SECONDS
+            code = sock.connect_ex(target)
+            now = time.monotonic()
+            count = count - 1
+            next_at = now + _HANDSHAKE_SPACING_SECONDS
             if code in {0, errno.EINPROGRESS}:
                 selector.register(sock, selectors.EVENT_WRITE)
                 pending[sock] = now, now
@@ -125,7 +131,8 @@ def _describe_error(code: int) -> str:
 def _send(connection: socket.socket, data: bytes, timeout_seconds: float) -> tuple[float, int]:
     """Return the time until `data` is acknowledged, which is infinite after a timeout, and the bytes that were."""
     unsent = data[connection.send(data) :]
-    started_at, seconds = time.monotonic(), 0.0
+    started_at = time.monotonic()
+    seconds = 0.0
     while True:
         elapsed = time.monotonic() - started_at
         if code := connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):

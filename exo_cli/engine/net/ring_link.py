@@ -51,15 +51,19 @@ class RingLink:
         `is_interrupted()`.
         """
         timeout = to_milliseconds(self._POLL_SECONDS)
-        server, client = psk_tls_config(keys[0], is_server=True), psk_tls_config(keys[1], is_server=False)
-        self._own, self._following, self._is_interrupted = join_address(*own), join_address(*following), is_interrupted
+        server = psk_tls_config(keys[0], is_server=True)
+        client = psk_tls_config(keys[1], is_server=False)
+        self._own = join_address(*own)
+        self._following = join_address(*following)
+        self._is_interrupted = is_interrupted
         self._url = build_url(self._following, 0, keys[1])
         self._unacknowledged = deque[bytes]()
         self._acknowledged = self._sent = self._queued = self._received = 0
         self._outgoing_pipes: list[int] = []
         self._newest_incoming_pipe: int | None = None
         self._heard_at = self._dialed_at = time.monotonic()
-        self._send_lock, self._closed = threading.Lock(), threading.Event()
+        self._send_lock = threading.Lock()
+        self._closed = threading.Event()
         self._incoming = pynng.Pair0(
             tls_config=server, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout
         )
@@ -126,7 +130,8 @@ class RingLink:
     def _flush(self, *, block: bool) -> bool:
         """Send what the current connection has not carried yet, and return whether that is done. Needs the lock."""
         if (pipes := [pipe.id for pipe in self._outgoing.pipes]) != self._outgoing_pipes:
-            self._outgoing_pipes, self._sent = pipes, 0
+            self._outgoing_pipes = pipes
+            self._sent = 0
         first = self._queued - len(self._unacknowledged)
         while first < self._acknowledged and self._unacknowledged:
             self._unacknowledged.popleft()

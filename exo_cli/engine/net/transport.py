@@ -87,7 +87,8 @@ class SubscriptionReader:
             await self._wait_for_messages()
         # Shielded, because cancellation here would delay the buffered messages until the next call.
         await trio.lowlevel.cancel_shielded_checkpoint()
-        messages, self._buffer = self._buffer, []
+        messages = self._buffer
+        self._buffer = []
         return messages
 
     async def _wait_for_messages(self) -> None:
@@ -124,7 +125,9 @@ class PeerConnection:
 
     def __init__(self, address: str, port_offset: int, limits: TransportLimits, secret: Secret | None) -> None:
         """Start connecting in the background. Raises ValueError if the address is invalid."""
-        self._address, self._port_offset, self._secret = address, port_offset, secret
+        self._address = address
+        self._port_offset = port_offset
+        self._secret = secret
         self._token = trio.lowlevel.current_trio_token()
         self._connections: set[int] = set()
         self._connect_waiters = trio.lowlevel.ParkingLot()
@@ -252,7 +255,8 @@ class NngTransport:
         self.address = address
         self._loopback_alias = _self_dial_address(host, port) if is_unspecified(host) else None
         self.warning: str | None = None
-        self._limits, self._secret = limits, secret
+        self._limits = limits
+        self._secret = secret
         self._closed = False
         self._peers: dict[tuple[str, int], PeerConnection] = {}
         self._retired_peers: set[PeerConnection] = set()

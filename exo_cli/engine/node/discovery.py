@@ -44,16 +44,20 @@ class MulticastDiscovery:
     """
 
     def __init__(self, options: NodeOptions, paths: Paths, event_loop: EventLoop) -> None:
-        self._options, self._paths, self._event_loop = options, paths, event_loop
+        self._options = options
+        self._paths = paths
+        self._event_loop = event_loop
         self.disabled_reason = "not started"
-        self.active_interfaces, self.interface_errors = list[Interface](), dict[str, str]()
+        self.active_interfaces = list[Interface]()
+        self.interface_errors = dict[str, str]()
         self.has_secret = False
         self.on_beacon: Callable[[str], None] = lambda _address: None
         self._key = b""
         self._interval_seconds = MIN_BEACON_SECONDS
         self._boot_id = self._former_boot_id = random_id("b")
         self._peers: dict[str, tuple[str, float]] = {}
-        self._peers_changed, self._reply_due = trio.Event(), trio.Event()
+        self._peers_changed = trio.Event()
+        self._reply_due = trio.Event()
 
     @property
     def peer_addresses(self) -> tuple[str, ...]:
@@ -180,8 +184,10 @@ class KnownPeerTracker:
     """
 
     def __init__(self, paths: Paths, event_loop: EventLoop) -> None:
-        self._file, self._event_loop = peers_file(paths), event_loop
-        self._peers, self._scanned_index = KnownPeers(), event_loop.replica.state.index
+        self._file = peers_file(paths)
+        self._event_loop = event_loop
+        self._peers = KnownPeers()
+        self._scanned_index = event_loop.replica.state.index
 
     async def run(self) -> None:
         """Pass the saved addresses to the replica, then save the known peers whenever they change."""
@@ -203,7 +209,8 @@ class KnownPeerTracker:
                         _LOG.warning("cannot save peer addresses: %s", error)
                     last_error = str(error)
                 else:
-                    on_disk, last_error = peers, ""
+                    on_disk = peers
+                    last_error = ""
             await trio.sleep(PEER_SAVE_SECONDS)
 
     async def lost_peers(self) -> dict[str, str]:
@@ -240,7 +247,8 @@ class KnownPeerTracker:
 
     async def _refresh(self) -> None:
         self._peers = merge_known_peers(self._event_loop.replica, self._peers)
-        since, self._scanned_index = self._scanned_index, self._event_loop.replica.state.index
+        since = self._scanned_index
+        self._scanned_index = self._event_loop.replica.state.index
         if self._lost_ids():
             try:
                 self._peers = exclude_peers(self._peers, await self._departed_since(since))
@@ -317,7 +325,9 @@ class Discovery:
     """Runs both discovery mechanisms and diagnoses why a node has no peers."""
 
     def __init__(self, options: NodeOptions, paths: Paths, event_loop: EventLoop) -> None:
-        self._options, self._replica, self._event_loop = options, event_loop.replica, event_loop
+        self._options = options
+        self._replica = event_loop.replica
+        self._event_loop = event_loop
         self._multicast = MulticastDiscovery(options, paths, event_loop)
         self.known_peers = KnownPeerTracker(paths, event_loop)
         self._isolation_report: str | None = None
@@ -377,12 +387,14 @@ class Discovery:
                 )
                 if not has_warned:
                     _LOG.warning("%s", repr(report)[1:-1])  # escape untrusted names and reasons
-                self._isolation_report, has_warned = report, True
+                self._isolation_report = report
+                has_warned = True
             await trio.sleep(ISOLATION_CHECK_SECONDS)
 
     @property
     def _is_isolated(self) -> bool:
-        replica, now = self._replica, trio.current_time()
+        replica = self._replica
+        now = trio.current_time()
         return not any(replica.membership.is_alive(node_id, now) for node_id in replica.state.nodes)
 
     @property
@@ -402,7 +414,8 @@ class Discovery:
 
     async def _probe_addresses(self) -> list[str]:
         """Probe the known peer addresses and return one diagnostic line for each."""
-        link, results = self._replica.follower.link, list[str]()
+        link = self._replica.follower.link
+        results = list[str]()
         addresses = (
             *self._options.peers,
             *link.peer_errors,

@@ -80,7 +80,8 @@ class RequestDispatcher:
 
     def _reject_older_peer(self, envelope: Envelope) -> ErrorResponse:
         hello = envelope.body if isinstance(envelope.body, Hello) else None
-        older, newer = hello.facts.name if hello else envelope.source, self._event_loop.replica.facts.name
+        older = hello.facts.name if hello else envelope.source
+        newer = self._event_loop.replica.facts.name
         reason = (
             f"{older} uses {describe_protocol(envelope.v)}, but {newer} uses {PROTOCOL_VERSION}; "
             f"upgrade exo on {older} and restart its node"
@@ -102,7 +103,8 @@ class RequestDispatcher:
         return await self._event_loop.handle_peer_request(envelope)
 
     async def _dispatch_data(self, envelope: Envelope) -> Message:
-        body, cluster_id = envelope.body, self._event_loop.replica.state.cluster_id
+        body = envelope.body
+        cluster_id = self._event_loop.replica.state.cluster_id
         if (
             isinstance(body, PollRequest)
             and len(body.after) == 1

@@ -44,7 +44,9 @@ class DownloadManager:
 
     def __init__(self, store: Store, node_id: str, enqueue: Callable[[Input], Awaitable[None]]) -> None:
         """Progress and outcomes reach the replica through `enqueue`."""
-        self._store, self._node_id, self._enqueue = store, node_id, enqueue
+        self._store = store
+        self._node_id = node_id
+        self._enqueue = enqueue
         self._active: dict[str, _ActiveDownload] = {}
         # The last shard of each model that was complete. A file that it lacks later was deleted or truncated.
         self._completed: dict[str, tuple[ModelCard, range | None]] = {}
@@ -165,17 +167,20 @@ class DownloadManager:
                 is_known = isinstance(shortfall, int)
                 evidence["missing_disk_bytes"] = shortfall if is_known else max(1, tracker.remaining_bytes)
         except OSError as error:
-            message, permanent = str(error), False
+            message = str(error)
+            permanent = False
         except Exception as error:
             _LOG.exception("the download of %a failed unexpectedly", instance.model_card.model_id)
-            message, permanent = f"{type(error).__name__}: {error}", False
+            message = f"{type(error).__name__}: {error}"
+            permanent = False
         failure = tracker.failed_progress(message, permanent=permanent)
         await self._enqueue(DownloadChanged(failure.model_copy(update=evidence)))
         return None
 
     async def _find_damaged_files(self, instance: Instance) -> tuple[str, ...]:
         """Verify a shard's files where that is needed, and return some of those that were lost or are corrupt."""
-        card, layers = instance.model_card, self._shard_layers(instance)
+        card = instance.model_card
+        layers = self._shard_layers(instance)
         if await self.find(instance) is not None and not self._is_split(instance):
             return ()
         list_incomplete = partial(trio.to_thread.run_sync, self._store.list_incomplete_files, card, layers)
@@ -189,7 +194,8 @@ class DownloadManager:
     async def _load_existing_progress(self, instance: Instance, tracker: "DownloadTracker") -> None:
         """Initialize the tracker with the bytes and layers already on disk."""
         if reads_model_files(instance.engine):
-            card, layers = instance.model_card, self._shard_layers(instance)
+            card = instance.model_card
+            layers = self._shard_layers(instance)
             tracker.update(*await trio.to_thread.run_sync(self._store.download_progress, card, layers))
             tracker.layers = await trio.to_thread.run_sync(self._store.local_layers, card)
 
@@ -228,15 +234,18 @@ class DownloadTracker:
     """Builds the progress reports of one download. `layers` holds the local layer ranges of a partial model."""
 
     def __init__(self, node_id: str, model_id: str) -> None:
-        self._node_id, self._model_id = node_id, model_id
-        self._downloaded, self._total = 0, 0
+        self._node_id = node_id
+        self._model_id = model_id
+        self._downloaded = 0
+        self._total = 0
         self._last_reported = (-1, -1)
         self.layers: LayerRanges | None = None
         self.damaged_files: tuple[str, ...] = ()
 
     def update(self, downloaded_bytes: int, total_bytes: int) -> None:
         """Record the store's byte counts. Safe to call from a worker thread."""
-        self._downloaded, self._total = max(self._downloaded, downloaded_bytes), total_bytes
+        self._downloaded = max(self._downloaded, downloaded_bytes)
+        self._total = total_bytes
 
     @property
     def remaining_bytes(self) -> int:

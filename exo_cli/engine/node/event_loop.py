@@ -160,13 +160,21 @@ class EventLoop:
         given, must wrap `replica`.
         """
         self._state_machine = recorder or replica
-        self.replica, self.log, self.diagnostics, self.transport = replica, log, diagnostics, transport
-        self.network, self.routing_table = PeerNetwork(replica, transport), RoutingTable()
-        self.write_error, self.write_failed_at = "", float("-inf")
+        self.replica = replica
+        self.log = log
+        self.diagnostics = diagnostics
+        self.transport = transport
+        self.network = PeerNetwork(replica, transport)
+        self.routing_table = RoutingTable()
+        self.write_error = ""
+        self.write_failed_at = float("-inf")
         self._pending_reset: SegmentHeader | None = None
         self._pending_repair: LogRepair | None = None
         self._next_rotation = float("-inf")
-        self._nursery, self._execute, self._on_stop, self._writes_to_disk = nursery, execute, on_stop, writes_to_disk
+        self._nursery = nursery
+        self._execute = execute
+        self._on_stop = on_stop
+        self._writes_to_disk = writes_to_disk
         self._persist_vote = persist_vote
         self._send_input, self._inputs = trio.open_memory_channel[Input](4096)
         self._changed = trio.Event()
@@ -272,7 +280,9 @@ class EventLoop:
 
     def _apply_pending_reset(self) -> None:
         """Reset the log if a reset is pending, including one that failed earlier, e.g. on a full disk."""
-        header, repair, records = self._pending_reset, self._pending_repair, None
+        header = self._pending_reset
+        repair = self._pending_repair
+        records = None
         if header is None:
             return
         self._pending_repair = None  # a retry restarts the log, which needs less space and works from any state

@@ -127,9 +127,17 @@ class ActionExecutor:
         secret: Callable[[], Secret | None],
     ) -> None:
         """`threads()` returns a new runner's thread count. Each runner of a sharded instance gets a ring port."""
-        self._nursery, self._enqueue, self._state, self._local_runner = nursery, enqueue, state, local_runner
-        self._host, self._downloads, self._requests, self._node_id = host, downloads, requests, node_id
-        self._ring_host, self._ring_ports, self._threads = ring_host, deque(ring_ports), threads
+        self._nursery = nursery
+        self._enqueue = enqueue
+        self._state = state
+        self._local_runner = local_runner
+        self._host = host
+        self._downloads = downloads
+        self._requests = requests
+        self._node_id = node_id
+        self._ring_host = ring_host
+        self._ring_ports = deque(ring_ports)
+        self._threads = threads
         self._secret = secret
         self._processes: dict[str, _RunnerProcess] = {}
         self.report_facts: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
@@ -197,7 +205,8 @@ class ActionExecutor:
         assert local is not None, f"the planner created {runner_id}"
         spare = self._processes.get(runner_id)
         if spare is not None and spare.is_spare and spare.local.instance.shards == local.instance.shards:
-            spare.local, spare.is_spare = local, False
+            spare.local = local
+            spare.is_spare = False
             self._nursery.start_soon(self._on_status, spare, RunnerIdle())
             return
         process = self._processes[runner_id] = _RunnerProcess(local)
@@ -319,12 +328,14 @@ class ActionExecutor:
         if process is None or process.handle is None or not process.can_rejoin:
             await self.shut_down(runner_id)
             return
-        local, process.disconnected = process.local, trio.Event()
+        local = process.local
+        process.disconnected = trio.Event()
         process.enqueue(Disconnect())
         with trio.move_on_after(DISCONNECT_SECONDS):
             await process.disconnected.wait()
         if process.disconnected.is_set() and self._processes.get(runner_id) is process:
-            process.disconnected, process.is_spare = None, True
+            process.disconnected = None
+            process.is_spare = True
             if process.ring_socket is not None:
                 process.ring_socket.close()
             await self._enqueue(RunnerChanged(runner_id, local.attempt, RunnerShutdown()))
@@ -360,7 +371,8 @@ class ActionExecutor:
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
         # Look up the process first: a restart may reuse the runner ID during the download.
-        instance, process = self._state().instances.get(instance_id), self._processes.get(runner_id)
+        instance = self._state().instances.get(instance_id)
+        process = self._processes.get(runner_id)
         if instance is None or process is None:
             return
         if instance.uses_rpc and process.local.shard.rank:
@@ -407,7 +419,8 @@ class ActionExecutor:
     def _forward_task(self, task: GenerationTask) -> None:
         if (process := self._find_process(task.instance_id)) is None:
             return
-        params, shard = self._requests.params.get(task.task_id), process.local.shard
+        params = self._requests.params.get(task.task_id)
+        shard = process.local.shard
         if shard.rank == 0 and params is None:
             return  # It was aborted after the planner chose it.
         process.enqueue(Generate(task_id=task.task_id, params=params))

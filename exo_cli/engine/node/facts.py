@@ -43,8 +43,11 @@ class FactsProbe:
         os.environ.update(inventory.environment)
         self._monitor = MemoryMonitor(inventory)
         self._llama_server = inventory.build.program if inventory.build and not inventory.build.fault else None
-        self._name, self._options, self._paths = name, options, paths
-        self._secret, self._stopping = secret, stopping
+        self._name = name
+        self._options = options
+        self._paths = paths
+        self._secret = secret
+        self._stopping = stopping
         self.speed_probe = SpeedProbe(paths, options.cpu_dtype, threads=options.threads)
 
     @property
@@ -76,7 +79,8 @@ class FactsProbe:
     async def list_endpoints(self, address: str) -> tuple[Endpoint, ...]:
         if self._options.solo:
             return ()
-        preferred, listens_on_all = self._options.preferred_links, self.has_dynamic_address
+        preferred = self._options.preferred_links
+        listens_on_all = self.has_dynamic_address
         return await trio.to_thread.run_sync(partial(list_endpoints, address, preferred, listens_on_all=listens_on_all))
 
 
@@ -97,7 +101,9 @@ class FactsReporter:
     """Sends the replica new facts periodically, and as soon as a network interface changes."""
 
     def __init__(self, probe: FactsProbe, event_loop: EventLoop, runner_pids: Callable[[], Mapping[str, int]]) -> None:
-        self._probe, self._event_loop, self._runner_pids = probe, event_loop, runner_pids
+        self._probe = probe
+        self._event_loop = event_loop
+        self._runner_pids = runner_pids
         self._runners: dict[int, RunnerProcess] = {}
 
     async def run(self) -> None:
@@ -113,7 +119,8 @@ class FactsReporter:
 
     def _list_runners(self) -> list[RunnerProcess]:
         """List the live runners. One that has left the state, such as a paused one, keeps its last reservations."""
-        previous, self._runners = self._runners, {}
+        previous = self._runners
+        self._runners = {}
         has_mlx_gpu = any(device.runs_mlx for device in self._event_loop.replica.facts.devices)
         for runner_id, pid in self._runner_pids().items():
             shard = self._event_loop.replica.state.shard_of_runner(runner_id)

@@ -52,7 +52,8 @@ class _Alarm:
     def update(self, finding: str) -> None:
         self._streak = self._streak + 1 if bool(finding) != bool(self.detail) else 0
         if self._streak >= (CLEAR_SAMPLES if self.detail else RAISE_SAMPLES):
-            self.detail, self._streak = finding, 0
+            self.detail = finding
+            self._streak = 0
 
 
 class HostMonitor:
@@ -64,7 +65,9 @@ class HostMonitor:
         list_runners: Callable[[], Collection[tuple[LocalRunner, RunnerHandle]]],
         root: Path = ROOT,
     ) -> None:
-        self._board, self._list_runners, self._root = board, list_runners, root
+        self._board = board
+        self._list_runners = list_runners
+        self._root = root
         self._initial_cpus = usable_cpu_count(root)
         self._alarms = {kind: _Alarm() for kind in _KINDS}
         self._threads: dict[int, dict[str, ThreadUsage]] = {}
@@ -99,11 +102,13 @@ class HostMonitor:
 
     def _sample_threads(self, pids: Iterable[int]) -> dict[int, ThreadUsage]:
         """Return what each process tree has used since the previous sample, if that included it."""
-        previous, self._threads = self._threads, {pid: read_thread_usage(pid, self._root) for pid in pids}
+        previous = self._threads
+        self._threads = {pid: read_thread_usage(pid, self._root) for pid in pids}
         return {pid: sum_usage_since(previous[pid], now) for pid, now in self._threads.items() if pid in previous}
 
     def _find_thrashing(self, pids: Iterable[int], seconds: float, *, reads_weights: bool) -> str:
-        previous, self._paging = self._paging, read_paging(pids, self._root)
+        previous = self._paging
+        self._paging = read_paging(pids, self._root)
         for scope, now in self._paging.items():
             if (before := previous.get(scope)) is None or now.reclaims == before.reclaims:
                 continue
@@ -121,7 +126,9 @@ class HostMonitor:
 
     def _find_macos_pressure(self, seconds: float, *, reads_weights: bool) -> str:
         """A model that fills the RAM is enough for the warning level, so that needs paging as well."""
-        level, before, self._paged_in_bytes = macos_memory.pressure_level(), self._paged_in_bytes, None
+        level = macos_memory.pressure_level()
+        before = self._paged_in_bytes
+        self._paged_in_bytes = None
         if level == "critical":
             return "macOS reports critical memory pressure"
         if level == "warning" and not reads_weights:
@@ -133,7 +140,8 @@ class HostMonitor:
         return ""
 
     def _find_throttling(self, pids: Iterable[int], *, has_runners: bool) -> str:
-        previous, self._quotas = self._quotas, read_cpu_quotas(pids, self._root)
+        previous = self._quotas
+        self._quotas = read_cpu_quotas(pids, self._root)
         is_raised = bool(self._alarms[ConditionKind.CPU_THROTTLED].detail)
         for scope, now in sorted(self._quotas.items(), key=lambda item: item[1].cpus):
             before = previous.get(scope, now)

@@ -70,14 +70,17 @@ class LinkProber:
     """Runs what `LinkHealth` and `LinkTracker` schedule, and reports link conditions, edges and refused peers."""
 
     def __init__(self, event_loop: EventLoop, discovery: Discovery, board: ConditionBoard) -> None:
-        self._event_loop, self._replica = event_loop, event_loop.replica
-        self._discovery, self._board = discovery, board
+        self._event_loop = event_loop
+        self._replica = event_loop.replica
+        self._discovery = discovery
+        self._board = board
         self.health, self._tracker = LinkHealth(self._replica.node_id), LinkTracker(self._replica.node_id)
         self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_PROBES)
         self._bandwidth_lock = trio.Lock()  # concurrent transfers would compete for links and the CPU
         self._counters: dict[str, dict[int, TcpCounters]] = {}
         self._counted_at = self._next_count_at = self._next_beacon_at = float("-inf")
-        self._settled, self._is_reporting = trio.Event(), False
+        self._settled = trio.Event()
+        self._is_reporting = False
         self._logged_refusals: set[ReportRefusal] = set()
         self._journaled_keys: set[tuple[str, ...]] | None = None
         discovery.on_beacon(self._record_beacon)
@@ -92,7 +95,8 @@ class LinkProber:
 
     def _poll_health(self, nursery: trio.Nursery, now: float) -> None:
         """Start the due probes and report the conditions, whether or not this node is a member."""
-        replica, health = self._replica, self.health
+        replica = self._replica
+        health = self.health
         health.update(replica.state, replica.facts, replica.membership, replica.sought_addresses, now)
         health.record_heartbeats(self._event_loop.network.routes.list_live_links(now))
         for probe in health.pop_due_probes(now):
@@ -117,7 +121,8 @@ class LinkProber:
 
     def _poll_edges(self, nursery: trio.Nursery, now: float) -> None:
         """Start the due measurements and report the edges that have changed."""
-        state, tracker = self._replica.state, self._tracker
+        state = self._replica.state
+        tracker = self._tracker
         for link in tracker.take_due(state, now):
             nursery.start_soon(self._test, link)
         tracker.set_faults(self.health.faults(now))
@@ -139,7 +144,8 @@ class LinkProber:
     @property
     def is_connected(self) -> bool:
         """Whether this node is master, or a member whose heartbeats and full-size packets reach the master."""
-        replica, state = self._replica, self._replica.state
+        replica = self._replica
+        state = self._replica.state
         master = replica.membership.peers.get(state.master)
         if replica.is_master or not replica.is_member or master is None:
             return replica.is_master
@@ -215,7 +221,8 @@ class LinkProber:
         self._tracker.record(link, result, trio.current_time())
 
     async def _measure(self, link: TrackedLink) -> Measurement | ProbeStatus:
-        first, host = await self._connect(link), split_address(link.address)[0]
+        first = await self._connect(link)
+        host = split_address(link.address)[0]
         await self._request(link, LinkProbe())  # outside the lock, so that a stalled peer does not delay the others
         async with self._bandwidth_lock:
             try:

@@ -37,7 +37,9 @@ class LogMonitor:
     """Reports `LOG_UNWRITABLE` while writes to the log's directory fail or hang."""
 
     def __init__(self, directory: Path, event_loop: EventLoop, board: ConditionBoard) -> None:
-        self._directory, self._event_loop, self._board = directory, event_loop, board
+        self._directory = directory
+        self._event_loop = event_loop
+        self._board = board
         self._problem = ""
 
     async def run(self) -> None:

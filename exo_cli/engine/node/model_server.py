@@ -59,7 +59,10 @@ class ModelServer:
         state: Callable[[], State],
         coordinators: Mapping[ModelKey, DownloadCoordinator],
     ) -> None:
-        self._store, self._node_id, self._state, self._coordinators = store, node_id, state, coordinators
+        self._store = store
+        self._node_id = node_id
+        self._state = state
+        self._coordinators = coordinators
         self._offered = dict[str, ModelCard]()
         self._sources = dict[ModelKey, TransferSource]()
         self._next_upload_at = 0.0
@@ -83,7 +86,8 @@ class ModelServer:
 
     def rank_checksums(self, instance: Instance) -> dict[str, str]:
         """Return the SHA-256 of the config and weight files as this rank knows them, including those it lacks."""
-        shard, checksums = instance.shard_on_node(self._node_id), dict[str, str]()
+        shard = instance.shard_on_node(self._node_id)
+        checksums = dict[str, str]()
         with suppress(OSError, ValueError):
             if shard and (copy := self._store.describe_copy(instance.model_card, shard.partial_layers)):
                 folder, manifest = copy
@@ -133,7 +137,8 @@ class ModelServer:
 
     async def _get_chunk(self, source: str, request: GetFileChunk) -> FileChunk:
         """Read a chunk. Its delay keeps all uploads together within a fraction of the link speed, if that is known."""
-        received_at, key = trio.current_time(), (request.model_id, request.commit)
+        received_at = trio.current_time()
+        key = (request.model_id, request.commit)
         if (reader := self._sources.get(key) or (await self._open(key))[0]) is None:
             return FileChunk()
         content = await trio.to_thread.run_sync(reader.read, request.file, request.start)
@@ -174,7 +179,8 @@ class ModelServer:
         return TransferSource(folder, manifest) if manifest else None, [] if is_hashed else files
 
     def _open_commit(self, name: str, commit: str) -> tuple[TransferSource | None, list[Path]]:
-        checksums, own_folders = self._store.checksums, self._store.own_folders(name)
+        checksums = self._store.checksums
+        own_folders = self._store.own_folders(name)
         if (folder := self._store.complete_folder(name, commit)) and folder not in own_folders:
             repository = resolve_short_name(name).partition("@")[0]
             external = integrity.describe_folder(folder, repository, commit, code=True)

@@ -66,7 +66,9 @@ class SharingStore(ModelStore):
     ) -> None:
         """`request_peer(address, message, timeout)` sends a request to a peer's data socket."""
         super().__init__(models, environment, trusts_code=trusts_code, conversions=conversions)
-        self._node_id, self._request_peer, self._state = node_id, request_peer, state
+        self._node_id = node_id
+        self._request_peer = request_peer
+        self._state = state
         self._coordinators = dict[ModelKey, DownloadCoordinator]()
         self._server = ModelServer(self, node_id, state, self._coordinators)
 
@@ -77,7 +79,9 @@ class SharingStore(ModelStore):
 
     async def _remote_card(self, name: str) -> ModelCard:
         """Ask the hub, which knows the latest commit, and ask peers too once it has failed or is slow."""
-        cards, errors, hub_failed = list[ModelCard](), list[ExoError](), trio.Event()
+        cards = list[ModelCard]()
+        errors = list[ExoError]()
+        hub_failed = trio.Event()
         hub_card = super()._remote_card
 
         async def ask_hub() -> None:
@@ -103,7 +107,8 @@ class SharingStore(ModelStore):
 
     async def _peer_card(self, name: str) -> ModelCard | None:
         """Return a peer's card for `name`, preferring a revision that is already placed."""
-        request, seconds = GetModelCard(model_id=name), HASH_WAIT_SECONDS + QUERY_TIMEOUT_SECONDS
+        request = GetModelCard(model_id=name)
+        seconds = HASH_WAIT_SECONDS + QUERY_TIMEOUT_SECONDS
         responses = await query_peers(self._request_peer, self._peer_addresses(), request, seconds)
         offers = {node_id: body for node_id, body in responses.items() if isinstance(body, ModelCardResponse)}
         cards = [card for offer in offers.values() if (card := offer.card) and card.model_id == name and card.revision]
@@ -167,11 +172,13 @@ class SharingStore(ModelStore):
         """Download the needed files from peers where available, and the rest from the hub."""
         if card.revision is None or (card.own_code and (card.digest or not self._trusts_code)):
             return await super().fetch(card, on_progress, layers)
-        key, on_progress = (card.model_id, card.revision), monotonic_progress(on_progress)
+        key = (card.model_id, card.revision)
+        on_progress = monotonic_progress(on_progress)
         while key in self._coordinators:  # another local task is downloading this model
             on_progress(*await trio.to_thread.run_sync(self.download_progress, card, layers))
             await trio.sleep(_POLL_SECONDS)
-        started_at, is_offline = trio.current_time(), self.is_offline or card.digest is not None
+        started_at = trio.current_time()
+        is_offline = self.is_offline or card.digest is not None
         coordinator = self._coordinators[key] = DownloadCoordinator(
             self._node_id, started_at, is_offline=is_offline, layers=layers, link_rate=self._link_rate
         )

@@ -50,7 +50,9 @@ class NetworkMonitor:
 
     def __init__(self, event_loop: EventLoop, discovery: Discovery, *, follows_address: bool) -> None:
         """The address is fixed unless `follows_address` is set."""
-        self._event_loop, self._discovery, self._follows_address = event_loop, discovery, follows_address
+        self._event_loop = event_loop
+        self._discovery = discovery
+        self._follows_address = follows_address
         self._address = event_loop.replica.address
         self._announced_addresses = event_loop.replica.facts.all_addresses
         self._isolated_polls = 0
@@ -70,7 +72,8 @@ class NetworkMonitor:
                     await self._check_address()
 
     async def _check_address(self) -> None:
-        replica, now = self._event_loop.replica, trio.current_time()
+        replica = self._event_loop.replica
+        now = trio.current_time()
         is_reachable = replica.is_member and any(
             replica.membership.is_reachable_from(peer_id, replica.node_id, now) for peer_id in replica.state.nodes
         )
@@ -86,7 +89,8 @@ class NetworkMonitor:
 
     def _find_better_host(self) -> str | None:
         """Return a local IP that all peers reach, if the measured links show that the advertised one is useless."""
-        state, node_id = self._event_loop.replica.state, self._event_loop.replica.node_id
+        state = self._event_loop.replica.state
+        node_id = self._event_loop.replica.node_id
         better = find_better_address(state, node_id)
         if better is None or self._address not in state.nodes[node_id].facts.addresses:
             return None

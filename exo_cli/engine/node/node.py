@@ -134,13 +134,17 @@ class Node:
         given_options: JsonObject | None = None,
     ) -> None:
         """`given_options` are the typed or remembered ones among `options`; see `system/home/remembered_options.py`."""
-        self.options, self.paths, self._on_ready = options, paths, on_ready
-        self.given_options, self.restarter = given_options or {}, Restarter()
+        self.options = options
+        self.paths = paths
+        self._on_ready = on_ready
+        self.given_options = given_options or {}
+        self.restarter = Restarter()
         self._package = running_package()
         self.node_id = load_or_create_node_id(paths)
         self.secret = None if options.solo else read_secret(paths.secret)
         self.name = options.name or platform.node() or self.node_id
-        sharing_args, trusts_code = (self.node_id, self._request_data, lambda: self.state), options.trust_remote_code
+        sharing_args = (self.node_id, self._request_data, lambda: self.state)
+        trusts_code = options.trust_remote_code
         self.store = (
             SharingStore(paths.models, *sharing_args, trusts_code=trusts_code, conversions=paths.converted)
             if options.share
@@ -213,7 +217,8 @@ class Node:
 
     def _create_data_plane(self, host: ProcessHost) -> None:
         """Create the request manager, and the executor with its downloads and runners."""
-        nursery, enqueue = self._nursery, self.event_loop.enqueue
+        nursery = self._nursery
+        enqueue = self.event_loop.enqueue
         self.requests = RequestManager(self.node_id, enqueue, self._request_data, lambda: self.state, nursery)
         downloads = DownloadManager(self.store, self.node_id, enqueue)
         nursery.start_soon(downloads.report_spare_copies, lambda: self.state, nursery)
@@ -232,13 +237,15 @@ class Node:
             secret=lambda: self.secret,
         )
         self.requests.on_abort = self.executor.cancel_aborted_task
-        board, list_runners = self.condition_board, self.executor.list_handles
+        board = self.condition_board
+        list_runners = self.executor.list_handles
         nursery.start_soon(run_monitor, StallMonitor(self.replica, board, list_runners).run)
         nursery.start_soon(run_monitor, HostMonitor(board, list_runners).run)
 
     async def _start_services(self) -> None:
         """Accept peers, start the replica and the background tasks, and then accept clients."""
-        nursery, event_loop = self._nursery, self.event_loop
+        nursery = self._nursery
+        event_loop = self.event_loop
         self.discovery = Discovery(self.options, self.paths, event_loop)
         self._link_prober = LinkProber(event_loop, self.discovery, self.condition_board)
         self._facts_reporter = FactsReporter(self._facts_probe, event_loop, lambda: self.executor.pids)
@@ -268,7 +275,8 @@ class Node:
             nursery.start_soon(NetworkMonitor(event_loop, self.discovery, follows_address=follows_address).run)
 
     def _start_process_monitors(self) -> None:
-        nursery, board = self._nursery, self.condition_board
+        nursery = self._nursery
+        board = self.condition_board
         for monitor in (
             ProcessMonitor(self.replica, board, read_home_id(self.paths), lambda: self.runner_pids).run,
             partial(watch_package, self._package, board),

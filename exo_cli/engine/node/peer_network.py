@@ -31,8 +31,10 @@ class PeerNetwork:
     """Publishes, receives and sends requests for one node. `refusals` has the peers of another protocol version."""
 
     def __init__(self, replica: Replica, transport: Transport) -> None:
-        self._replica, self._transport = replica, transport
-        self.routes, self._sequence = RouteTable(), count()
+        self._replica = replica
+        self._transport = transport
+        self.routes = RouteTable()
+        self._sequence = count()
         self.refusals: dict[str, ReportRefusal] = {}
         self._refused_at: dict[str, float] = {}
 
@@ -110,7 +112,9 @@ class PeerNetwork:
 
     async def _hedge(self, name: str, candidates: list[str], message: Message, seconds: float, data: bool) -> Envelope:
         """Repeat a request on another link whenever its link fails or goes silent, and return the first response."""
-        started, responses, errors = set[str](), list[Envelope](), dict[str, Exception]()
+        started = set[str]()
+        responses = list[Envelope]()
+        errors = dict[str, Exception]()
         owner = self.routes.owner(name)
 
         async def attempt(address: str, scope: trio.CancelScope) -> None:

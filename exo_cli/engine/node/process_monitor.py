@@ -52,7 +52,10 @@ class ProcessMonitor:
     def __init__(
         self, replica: Replica, board: ConditionBoard, home_id: str | None, runner_pids: Callable[[], Mapping[str, int]]
     ) -> None:
-        self._replica, self._board, self._home_id, self._runner_pids = replica, board, home_id, runner_pids
+        self._replica = replica
+        self._board = board
+        self._home_id = home_id
+        self._runner_pids = runner_pids
         self._scanned_pids: dict[str, int] | None = None
         self._strays: list[MarkedProcess] = []
         self._counts = Counter[tuple[str, ...]]()

@@ -51,7 +51,9 @@ class Recorder:
             UsageError: the file exists or cannot be created.
         """
         check_recording_path(path)
-        self._path, self._replica, self._limit_bytes = path, replica, limit_bytes
+        self._path = path
+        self._replica = replica
+        self._limit_bytes = limit_bytes
         self._tokens = ReplyHandleIds()
         self._open_streams = 0
         self._size = 0
@@ -83,7 +85,8 @@ class Recorder:
         return self._run_and_record(event, now, partial(self._replica.step, event, now))
 
     def close(self) -> None:
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             with suppress(OSError):
                 file.close()

@@ -31,7 +31,8 @@ class Restarter:
 
         Nobody may be at the machine to start a node that has stopped in vain.
         """
-        reason, exit_code = f"its check took over {rpc.RESTART_CHECK_SECONDS:g} s", ExitCode.FAILED
+        reason = f"its check took over {rpc.RESTART_CHECK_SECONDS:g} s"
+        exit_code = ExitCode.FAILED
         hint = "exo doctor"
         with trio.move_on_after(rpc.RESTART_CHECK_SECONDS):
             try:

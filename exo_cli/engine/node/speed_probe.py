@@ -36,8 +36,10 @@ class SpeedProbe:
         self, paths: Paths, cpu_dtype: str | None, command: Sequence[str] = RUNNER_ARGV, threads: int | None = None
     ) -> None:
         """Load the cached speed, if it was measured with the same packages, threads and `cpu_dtype`."""
-        self._command, self._arguments = command, (str(threads or default_thread_count()), cpu_dtype or "auto")
-        self._file, self._blas_dir = paths.cache / "speed.json", paths.blas
+        self._command = command
+        self._arguments = (str(threads or default_thread_count()), cpu_dtype or "auto")
+        self._file = paths.cache / "speed.json"
+        self._blas_dir = paths.blas
         self._kernel_cache = paths.kernel_cache_environment()
         self._is_started = self._has_failed = False
         self.speed: NodeSpeed | None = None

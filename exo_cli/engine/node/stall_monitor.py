@@ -38,7 +38,9 @@ class StallMonitor:
         board: ConditionBoard,
         list_runners: Callable[[], Iterable[tuple[LocalRunner, RunnerHandle]]],
     ) -> None:
-        self._replica, self._board, self._list_runners = replica, board, list_runners
+        self._replica = replica
+        self._board = board
+        self._list_runners = list_runners
         self._min_kill_seconds = read_stall_override() or 0.0
         self._watched: dict[int, _WatchedRunner] = {}
 
@@ -49,7 +51,8 @@ class StallMonitor:
 
     def check(self) -> None:
         """Take one sample of every runner."""
-        previous, self._watched = self._watched, {}
+        previous = self._watched
+        self._watched = {}
         for runner, handle in self._list_runners():
             watched = self._watched[handle.pid] = previous.get(handle.pid) or self._watch(runner, handle.pid)
             self._check_runner(watched, runner, handle)
@@ -83,7 +86,8 @@ class StallMonitor:
 
     def _is_intact(self, runner: LocalRunner) -> bool:
         """Return whether all nodes of a runner's group are heard, and all its ranks are meant to be in the ring."""
-        replica, now = self._replica, trio.current_time()
+        replica = self._replica
+        now = trio.current_time()
         peers = (node_id for node_id in runner.instance.node_ids if node_id != replica.node_id)
         are_heard = all(peer in replica.state.nodes and not replica.membership.is_suspect(peer, now) for peer in peers)
         is_disabled = any(replica.context.is_disabled(node_id, now) for node_id in runner.instance.node_ids)

@@ -44,7 +44,8 @@ def explain_causes(
     A deleted instance is included if no placed one matches, or if its outage is ongoing. A host without any instance
     gets a cause of its own.
     """
-    names, tracker = Names.of_fold(fold), fold.incidents
+    names = Names.of_fold(fold)
+    tracker = fold.incidents
     matches = _match_runners(fold, names, query, node)
     causes: list[Cause] = []
     verdicts: list[Reason] = []

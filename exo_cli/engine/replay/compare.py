@@ -168,7 +168,9 @@ def _iter_journal_failures(path: str) -> Iterator[JournalFailure]:
     node_id = read_node_id(path) or quote(path)
     rejections = [str(entry.get("reason", "")) for entry in entries if entry["kind"] == "refused"]
     for failure in [entry for entry in entries if entry["kind"] == "failed"][-MAX_JOURNAL_FAILURES:]:
-        entity_id, index, attempt = failure.get("id"), failure.get("index"), failure.get("attempt")
+        entity_id = failure.get("id")
+        index = failure.get("index")
+        attempt = failure.get("attempt")
         if isinstance(entity_id, str) and isinstance(index, int) and isinstance(attempt, int | None):
             yield JournalFailure(
                 node_id=node_id,

@@ -249,7 +249,8 @@ def load_log(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -
 def load_log_with_names(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> tuple[InMemoryLog, Names]:
     """Like `load_log`, but also return the log's host and model names."""
     with LogSource(path) as source:
-        fold, log = create_fold(source), InMemoryLog()
+        fold = create_fold(source)
+        log = InMemoryLog()
         fold.add_observer(log.observe)
         fold_source(fold, source, SkipPolicy(skip_bad, skip_unknown))
         log.timed = fold.timed
@@ -423,7 +424,8 @@ def _resolve_path(value: object, path: str) -> object:
             name = max((key for key in entries if path == key or path.startswith(f"{key}.")), key=len, default=None)
             if name is None:
                 return len(entries) if path == "count" else None
-            value, path = entries[name], path[len(name) + 1 :]
+            value = entries[name]
+            path = path[len(name) + 1 :]
         else:
             name, _, path = path.partition(".")
             if name.startswith("_") or callable(attribute := getattr(value, name, None)):

@@ -131,7 +131,8 @@ class ExportFold(LogFold):
     def __init__(self, writer: ExportWriter) -> None:
         """Start from an empty state and export to `writer`."""
         super().__init__()
-        self._writer, self._last_header = writer, _DEFAULT_HEADER
+        self._writer = writer
+        self._last_header = _DEFAULT_HEADER
 
     def feed(self, line: SegmentLine, size: int = 0) -> None:
         """Apply a log line and export it if it is in range."""
@@ -140,7 +141,8 @@ class ExportFold(LogFold):
                 self._writer.write_record(line, self.state, self._last_header)
             super().feed(line, size)
             return
-        was_done, had_diverged = self.is_done, self.diverged
+        was_done = self.is_done
+        had_diverged = self.diverged
         super().feed(line, size)
         diverged = self.diverged and not had_diverged
         if isinstance(line, SegmentHeader):
@@ -159,7 +161,8 @@ class UpstreamExportFold(UpstreamFold):
     def __init__(self, writer: ExportWriter) -> None:
         """Start from an empty state and export to `writer`."""
         super().__init__()
-        self._writer, self._header_template = writer, _DEFAULT_HEADER.model_copy(update={"timed": False})
+        self._writer = writer
+        self._header_template = _DEFAULT_HEADER.model_copy(update={"timed": False})
         self.add_observer(self._write_event)
         self.on_ignored_event = lambda _kind, _index, _size: self._write_noop()
 

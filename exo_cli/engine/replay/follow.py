@@ -81,7 +81,9 @@ class _FindingReporter:
     def __init__(self, fold: LogFold, head_index: int, on_finding: Callable[[FindingJson], None]) -> None:
         """Subscribe to a fold's findings, ignoring those resolved before `head_index`."""
         self._is_caught_up = False
-        self._fold, self._head_index, self._on_finding = fold, head_index, on_finding
+        self._fold = fold
+        self._head_index = head_index
+        self._on_finding = on_finding
         self._pending: list[FindingJson] = []
         fold.findings.on_change = self._enqueue_finding
 
@@ -90,7 +92,8 @@ class _FindingReporter:
 
     def flush(self, *, at_eof: bool = False) -> None:
         """Report pending findings once the replay has reached the head index or the current end of the log."""
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         if not self._is_caught_up:
             if self._fold.state.index < self._head_index and not at_eof:
                 return

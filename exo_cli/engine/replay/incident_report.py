@@ -58,7 +58,8 @@ WHOLE_LOG = Period()
 
 def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> list[reports.Incident]:
     """Return the incidents of a replayed log, and the rejected placements in its journal, oldest first."""
-    names, tracker = Names.of_fold(fold), _add_unlogged_conditions(fold, path)
+    names = Names.of_fold(fold)
+    tracker = _add_unlogged_conditions(fold, path)
     incidents = group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances)
     # A recurring fault is counted and dated within the period.
     incidents = merge_recurrences(filter(period.overlaps, incidents))
@@ -95,7 +96,8 @@ def incident_mentions(incident: reports.Incident, entity_id: str) -> bool:
 
 def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> reports.Incident:
     pattern = measure_pattern(incident)
-    start, end = pattern.first, incident.end
+    start = pattern.first
+    end = incident.end
     status = _name_status(incident, start)
     model_ids, instance_ids = _list_affected(incident)
     kind = _name_kind(incident)
@@ -273,7 +275,9 @@ def _format_delay(start: Position, end: Position) -> str:
 
 
 def _describe_outage(outage: Outage, fold: LogFold) -> str:
-    model, nodes, is_replaced = outage.model_id, ", ".join(outage.node_ids), len(outage.instance_ids) > 1
+    model = outage.model_id
+    nodes = ", ".join(outage.node_ids)
+    is_replaced = len(outage.instance_ids) > 1
     condition = f"pending ({outage.blocker})" if outage.blocker else "down"
     match outage.status:
         case "recovered" if outage.is_resumed:
@@ -311,7 +315,8 @@ def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]
 
 def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:
     """Return whether a journal entry falls within the replay and a period. It has a time, but no index."""
-    since, until = period.since, period.until or (fold.last_at if fold.is_done else None)
+    since = period.since
+    until = period.until or (fold.last_at if fold.is_done else None)
     if (since is None and period.first is not None) or (until is None and period.last is not None):
         return False
     is_early = since is not None and at < (format_rfc3339(since.astimezone(UTC)) or "")

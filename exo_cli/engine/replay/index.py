@@ -75,11 +75,10 @@ class Sidecar:
 
     def __init__(self, path: Path) -> None:
         """Open the database. Call `create_schema` to initialize a new one."""
-        self._compressor, self._decompressor = (
-            zstandard.ZstdCompressor(level=1, write_checksum=True),
-            zstandard.ZstdDecompressor(),
-        )
-        self._path, self._db = path, sqlite3.connect(path, isolation_level=None)
+        self._compressor = zstandard.ZstdCompressor(level=1, write_checksum=True)
+        self._decompressor = zstandard.ZstdDecompressor()
+        self._path = path
+        self._db = sqlite3.connect(path, isolation_level=None)
 
     def create_schema(self) -> None:
         """Create the tables and begin a transaction. Syncing is off because a crash leaves only a temporary file."""
@@ -107,7 +106,8 @@ class Sidecar:
 
     def add_checkpoint(self, checkpoint: SeekPoint) -> None:
         """Store a checkpoint with its state compressed."""
-        start, state = checkpoint.start, self._compress_json(checkpoint.state)
+        start = checkpoint.start
+        state = self._compress_json(checkpoint.state)
         path = os.fsencode(start.path)  # paths need not be valid UTF-8
         values = (
             start.record,
@@ -169,7 +169,8 @@ class Sidecar:
 
     def read_rows(self, records: Iterable[int]) -> Iterator[EventRow]:
         """Yield the event rows for ascending record indexes."""
-        first, rows = -1, list[EventRow]()
+        first = -1
+        rows = list[EventRow]()
         for record in records:
             if not first <= record < first + len(rows):
                 where = "WHERE first_record <= ? ORDER BY first_record DESC LIMIT 1"
@@ -242,7 +243,8 @@ class _Indexer:
 
     def flush_postings(self) -> None:
         self.sidecar.add_postings(self.postings)
-        self.postings, self.n_postings = {}, 0
+        self.postings = {}
+        self.n_postings = 0
 
     def save_checkpoint(self, fold: LogFold, entry: ScannedLine) -> None:
         """Save a checkpoint after a log line, at most once per record index."""
@@ -261,7 +263,8 @@ def open_or_build_sidecar(source: LogSource, cache: Path) -> Sidecar | None:
     files = source.files
     if source.is_upstream or not files or sum(path.stat().st_size for path in files) < MIN_INDEXED_BYTES:
         return None
-    sidecar_path, fingerprint = get_sidecar_path(cache, files), fingerprint_files(files)
+    sidecar_path = get_sidecar_path(cache, files)
+    fingerprint = fingerprint_files(files)
     if (sidecar := _open_if_current(sidecar_path, fingerprint)) is not None:
         return sidecar
     if _is_recently_modified(files):
@@ -331,7 +334,9 @@ def _build_sidecar(source: LogSource, temp_path: Path, fingerprint: str) -> bool
 
 
 def _index_log(source: LogSource, sidecar: Sidecar) -> None:
-    fold, indexer, last = LogFold(), _Indexer(sidecar), None
+    fold = LogFold()
+    indexer = _Indexer(sidecar)
+    last = None
     fold.add_observer(indexer.observe)
     for entry in source.iter_lines(SkipPolicy()):
         if type(entry) is ScannedLine:

@@ -27,7 +27,8 @@ _DOWNLOAD_FAILED = re.compile(r"(\S+) on (\S+): DownloadFailed")
 
 def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
     """Yield entries of the given kinds from the journal next to a log, oldest first, skipping malformed lines."""
-    home, may_match = find_node_home(path), re.compile("|".join(map(re.escape, kinds))).search
+    home = find_node_home(path)
+    may_match = re.compile("|".join(map(re.escape, kinds))).search
     for file in (home / "state" / "journal" / filename for filename in _JOURNAL_FILES) if home else ():
         with suppress(OSError), file.open(errors="replace") as lines:
             for line in filter(may_match, lines):
@@ -67,17 +68,19 @@ def iter_unlogged_entries(
     """
     entries = list(read_journal_entries(path, *_UNLOGGED_KINDS))
     is_log_owner = bool(entries) and read_node_id(path) in entity_ids
-    entity_ids, logged_failures = (
-        {*entity_ids, *(str(entry.get("id")) for entry in entries if is_log_owner and entry["kind"] == "failed")},
-        _parse_logged_failures(event_rows),
-    )
+    entity_ids = {
+        *entity_ids,
+        *(str(entry.get("id")) for entry in entries if is_log_owner and entry["kind"] == "failed"),
+    }
+    logged_failures = _parse_logged_failures(event_rows)
     for entry in entries:
         if entity_ids.isdisjoint(extract_ids(" ".join(str(entry.get(field, "")) for field in _ID_FIELDS))):
             continue
         if entry["kind"] != "failed":
             yield entry
             continue
-        index, attempt = entry.get("index"), entry.get("attempt")
+        index = entry.get("index")
+        attempt = entry.get("attempt")
         if (
             isinstance(index, int)
             and index + 1 >= complete_from_index

@@ -113,7 +113,8 @@ def _relay_progress(progress_read_fd: int) -> None:
 
 def _merge_results(results: Sequence[dict[str, Any]], incidents: IncidentTracker) -> LogFold:
     """Restore the last partition's fold, with counters combined from all partitions."""
-    fold, merged = LogFold(), results[-1]["mark"]
+    fold = LogFold()
+    merged = results[-1]["mark"]
     all_metadata = [result["mark"] for result in results]
     merged |= {
         "events": sum(metadata["events"] for metadata in all_metadata),

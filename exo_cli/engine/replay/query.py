@@ -181,7 +181,8 @@ class ReplayQuery:
         """Load the entity history from a sidecar instead of observing every event."""
         if self._history is None:
             return
-        query, names = self._history.id_prefix, Names.of_fold(fold)
+        query = self._history.id_prefix
+        names = Names.of_fold(fold)
         postings = sidecar.find_postings(query)
         for entity in (entity for entity_type in NAMED_TYPES for entity in sidecar.list_entities(entity_type)):
             if names.matches(query, entity):
@@ -199,7 +200,8 @@ class ReplayQuery:
 
     def build_report(self, result: FoldResult, path: str) -> Replay:
         """Add the incidents and the query's answers to the result of the attached fold. Raises NotFoundError."""
-        fold, period = self._fold, Period(self.first, self.last, self.since, self.until)
+        fold = self._fold
+        period = Period(self.first, self.last, self.since, self.until)
         incidents = describe_incidents(fold, path, period)
         results = cast("Replay", result)
         results["incidents"], results["incidents_omitted"] = incidents, fold.incidents.count_omitted(self.first or 0)
@@ -315,7 +317,8 @@ def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: S
     entities = _select_entities(history, names, paths[0])
     _, entity_id = entities[0]
     findings = [finding for finding in item["findings"] if finding_mentions(finding, entity_id)]
-    event_rows, related_ids = history.get_rows(entity_id), _expand_with_runner_ids(fold.state, entity_id)
+    event_rows = history.get_rows(entity_id)
+    related_ids = _expand_with_runner_ids(fold.state, entity_id)
     complete_from_index = max(first, history.resume_index or 0)
     had_shutdown = any(
         row["what"].startswith(f"{entity_id}: ") and "-> RunnerShutdown" in row["what"] for row in event_rows

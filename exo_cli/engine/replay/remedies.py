@@ -61,7 +61,8 @@ def _suggest_cure(outage: Outage, fold: LogFold, *, is_retried: bool) -> str | N
 
 def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str | None:
     """Return the remedy for a fault that keeps returning, which waiting or restarting will not end."""
-    host, peer = incident.node_id, incident.peer_id or "its peers"
+    host = incident.node_id
+    peer = incident.peer_id or "its peers"
     runner_logs = f"exo runners logs {quote(incident.runner_id)}"
     is_member = host in fold.state.nodes
     node_logs = f"exo node logs {quote(names.select_host_argument(host))}" if is_member else "exo node logs"
@@ -97,7 +98,8 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
 
 def _suggest_recovery(incident: Incident, outage: Outage, fold: LogFold) -> str:
     """Return the remedy for a model that is down although its hosts and links work."""
-    model, pending = shorten_model_name(outage.model_id), fold.state.pending_placements.get(outage.placement_id)
+    model = shorten_model_name(outage.model_id)
+    pending = fold.state.pending_placements.get(outage.placement_id)
     if pending is not None and pending.reason is PendingReason.INSUFFICIENT_MEMORY:
         plan = f"exo place {quote(pending.instance.model_card.path or model)} --new --dry-run"
         return Hint(plan, "this shows what fits; the model returns once enough memory is free")

@@ -156,7 +156,9 @@ class LogSource:
     def __init__(self, path: str) -> None:
         """Open a log and detect its format."""
         self.path = path
-        self.name, self.directory, self.stream = path, None, None
+        self.name = path
+        self.directory = None
+        self.stream = None
         self.remote = UpstreamClient(path) if is_url(path) else None
         if self.remote is not None:
             self.stream = open_stream_source(cast("BinaryIO", self.remote), path)
@@ -353,7 +355,8 @@ def fold_native_log(
     fold: LogFold, source: LogSource, skip_policy: SkipPolicy, start: ScanPosition | None = None
 ) -> bool:
     """Feed a native log to a fold, from `start` if given. Return whether any entry was read."""
-    feed, has_entries = fold.feed, False
+    feed = fold.feed
+    has_entries = False
     for entry in source.iter_lines(skip_policy, start):
         if not isinstance(entry, ScannedLine):
             _feed_scan_result(fold, entry)

@@ -151,7 +151,8 @@ async def resolve_catalog_name(
     """
     if (entry := await find_entry(node, name)) is None:
         return ResolvedName(name)
-    state, stored_ids = node.state.copy(), await list_available(node, entry)
+    state = node.state.copy()
+    stored_ids = await list_available(node, entry)
     if build_command is None:
         choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, node.engine_name(None), stored_ids)
     else:
@@ -166,7 +167,8 @@ async def _obtain_format(
 ) -> ResolvedName:
     """Return the name of the chosen format, or of its fallback if only that can be obtained."""
     name = entry.name
-    model_id, note = choice.model_id, choice.reason and f"{name} is {choice.model_id} here, because {choice.reason}"
+    model_id = choice.model_id
+    note = choice.reason and f"{name} is {choice.model_id} here, because {choice.reason}"
     if choice.fallback_id and model_id not in stored_ids and (error := await _try_resolve(node, model_id)):
         model_id = choice.fallback_id
         # A brief outage must not cause the download of a worse format.
@@ -194,7 +196,8 @@ async def resolve_stored_name(node: ModelHost, name: str) -> str:
         return name
     stored_ids = await _list_stored(node, entry, with_partial=True)
     if len(stored_ids) > 1:
-        state, engine = node.state.copy(), node.engine_name(None)
+        state = node.state.copy()
+        engine = node.engine_name(None)
         choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, engine, stored_ids)
         stored_ids = [choice.model_id]
     return next((model_id for model_id in stored_ids if model_id != entry.repository), name)

@@ -29,11 +29,19 @@ from exo_cli.engine.rpc.server import RpcMethod, bind
 
 def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, RpcMethod]:
     """Map each RPC method name to its handler. Work that outlives a client runs in `nursery`."""
-    status, instances, generation = StatusHandlers(node), InstanceHandlers(node), GenerationHandlers(node)
-    event_log, logs, tasks = EventLogHandlers(node), LogFileHandlers(node), TaskHandlers(node)
-    topology, watches = TopologyHandlers(node), WatchHandlers(node, tasks.list_all)
-    drains, membership = DrainHandlers(node, instances), MembershipHandlers(node, nursery, instances)
-    rotation, self_test, restarts = SecretRotationHandlers(node, nursery), SelfTestHandlers(node), RestartHandlers(node)
+    status = StatusHandlers(node)
+    instances = InstanceHandlers(node)
+    generation = GenerationHandlers(node)
+    event_log = EventLogHandlers(node)
+    logs = LogFileHandlers(node)
+    tasks = TaskHandlers(node)
+    topology = TopologyHandlers(node)
+    watches = WatchHandlers(node, tasks.list_all)
+    drains = DrainHandlers(node, instances)
+    membership = MembershipHandlers(node, nursery, instances)
+    rotation = SecretRotationHandlers(node, nursery)
+    self_test = SelfTestHandlers(node)
+    restarts = RestartHandlers(node)
     # Without a secret, other local users must not be able to set one and expose the node to the network.
     participant = bind(rpc.prepare_secret, rotation.prepare) | bind(rpc.commit_secret, rotation.commit)
     return {

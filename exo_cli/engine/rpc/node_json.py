@@ -80,7 +80,8 @@ def no_master_error(node: RpcContext) -> ExoError | None:
 def node_items(node: RpcContext, state: State | None = None) -> list[rpc.Node]:
     """List the nodes in `state` (default: the current state), or only this node if it has not joined a cluster."""
     state = state or node.state
-    now, membership = trio.current_time(), node.replica.membership
+    now = trio.current_time()
+    membership = node.replica.membership
     items: list[rpc.Node] = []
     for node_id, member in state.nodes.items():
         heartbeat = membership.peers.get(node_id)
@@ -157,8 +158,10 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
 
     `health` is `failed` if a problem needs intervention, `pending` if all problems may resolve on their own, else `ok`.
     """
-    state, link = node.state, master_link_item(node)
-    nodes, instances = node_items(node), instance_items(state)
+    state = node.state
+    link = master_link_item(node)
+    nodes = node_items(node)
+    instances = instance_items(state)
     conditions = node.list_conditions()
     impaired = {(condition.peer_id, condition.node_id) for condition in conditions if condition.kind in LINK_KINDS}
     problems = [*map(_condition_item, conditions), *_node_problems(node, link, nodes, impaired)]
@@ -257,7 +260,8 @@ def _server_problems(node: RpcContext) -> Iterator[rpc.Fault]:
 
 def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
     for instance in instances:
-        status, progress = instance["status"], instance["progress"] or ""
+        status = instance["status"]
+        progress = instance["progress"] or ""
         if status == "ready":
             continue
         summary = progress if progress.startswith(status) else f"{status}: {progress}"

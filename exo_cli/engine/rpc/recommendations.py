@@ -112,7 +112,8 @@ class Recommender:
         ]
         if gains:
             return items + gains, None
-        largest, gain = larger._find_largest(), "run a second model at the same time"
+        largest = larger._find_largest()
+        gain = "run a second model at the same time"
         if largest and largest is not self._find_largest():
             gain += f", or models up to {largest.name} ({format_bytes(largest.storage_bytes)})"
         return items, f"one more node like {name} would {gain}"
@@ -169,7 +170,8 @@ class Recommender:
         if (plan := plan_request(self.state, build_entry_request(entry, command, self.stored_ids))) is None:
             return None
         plan = default_context_plan(plan)
-        card, first = plan.problem.card, self.state.nodes[plan.node_ids[0]].facts
+        card = plan.problem.card
+        first = self.state.nodes[plan.node_ids[0]].facts
         is_usable = (
             purpose.capability in served_capabilities(card, plan.problem.command.engine, [first])
             and plan.context_tokens >= purpose.min_context_tokens
@@ -178,7 +180,8 @@ class Recommender:
         return plan if is_usable else None
 
     def _describe(self, purpose: str, entry: CatalogEntry, options: _Options, plan: Plan) -> rpc.Recommendation:
-        card, command = plan.problem.card, PURPOSES[purpose].command.format(entry.name)
+        card = plan.problem.card
+        command = PURPOSES[purpose].command.format(entry.name)
         limit: rpc.ContextLimit | None = None
         if options.kv_bits:
             limit = {"context_tokens": plan.context_tokens, "kv_bits": options.kv_bits}

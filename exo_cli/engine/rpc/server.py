@@ -113,7 +113,8 @@ class ControlServer:
     def __init__(self, path: Path, hello: Callable[[], rpc.Hello], methods: dict[str, RpcMethod]) -> None:
         """The parent of `path` must be an existing private directory."""
         self.path = path
-        self._hello, self._methods = hello, methods
+        self._hello = hello
+        self._methods = methods
         self.connections = 0
         self.first_connected = trio.Event()
         self.all_disconnected = trio.Event()
@@ -176,7 +177,8 @@ class _Connection:
     """A client connection that multiplexes concurrent requests by ID."""
 
     def __init__(self, stream: trio.SocketStream, methods: dict[str, RpcMethod]) -> None:
-        self._stream, self._methods = stream, methods
+        self._stream = stream
+        self._methods = methods
         self._send_lock = trio.Lock()
         self._send_buffer = bytearray()
         self._cancel_scopes: dict[int, trio.CancelScope] = {}
@@ -320,7 +322,8 @@ class RpcRelay:
     """
 
     def __init__(self, nursery: trio.Nursery, methods: dict[str, RpcMethod]) -> None:
-        self._nursery, self._methods = nursery, methods
+        self._nursery = nursery
+        self._methods = methods
         self._streams: dict[str, _RelayedStream] = {}
 
     async def handle_request(self, control: ControlRequest) -> Message:

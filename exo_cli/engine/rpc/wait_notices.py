@@ -32,7 +32,8 @@ class WaitNotifier(Generic[_EventT]):
 
     def __init__(self, emit: rpc.Emit[_EventT], build_notice: Callable[[float], _EventT]) -> None:
         """`build_notice` takes the seconds of silence. If it raises an error, that ends the wait."""
-        self._emit, self._build_notice = emit, build_notice
+        self._emit = emit
+        self._build_notice = build_notice
         self._is_sending = False
         self.reset()
 
@@ -69,7 +70,8 @@ class WaitNotifier(Generic[_EventT]):
 
 def format_notice(node: RpcContext, status: str, seconds: float, instances: Collection[Instance]) -> str:
     """Add to a wait's status how long it has lasted, and what is wrong with this node or those of `instances`."""
-    now, membership = trio.current_time(), node.replica.membership
+    now = trio.current_time()
+    membership = node.replica.membership
     peers = {node_id for instance in instances for node_id in instance.node_ids} - {node.node_id}
     causes = [
         f"{host_name(node, node_id)} is not responding"

@@ -73,7 +73,8 @@ def _copy_to_memory(library: Path) -> Path:
     """Return the path of an anonymous copy, which lives as long as this process and is shared by its children."""
     if sys.platform != "linux":
         return library
-    content, descriptor = library.read_bytes(), os.memfd_create(library.name)
+    content = library.read_bytes()
+    descriptor = os.memfd_create(library.name)
     with open(descriptor, "wb", closefd=False) as copy:
         copy.write(content)
     return Path(f"/proc/{os.getpid()}/fd/{descriptor}")
@@ -83,7 +84,8 @@ def _copy_with_unprefixed_symbols(source: Path, staging: Path, name: str) -> Non
     if (patchelf := _find_patchelf()) is None:
         raise FileNotFoundError("patchelf is not installed")
     staging.mkdir()
-    copy, names = staging / name, staging / "names"
+    copy = staging / name
+    names = staging / "names"
     shutil.copyfile(source, copy)
     names.write_text("".join(f"{SYMBOL_PREFIX}{symbol} {symbol}\n" for symbol in _RENAMED_SYMBOLS))
     # Also change the soname, or the loader would treat the copy and the original as one library.

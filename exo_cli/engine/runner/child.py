@@ -92,7 +92,9 @@ class RunnerLoop:
 
     def __init__(self, inbox: Inbox, writer: ReportWriter, options: RunnerOptions) -> None:
         """Start idle, without an engine. Remote code trust comes from `options`; no command can change it."""
-        self._inbox, self._writer, self._options = inbox, writer, options
+        self._inbox = inbox
+        self._writer = writer
+        self._options = options
         self._status: RunnerStatus = RunnerIdle()
         self._setting: EngineConfig | None = None
         self._assigned_engine: Engine | None = None
@@ -195,7 +197,8 @@ class RunnerLoop:
     def _connect(self, command: Connect) -> None:
         self._require_status(command, "RunnerIdle")
         self._report_status(RunnerConnecting())
-        setting, ring = self._assigned_setting, command.ring
+        setting = self._assigned_setting
+        ring = command.ring
         setting.resources.ring_key = None if command.key is None else parse_secret(command.key)
         setting.resources.rdma_devices = command.rdma_devices
         self._engine.connect(ring, setting.shard.rank)
@@ -208,7 +211,8 @@ class RunnerLoop:
             raise RunnerCommandError("this runner cannot join another group")
         self._ring_probe = None
         engine.disconnect()
-        self._worker, self._inbox.is_disconnecting = None, False
+        self._worker = None
+        self._inbox.is_disconnecting = False
         self._report_status(RunnerIdle())
 
     def _load_model(self, command: Load) -> None:
@@ -271,7 +275,9 @@ class RunnerLoop:
 
     def _answer_ping(self) -> None:
         """Send a Pong. The inbox's thread calls this."""
-        probe, engine, pong = self._ring_probe, self._assigned_engine, Pong()
+        probe = self._ring_probe
+        engine = self._assigned_engine
+        pong = Pong()
         if probe is not None and isinstance(engine, RingEngine):
             rank = probe.find_unreachable_rank()
             pong = Pong(awaits_ring=engine.awaits_ring, unreachable_rank=rank, redials=engine.redials)
@@ -318,7 +324,8 @@ class RunnerLoop:
         self._writer.send(StatusReport(status=status))
 
     def _report_memory(self) -> None:
-        worker, engine = self._worker, self._engine
+        worker = self._worker
+        engine = self._engine
         child_pid = engine.child_pid if isinstance(engine, ParentEngine) else None
         self._writer.send(
             Memory(

@@ -59,7 +59,8 @@ class HealthJudge:
 
     def release(self) -> None:
         """Send the held results, because the engine works or has been lost."""
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for done in held:
             self._send(done)
 

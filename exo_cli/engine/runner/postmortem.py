@@ -52,7 +52,8 @@ class Postmortem:
     """Keeps the evidence about one runner process that is gone once it has failed."""
 
     def __init__(self, pid: int, root: Path = ROOT) -> None:
-        self._pid, self._root = pid, root
+        self._pid = pid
+        self._root = root
         self._kill_counts = deque[dict[str, int]](maxlen=_KILL_COUNT_SAMPLES)
         self._files: dict[Path, FileIdentity] = {}
         self.sample()

@@ -36,13 +36,15 @@ class RingProbe:
         ports = [int(address.rpartition(":")[2]) for address in ring]
         dialed = (range(0) if rank else range(1, len(ring))) if is_star else [(rank + 1) % len(ring)]
         self._dialed_ports = {other: ports[other] for other in dialed}
-        self._caller, self._own_port = 0 if is_star else (rank - 1) % len(ring), ports[rank]
+        self._caller = 0 if is_star else (rank - 1) % len(ring)
+        self._own_port = ports[rank]
         self._connections: set[Connection] = set()
         self._reached: set[int] = set()
 
     def find_unreachable_rank(self) -> int | None:
         """Return a neighbor that has acknowledged none of this rank's data since the last call, or is disconnected."""
-        previous, self._connections = self._connections, set(list_connections())
+        previous = self._connections
+        self._connections = set(list_connections())
         stuck = [each for each in self._connections & previous if each.has_unacknowledged]
         for rank, port in self._dialed_ports.items():
             if any(each.remote_port == port for each in self._connections):
@@ -72,7 +74,8 @@ def list_connections() -> Iterator[Connection]:
 def _read_counters(libc: ctypes.CDLL, fd: int) -> tuple[bool, int] | None:
     is_macos = sys.platform == "darwin"
     option, layout = (_MACOS_OPTION, _MACOS_INFO) if is_macos else (_LINUX_OPTION, _LINUX_INFO)
-    info, size = ctypes.create_string_buffer(layout.size), ctypes.c_uint32(layout.size)
+    info = ctypes.create_string_buffer(layout.size)
+    size = ctypes.c_uint32(layout.size)
     if libc.getsockopt(fd, socket.IPPROTO_TCP, option, info, ctypes.byref(size)) or size.value < layout.size:
         return None
     if is_macos:
@@ -84,5 +87,6 @@ def _read_counters(libc: ctypes.CDLL, fd: int) -> tuple[bool, int] | None:
 
 
 def _read_port(get_address: Any, fd: int) -> int:
-    address, size = ctypes.create_string_buffer(_ADDRESS_BYTES), ctypes.c_uint32(_ADDRESS_BYTES)
+    address = ctypes.create_string_buffer(_ADDRESS_BYTES)
+    size = ctypes.c_uint32(_ADDRESS_BYTES)
     return 0 if get_address(fd, address, ctypes.byref(size)) else int.from_bytes(address.raw[2:4])

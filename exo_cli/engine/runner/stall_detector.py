@@ -36,11 +36,13 @@ class StallDetector:
 
     def __init__(self, *, is_split: bool, computes_on_cpu: bool) -> None:
         """Unless it `computes_on_cpu`, a runner may be busy while its CPU idles."""
-        self._is_split, self._computes_on_cpu = is_split, computes_on_cpu
+        self._is_split = is_split
+        self._computes_on_cpu = computes_on_cpu
         self._suspended_seconds = self._unresponsive_seconds = self._unreachable_seconds = self._outage_seconds = 0.0
         self._inactive_seconds = self._inactive_cpu_seconds = 0.0
         self._spinning_seconds = self._longest_step_seconds = 0.0
-        self._n_reports, self._was_decoding = 0, False
+        self._n_reports = 0
+        self._was_decoding = False
 
     def update(self, liveness: Liveness, activity: Activity, *, is_group_intact: bool = True) -> Stall | None:
         """Add a sample, and return the stall if there is one. A group is intact while all its nodes are heard."""
@@ -108,7 +110,8 @@ class StallDetector:
 
     def _check_spinning(self, liveness: Liveness, activity: Activity) -> Stall | None:
         """Find an endless loop, or a driver that polls a hung GPU. Only samples with half a core's work count."""
-        is_decoding, has_reported = liveness.phase == "decoding", liveness.n_reports != self._n_reports
+        is_decoding = liveness.phase == "decoding"
+        has_reported = liveness.n_reports != self._n_reports
         if has_reported and is_decoding and self._was_decoding:
             self._longest_step_seconds = max(self._longest_step_seconds, self._spinning_seconds + SAMPLE_SECONDS)
         if has_reported or not is_decoding or self._may_await_rank(liveness):

@@ -189,7 +189,8 @@ class ProcessHost:
         It is called for each runner, in a thread, because a cleaner may have removed the files that it names.
         No runner starts once `package` has changed, because it would be of another build than this process.
         """
-        self._log_dir, self._package = log_dir, package
+        self._log_dir = log_dir
+        self._package = package
         self._environment = environment
         self._command = tuple(command)
         self._shutdown_timeouts = shutdown_timeouts or ShutdownTimeouts()
@@ -252,13 +253,18 @@ class RunnerSupervisor:
         """Take ownership of a started process. Call `supervise` next."""
         self.pid = process.pid
         self._process = process
-        self._shutdown_timeouts, self._watchdog = shutdown_timeouts, watchdog
+        self._shutdown_timeouts = shutdown_timeouts
+        self._watchdog = watchdog
         self._log = log
-        self._stdin, stdout, stderr = process.stdin, process.stdout, process.stderr
+        self._stdin = process.stdin
+        stdout = process.stdout
+        stderr = process.stderr
         assert isinstance(stdout, trio.lowlevel.FdStream), "started with pipes"
         assert isinstance(stderr, trio.lowlevel.FdStream), "started with pipes"
-        self._reports, self._stderr = PipeReader(stdout), PipeReader(stderr)
-        self._tail, self._postmortem = OutputTail(), Postmortem(process.pid)
+        self._reports = PipeReader(stdout)
+        self._stderr = PipeReader(stderr)
+        self._tail = OutputTail()
+        self._postmortem = Postmortem(process.pid)
         self._outbox, self._commands = trio.open_memory_channel[RunnerCommand](16)
         self._phase: str | None = None
         self._final_status: RunnerStatus | None = None

@@ -132,7 +132,8 @@ class Watchdog:
         if isinstance(report, Step):
             self._decoding.update(text.task_id for text in report.texts if text.tokens)
         elif isinstance(report, StatusReport):
-            self._is_ready, self._awaiting_accept = isinstance(report.status, RunnerReady), False
+            self._is_ready = isinstance(report.status, RunnerReady)
+            self._awaiting_accept = False
             if self._pending_setup and isinstance(report.status, _SETUP_PHASES[self._pending_setup][0]):
                 self._pending_setup = None
 

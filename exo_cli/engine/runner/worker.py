@@ -112,7 +112,8 @@ class Inbox:
 
     def next(self) -> InboxEntry:
         """Block for the next entry. A request that was cancelled or rejected is returned as a `SkippedTask`."""
-        entry, self._peeked = self._peeked or self._entries.get(), None
+        entry = self._peeked or self._entries.get()
+        self._peeked = None
         if not isinstance(entry, _RequestSlot):
             return entry
         with self._lock:
@@ -242,7 +243,8 @@ def detach_stdio_pipes() -> tuple[int, int]:
 
     Library output then goes to stderr and stdin is empty, so neither can corrupt the protocol.
     """
-    command_fd, report_fd = os.dup(0), os.dup(1)
+    command_fd = os.dup(0)
+    report_fd = os.dup(1)
     null_fd = os.open(os.devnull, os.O_RDONLY)
     os.dup2(null_fd, 0)
     os.close(null_fd)
@@ -284,8 +286,11 @@ class Worker:
     def __init__(
         self, engine: Engine, rank: int, inbox: Inbox, writer: ReportWriter, *, reports_prefill: bool = False
     ) -> None:
-        self._engine, self._rank, self._reports_prefill = engine, rank, reports_prefill
-        self._inbox, self._writer = inbox, writer
+        self._engine = engine
+        self._rank = rank
+        self._reports_prefill = reports_prefill
+        self._inbox = inbox
+        self._writer = writer
         self._judge = HealthJudge(engine, rank, writer.send)
         self._digests: dict[str, str] = {}
         self._report_seconds: float = getattr(engine, "report_seconds", 0.0)

@@ -54,8 +54,10 @@ class ChecksumCache:
     """Looks up checksums and computes missing ones in background threads. Methods block and are thread-safe."""
 
     def __init__(self, root: Path) -> None:
-        self._root, self._jobs = root, dict[Path, HashJob]()
-        self._lock, self._slots = threading.Lock(), threading.Semaphore(_MAX_THREADS)
+        self._root = root
+        self._jobs = dict[Path, HashJob]()
+        self._lock = threading.Lock()
+        self._slots = threading.Semaphore(_MAX_THREADS)
 
     def get(self, file: Path) -> str | None:
         """Return a file's SHA-256, or None if it is unreadable or has not been hashed since it last changed."""

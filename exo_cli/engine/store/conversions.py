@@ -31,7 +31,8 @@ class ConversionCache:
     def entries(self, name: str | None = None) -> list[StoredModel]:
         if self._root is None:
             return []
-        location, entries = ModelLocation(self._root, "cache", "flat"), list[StoredModel]()
+        location = ModelLocation(self._root, "cache", "flat")
+        entries = list[StoredModel]()
         for folder in sorted(config.parent for config in self._root.glob(f"*/{CONFIG}")):
             if name in (None, folder.name) and not folder.is_symlink():
                 size = sum(file_size(file) for file in folder.rglob("*") if file.is_file())

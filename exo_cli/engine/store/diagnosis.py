@@ -252,7 +252,8 @@ def _explain_no_config(folder: Path, names: list[str]) -> ExoError:
 
 def _find_nested_models(folder: Path) -> list[Path]:
     """Return the GGUF models in a directory, and the model directories up to three levels below it."""
-    models, level = [file for _, file in list_repository_ggufs(folder, folder.name)], [folder]
+    models = [file for _, file in list_repository_ggufs(folder, folder.name)]
+    level = [folder]
     for _ in range(3):
         entries = list[Path]()
         for parent in level:

@@ -27,7 +27,8 @@ def list_repository_ggufs(folder: Path, name: str) -> Iterator[tuple[str, Path]]
 
 def find_repository_gguf(folder: Path, name: str) -> Path | None:
     """Return the file that the tag of `name` selects in a copy of its repository, if it selects exactly one."""
-    variants, reference = _list_variants(folder), parse_hub_name(name)
+    variants = _list_variants(folder)
+    reference = parse_hub_name(name)
     matches = match_gguf_tag(list(variants), reference.tag, reference.repository)
     return folder / variants[matches[0]] if len(matches) == 1 else None
 

@@ -303,7 +303,8 @@ def import_model_files(
             )
             selected = [*weight_files(source), *(source / name for name in auxiliary if selection.includes(name))]
             files = {relative_name(source, file): file for file in selected}
-        copied_bytes, total = 0, sum(file.stat().st_size for file in files.values())
+        copied_bytes = 0
+        total = sum(file.stat().st_size for file in files.values())
         for name, file in files.items():
             copy = staging / name
             copy.parent.mkdir(exist_ok=True)

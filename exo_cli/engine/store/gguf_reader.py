@@ -28,7 +28,8 @@ def read_headers(file: Path) -> dict[Path, Header]:
         raise ValueError(f"not the first part of a split GGUF: use {first_name}")
     if name is None or file.name != first_name:
         raise ValueError(f"the first part of a split GGUF must be named {first_name}")
-    headers, n_tensors = {file: first}, first.metadata.get("split.tensors.count")
+    headers = {file: first}
+    n_tensors = first.metadata.get("split.tensors.count")
     for index in range(1, count):
         part = file.with_name(f"{name[1]}-{index + 1:05}-of-{count:05}.gguf")
         if not part.is_file():

@@ -28,7 +28,8 @@ async def pin(lookup: ModelLookup, card: ModelCard, wait_seconds: float) -> Mode
     """
     if card.revision:
         return card
-    path, percent = await trio.to_thread.run_sync(lookup.model_path, card), 0
+    path = await trio.to_thread.run_sync(lookup.model_path, card)
+    percent = 0
 
     def on_progress(read_bytes: int, total_bytes: int) -> None:
         nonlocal percent

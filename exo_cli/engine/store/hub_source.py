@@ -25,7 +25,8 @@ class HubSource:
     """Looks up, searches and downloads hub models. Offline, each request raises UnavailableError."""
 
     def __init__(self, lookup: ModelLookup, environment: Mapping[str, str]) -> None:
-        self._lookup, self._environment = lookup, environment
+        self._lookup = lookup
+        self._environment = environment
         self._commits = set[str | None]()
         self._last_result: tuple[ModelCard, list[Header]] | None = None
 

@@ -276,12 +276,15 @@ def _list_gguf_files(file: Path) -> list[Path]:
 def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredModel:
     if folder.is_file():
         parts = _list_gguf_files(folder)
-        present_bytes, missing = sum(map(file_size, parts)), tuple(part.name for part in parts if not part.is_file())
+        present_bytes = sum(map(file_size, parts))
+        missing = tuple(part.name for part in parts if not part.is_file())
         return StoredModel(name, folder, location, None, present_bytes, None if missing else present_bytes, missing)
-    missing, manifest = tuple(missing_files(folder)), read_manifest(folder)
+    missing = tuple(missing_files(folder))
+    manifest = read_manifest(folder)
     if manifest is not None:
         required = manifest.select(FULL_MODEL)
-        present_bytes, total = count_downloaded_bytes(folder, required), required.total_bytes
+        present_bytes = count_downloaded_bytes(folder, required)
+        total = required.total_bytes
         layers = manifest.layers_without(missing) if missing else ()
         return StoredModel(name, folder, location, manifest.commit, present_bytes, total, missing, layers)
     present_bytes = sum(file_size(folder / file) for file in list_file_names(folder))
@@ -292,7 +295,8 @@ def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredMo
 
 def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]) -> Verification:
     """Hash every file of a model and compare it with its checksum, calling `on_progress(read_bytes, total_bytes)`."""
-    folder, manifest = model.folder, read_manifest(model.folder)
+    folder = model.folder
+    manifest = read_manifest(model.folder)
     entries = _list_gguf_files(folder) if folder.is_file() else [folder / name for name in list_file_names(folder)]
     files = [file for file in entries if file.is_file() and not file.name.startswith(".")]
     sizes = {file: file.stat().st_size for file in files}

@@ -33,7 +33,8 @@ class ModelLibrary(ModelLookup):
 
     def models(self, name: str | None = None) -> list[StoredModel]:
         """List the local copies of a model in order of precedence, or all models if `name` is None."""
-        requested, name = name, name and self.resolve_preset(name)
+        requested = name
+        name = name and self.resolve_preset(name)
         # Inspect only paths that were validated as models; callers must not probe arbitrary paths.
         if name and name != requested and is_path(name):
             return [inventory.inspect_path(Path(name))] if Path(name).exists() else []

@@ -129,7 +129,8 @@ class ReleaseSource:
         if not re.fullmatch(r"b[0-9]{1,9}", tag):
             message = f"--release: {tag!a} is not a build tag, which is b and a number"
             raise UsageError(message, "exo engine install --help")
-        self.tag, self._log = tag, log
+        self.tag = tag
+        self._log = log
         self.url = f"{_validate_mirror(mirror) if mirror else _DOWNLOAD_URL}/{tag}"
         self._metadata_url = f"{self.url}/{METADATA_FILE}" if mirror else f"{_METADATA_URL}/{tag}"
 
@@ -158,7 +159,8 @@ class ReleaseSource:
         """Download a file into `folder` and verify it. A retry continues where the last attempt ended."""
         if not asset.sha256:
             raise BadDataError(f"the release {self.tag} gives no SHA-256 for {asset.name}", _OFFLINE_HINT)
-        retrier, peak_bytes = self._create_retrier(f"cannot download {asset.name}"), 0
+        retrier = self._create_retrier(f"cannot download {asset.name}")
+        peak_bytes = 0
         with (folder / asset.name).open("wb") as file:
             while file.tell() < asset.size_bytes:
                 try:

@@ -128,7 +128,8 @@ class ModelLookup:
         if card.digest:
             return self.pinned.find(card, file_selection(card, layers))
         if is_hub_model(card):
-            paths, selection = self.find_folders(card.model_id, card.commit), file_selection(card, layers)
+            paths = self.find_folders(card.model_id, card.commit)
+            selection = file_selection(card, layers)
             complete = (folder for folder in paths if not missing_files(folder, selection))
             return next((load_path(folder) for folder in complete if _folder_matches_card(folder, card)), None)
         path = Path(card.path) if card.path else None
@@ -147,9 +148,11 @@ class ModelLookup:
         if path := self.find(card, layers):
             return path
         if is_hub_model(card):
-            location, hint = self.format_search_paths(), Hint(f"exo place {quote(card.model_id)}", "downloads it")
+            location = self.format_search_paths()
+            hint = Hint(f"exo place {quote(card.model_id)}", "downloads it")
         else:
-            location, hint = str(card.path), Hint.advice("copy it to the same path on each machine that runs a shard")
+            location = str(card.path)
+            hint = Hint.advice("copy it to the same path on each machine that runs a shard")
             if card.source == "gguf":
                 hint = Hint(f"exo models import FILE {quote(card.model_id)}", "on each machine that runs a shard")
         details: dict[str, object] = {**PERMANENT}

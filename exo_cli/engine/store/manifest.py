@@ -277,8 +277,10 @@ class PartialFile:
         Raises:
             OSError: the file cannot be opened, or is a symlink that could redirect writes.
         """
-        self.size, self._hash = manifest.files[file], manifest.hashes.get(file, "")
-        self._path, self._partial = folder / file, partial_path(folder, file)
+        self.size = manifest.files[file]
+        self._hash = manifest.hashes.get(file, "")
+        self._path = folder / file
+        self._partial = partial_path(folder, file)
         create_subfolder(folder, file)
         fd = os.open(self._partial, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
         with ExitStack() as cleanup:

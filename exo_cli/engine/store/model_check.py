@@ -47,7 +47,8 @@ class ModelChecker:
 
     def __init__(self, cache: Path, environment: Mapping[str, str]) -> None:
         """Record passes in the directory `cache`. The hub subprocess gets `environment`."""
-        self._cache, self._environment = cache, environment
+        self._cache = cache
+        self._environment = environment
         self._running = dict[Path, _Check]()
 
     async def check(self, card: ModelCard, folder: Path | None) -> ModelCard:

@@ -158,7 +158,8 @@ class ModelStore(ModelLibrary):
         fault = await self._find_fault(card)
         reason, hint, permanent = await self._explain_no_source(card)
         if transient_error:
-            reason, permanent = f"{reason}; tried the hub: {transient_error.message}", False
+            reason = f"{reason}; tried the hub: {transient_error.message}"
+            permanent = False
         details: dict[str, object] = {"permanent": permanent}
         if fault is None:
             raise UnavailableError(f"{card.model_id} is missing, and {reason}", hint, details=details)

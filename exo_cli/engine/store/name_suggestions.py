@@ -29,7 +29,8 @@ def resolve_tagged_name(name: str) -> str | None:
 
 def unknown_model_error(name: str, known: Iterable[str]) -> NotFoundError:
     """Build the error for a name without an owner. It suggests a known name, else lists the family in the catalog."""
-    message, typed = f"unknown model {name!a}", name.lower().removesuffix(":latest")
+    message = f"unknown model {name!a}"
+    typed = name.lower().removesuffix(":latest")
     family = re.split(rf":|-(?={_SIZE})", typed)[0]
     members = [each for each in load_catalog() if f"{each}-".startswith(f"{family}-")]
     members = [each for each in members if not each.endswith(_PRECISION_SUFFIXES)]

@@ -42,7 +42,8 @@ class TransferSource:
     """A reader that serves a model's complete and partial files to peers."""
 
     def __init__(self, folder: Path, manifest: Manifest) -> None:
-        self.folder, self.manifest = folder, manifest
+        self.folder = folder
+        self.manifest = manifest
 
     @property
     def manifest_json(self) -> dict[str, object]:
@@ -71,7 +72,9 @@ class TransferSource:
         return not is_code_file(file) and not is_in_linked_subfolder(self.folder, file)
 
     def _readable_extent(self, file: str) -> tuple[Path, int]:
-        size, complete, partial = self.manifest.files[file], self.folder / file, partial_path(self.folder, file)
+        size = self.manifest.files[file]
+        complete = self.folder / file
+        partial = partial_path(self.folder, file)
         return (complete, size) if file_size(complete) == size else (partial, max(0, min(file_size(partial), size - 1)))
 
 
@@ -135,7 +138,8 @@ class TransferSink:
             if seed is not None:
                 seed(folder, manifest)
             self.offsets = resume_offsets(folder, manifest)
-            needed, free = manifest.total_bytes - sum(self.offsets.values()), shutil.disk_usage(folder).free
+            needed = manifest.total_bytes - sum(self.offsets.values())
+            free = shutil.disk_usage(folder).free
             if needed > free:
                 sizes = f"needs {format_bytes(needed)}, {format_bytes(free)} available"
                 raise OSError(errno.ENOSPC, f"not enough disk space in {folder}: {sizes}")

@@ -57,7 +57,8 @@ class PinnedModels:
     """Finds the originals and replicas of pinned models."""
 
     def __init__(self, locations: Sequence[ModelLocation], checksums: ChecksumCache) -> None:
-        self._locations, self._checksums = locations, checksums
+        self._locations = locations
+        self._checksums = checksums
 
     def find(self, card: ModelCard, selection: FileSelection) -> Path | None:
         """Return the path of a copy whose selected files are known to match the card's digest."""

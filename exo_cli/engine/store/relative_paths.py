@@ -15,7 +15,8 @@ def is_model_path(argument: str) -> bool:
     A single word may also be a host name or an ID, so it must hold a model. `DIR/FILE.gguf` needs only the directory
     to exist, so that a misspelled file name is not sent to the hub.
     """
-    path, is_path = Path(argument), False
+    path = Path(argument)
+    is_path = False
     with suppress(OSError, ValueError):
         if argument.endswith(".gguf"):
             is_path = path.parent.is_dir()

@@ -20,7 +20,8 @@ class GraphOptions(NamedTuple):
 
 def read_graph_options(environ: Mapping[str, str] = os.environ) -> GraphOptions:
     """Parse the variables. Raises UsageError for an invalid value."""
-    no_capture, dump_dir = environ.get(NO_CAPTURE_VARIABLE, ""), environ.get(DUMP_DIR_VARIABLE, "")
+    no_capture = environ.get(NO_CAPTURE_VARIABLE, "")
+    dump_dir = environ.get(DUMP_DIR_VARIABLE, "")
     if no_capture not in ("", "0", "1"):
         raise UsageError(f"{NO_CAPTURE_VARIABLE}: {no_capture!a} is not 0 or 1", f"export {NO_CAPTURE_VARIABLE}=1")
     if dump_dir and not Path(dump_dir).is_absolute():  # A service or a detached node has another working directory.

@@ -93,7 +93,8 @@ def _call_libc(name: str, *arguments: int) -> None:
 
 
 def _create_namespace() -> None:
-    uid, gid = os.geteuid(), os.getegid()
+    uid = os.geteuid()
+    gid = os.getegid()
     try:
         _call_libc("unshare", _CLONE_NEWNET)
     except PermissionError:  # Only root may, unless a new user namespace owns it.

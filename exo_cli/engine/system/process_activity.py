@@ -52,7 +52,8 @@ class ProcessSampler:
             with suppress(psutil.Error, OSError):
                 root = psutil.Process(self._pid)
                 self._processes = [root, *root.children(recursive=True)]
-        previous, self._counters = self._counters, {}
+        previous = self._counters
+        self._counters = {}
         cpu_seconds, is_runnable, has_disk_io, suspension = 0.0, False, False, ""
         for process in self._processes:
             with suppress(psutil.Error, OSError), process.oneshot():
@@ -90,11 +91,13 @@ def run_probe(argv: Sequence[str], timeout_seconds: float) -> subprocess.Complet
     Raises:
         OSError: It cannot be started, or has timed out (TimeoutError).
     """
-    pipe, used_seconds = subprocess.PIPE, 0.0
+    pipe = subprocess.PIPE
+    used_seconds = 0.0
     with subprocess.Popen(
         argv, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True, errors="replace", start_new_session=True
     ) as process:
-        sampler, deadline = ProcessSampler(process.pid), time.monotonic() + _MAX_PROBE_SLOWDOWN * timeout_seconds
+        sampler = ProcessSampler(process.pid)
+        deadline = time.monotonic() + _MAX_PROBE_SLOWDOWN * timeout_seconds
         try:
             while used_seconds < timeout_seconds and time.monotonic() < deadline:
                 with suppress(subprocess.TimeoutExpired):
@@ -127,7 +130,8 @@ class ThreadUsage(NamedTuple):
 
 def read_thread_usage(pid: int, root: Path = ROOT) -> dict[str, ThreadUsage]:
     """Return the totals of each thread of a process and its descendants, by thread ID. Only Linux has them."""
-    pids, usage = [pid], dict[str, ThreadUsage]()
+    pids = [pid]
+    usage = dict[str, ThreadUsage]()
     with suppress(psutil.Error, OSError):
         pids += [child.pid for child in psutil.Process(pid).children(recursive=True)]
     for each in pids:
@@ -163,5 +167,6 @@ def sum_usage_since(before: Mapping[str, ThreadUsage], now: Mapping[str, ThreadU
 
 
 def _count_starved_seconds(old: ThreadUsage, new: ThreadUsage) -> float:
-    seconds, n_waits = new.queued_seconds - old.queued_seconds, new.n_time_slices - old.n_time_slices
+    seconds = new.queued_seconds - old.queued_seconds
+    n_waits = new.n_time_slices - old.n_time_slices
     return seconds if seconds >= n_waits * _MIN_STARVED_WAIT_SECONDS else 0.0

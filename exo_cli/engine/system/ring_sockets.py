@@ -80,7 +80,8 @@ def _establish(
     key: Secret | None,
     is_interrupted: Callable[[], bool],
 ) -> Connection:
-    deadline, is_server = time.monotonic() + CONNECT_SECONDS, listener is not None
+    deadline = time.monotonic() + CONNECT_SECONDS
+    is_server = listener is not None
     context = _create_context(key, is_server=is_server) if key else None
     handshake_error: OSError | None = None
     while time.monotonic() < deadline and not is_interrupted():
@@ -136,12 +137,14 @@ def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
-    private_key, name = Ed25519PrivateKey.from_private_bytes(key.key), x509.Name.from_rfc4514_string("CN=exo")
+    private_key = Ed25519PrivateKey.from_private_bytes(key.key)
+    name = x509.Name.from_rfc4514_string("CN=exo")
     validity = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
     builder = x509.CertificateBuilder(name, name, private_key.public_key(), 1, *validity)
     certificate = builder.sign(private_key, None).public_bytes(Encoding.PEM)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version, context.check_hostname = ssl.TLSVersion.TLSv1_3, False
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     if is_server:
         context.num_tickets = 0

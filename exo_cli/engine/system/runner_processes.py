@@ -63,7 +63,8 @@ def find_strays(marked: Sequence[MarkedProcess], runner_pids: Mapping[str, int])
 
     An engine may start a helper in a session of its own. One that is older than its runner is an earlier attempt's.
     """
-    sessions, started_at = set(runner_pids.values()), dict.fromkeys(runner_pids, -inf)
+    sessions = set(runner_pids.values())
+    started_at = dict.fromkeys(runner_pids, -inf)
     started_at |= {each.runner_id: each.started_at for each in marked if each.process.pid in sessions}
     return [
         each

@@ -17,7 +17,9 @@ class ConditionTracker:
     """
 
     def __init__(self, node_id: str, name: str, membership: FailureDetector) -> None:
-        self._node_id, self._name, self._membership = node_id, name, membership
+        self._node_id = node_id
+        self._name = name
+        self._membership = membership
         self.own: tuple[Condition, ...] = ()
         self._reported: tuple[Condition, ...] = ()
         self._lagging: tuple[Condition, ...] = ()

@@ -46,8 +46,11 @@ class ReplicaContext:
         scheduler: Scheduler,
     ) -> None:
         """Start from the state recovered from the log. See `Replica` for the arguments."""
-        self.node_id, self.incarnation, self.version = node_id, incarnation, version
-        self.address, self.facts = address, facts
+        self.node_id = node_id
+        self.incarnation = incarnation
+        self.version = version
+        self.address = address
+        self.facts = facts
         self.former_addresses: set[str] = set()
         self.state = state
         self.tentative = state.copy()

@@ -94,7 +94,8 @@ class Election:
         """Check the quorum as master. Otherwise, campaign or start an epoch once the timeout expires."""
         context = self._context
         context.last_master_contact += slept_seconds
-        last_tick, self._last_tick = self._last_tick or now, now
+        last_tick = self._last_tick or now
+        self._last_tick = now
         if self._is_unfit_to_lead(now.seconds):
             if context.is_master:
                 self._transitions.step_down("", now, effects)
@@ -103,7 +104,8 @@ class Election:
             was_suspended = has_slept(last_tick, now) if context.protocol_version >= 2 else slept_seconds > LOST_SECONDS
             self._check_quorum(now, effects, was_suspended=was_suspended)
             return
-        state, elapsed = context.state, now.seconds - context.last_master_contact
+        state = context.state
+        elapsed = now.seconds - context.last_master_contact
         # A former member that has no master either may be waiting for this node, whose log is newer.
         is_needed = self.is_expected_master or (self.has_masterless_peer and elapsed > LOST_SECONDS)
         if context.node_id not in state.nodes or (state.is_sole_member(context.node_id) and not is_needed):
@@ -113,7 +115,8 @@ class Election:
 
     def _seek_leadership(self, now: Now, elapsed: float, effects: Effects) -> None:
         """Campaign or start an epoch, if that is due after `elapsed` seconds without a master."""
-        context, state = self._context, self._context.state
+        context = self._context
+        state = self._context.state
         can_campaign = self._current_campaign is None or now.seconds > self._current_campaign.deadline
         if state.successor == context.node_id and context.follower.link.phase == "following":
             if can_campaign:
@@ -131,7 +134,8 @@ class Election:
         It cannot follow that master until the master has heard it and moved to a higher epoch. Over a one-way link that
         never happens, and every election would append a term and end at the rival's next heartbeat.
         """
-        members, epoch = self._context.membership, term_epoch(self.term)
+        members = self._context.membership
+        epoch = term_epoch(self.term)
         rivals = [key for key, peer in members.peers.items() if peer.follower_count and term_epoch(peer.term) < epoch]
         if not rivals or self._context.protocol_version < 6:
             return False
@@ -141,7 +145,8 @@ class Election:
 
     def _is_unfit_to_lead(self, now: float) -> bool:
         """Return whether this node cannot write or send its log, and another member could become master instead."""
-        context, voters = self._context, self._context.state.voters
+        context = self._context
+        voters = self._context.state.voters
         if self._can_lead(context.node_id):
             return False
         working = {peer for peer in self._list_live_peers(now) if self._can_lead(peer)}
@@ -152,13 +157,15 @@ class Election:
 
     def _list_live_peers(self, now: float) -> list[str]:
         """Return the other members that are alive and are not clients."""
-        context, members = self._context, self._context.membership
+        context = self._context
+        members = self._context.membership
         alive = (peer for peer in context.state.nodes if peer != context.node_id and members.is_alive(peer, now))
         return [peer for peer in alive if not members.peers[peer].is_client]
 
     def _takeover_timeout_seconds(self, now: float) -> float:
         """Return how long to wait before starting an epoch. A master that has resigned is not about to return."""
-        context, master = self._context, self._context.state.master
+        context = self._context
+        master = self._context.state.master
         has_resigned = context.membership.is_alive(master, now) and not self._can_lead(master)
         is_prompt = has_resigned and self._can_lead(context.node_id)
         return TRANSFER_TIMEOUT_SECONDS if is_prompt else LOST_SECONDS
@@ -175,7 +182,8 @@ class Election:
     # Votes -------------------------------------------------------------------------------------------------------
 
     def _campaign(self, now: Now, effects: Effects, *, pre_vote: bool) -> None:
-        context, state = self._context, self._context.state
+        context = self._context
+        state = self._context.state
         is_same_epoch = term_epoch(self._highest_voter_term) == term_epoch(self.term)
         term = max(self.term, self._highest_voter_term if is_same_epoch else -1) + 1
         is_transfer = state.successor == context.node_id and self.has_master(now.seconds)
@@ -188,7 +196,8 @@ class Election:
         self._tally_votes(now, effects)
 
     def _request_votes(self, campaign: _Campaign, voters: Collection[str], effects: Effects) -> None:
-        context, state = self._context, self._context.state
+        context = self._context
+        state = self._context.state
         request = VoteRequest(term=campaign.term, last_term=state.term, last_index=state.index, trial=campaign.pre_vote)
         addresses = context.membership.peer_addresses(state, context.node_id)
         if context.protocol_version >= 6:
@@ -205,7 +214,8 @@ class Election:
         self, request: RequestReceived, body: VoteRequest, now: Now, effects: Effects
     ) -> VoteResponse:
         """Grant or deny a vote or pre-vote. A master that grants either steps down."""
-        candidate, state = request.envelope.source, self._context.state
+        candidate = request.envelope.source
+        state = self._context.state
         granted = (
             (candidate == state.successor or not self.has_master(now.seconds))
             and self._context.conditions.can_write(self._context.node_id)
@@ -231,7 +241,8 @@ class Election:
             self._tally_votes(now, effects)
 
     def _tally_votes(self, now: Now, effects: Effects) -> None:
-        campaign, voters = self._current_campaign, self._context.state.voters
+        campaign = self._current_campaign
+        voters = self._context.state.voters
         if campaign is None or self._context.is_master:
             return
         if 2 * len({*campaign.votes, campaign.master} & set(voters)) <= len(voters):
@@ -275,11 +286,14 @@ class Election:
         count toward the quorum, and the latter come last. A client waits instead: it holds no models, so it would only
         build a log to lose, or to win with, when it returns.
         """
-        context, members, can_lead = self._context, self._context.membership, self._can_lead
+        context = self._context
+        members = self._context.membership
+        can_lead = self._can_lead
         if context.state.is_strict or context.facts.is_client:
             return False
         can_vote = {peer: node.facts.votes is not False for peer, node in context.state.nodes.items()}
-        own_id, live_peers = context.node_id, self._list_live_peers(now)
+        own_id = context.node_id
+        live_peers = self._list_live_peers(now)
         own_priority = (can_lead(own_id), context.state.term, context.state.index, can_vote[own_id], own_id)
         epoch = term_epoch(context.state.term)
         same_epoch = {own_id, *(peer for peer in live_peers if term_epoch(members.peers[peer].term) == epoch)}
@@ -334,7 +348,10 @@ class Election:
 
     def resolve_master_conflict(self, source: str, other: Hello | PeerHeartbeat, now: Now, effects: Effects) -> None:
         """Step down or move to a higher epoch when a peer is a rival master or has a higher term."""
-        context, own_term, term, follower_count = self._context, self._context.log.term, other.term, other.leads
+        context = self._context
+        own_term = self._context.log.term
+        term = other.term
+        follower_count = other.leads
         if not context.term_started or (own_term >= term and not follower_count):
             return
         if term_epoch(own_term) == term_epoch(term):

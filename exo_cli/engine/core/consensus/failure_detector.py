@@ -53,7 +53,8 @@ class FailureDetector:
             peer = self.peers[node_id] = PeerStatus(incarnation, address, now, now)
         elif now - peer.seen_at > SUSPECT_SECONDS:
             peer.alive_since = now
-        peer.address, peer.seen_at = address, now
+        peer.address = address
+        peer.seen_at = now
         return peer
 
     def track(self, node_ids: Iterable[str], now: float) -> None:
@@ -70,7 +71,8 @@ class FailureDetector:
 
         Call this on every tick: a long gap between calls counts as a suspend.
         """
-        gap_seconds, self._last_tick_at = now - self._last_tick_at, now
+        gap_seconds = now - self._last_tick_at
+        self._last_tick_at = now
         if not SUSPECT_SECONDS < gap_seconds < float("inf"):
             return 0.0
         for peer in self.peers.values():

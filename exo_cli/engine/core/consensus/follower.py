@@ -80,7 +80,9 @@ class Follower:
         self.facts = facts
         self.link = MasterLink(tuple(seeds))
         self.reorder_buffer = ReorderBuffer(next_index)
-        self.term, self.follower_count, self.master_since_term = -1, 0, -1
+        self.term = -1
+        self.follower_count = 0
+        self.master_since_term = -1
         self.lost_addresses: dict[str, None] = {}
         self.discovered_addresses: tuple[str, ...] = ()
         self.outbox: list[Submission] = []

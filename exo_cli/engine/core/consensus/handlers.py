@@ -87,7 +87,8 @@ class PeerMessageHandler:
 
     def _step_follower(self, body: Heartbeat | LogBatch, now: Now, effects: Effects) -> None:
         """Handle a message that the master of the current or a later term published."""
-        context, follower = self._context, self._context.follower
+        context = self._context
+        follower = self._context.follower
         context.record_master_contact(now.seconds)
         if isinstance(body, Heartbeat):
             follower.handle_heartbeat(body, context.state.term, now, effects)
@@ -168,7 +169,9 @@ class PeerMessageHandler:
         at once if the peer expects it to be master, otherwise after a timeout.
         """
         self._identity.clear_rejection()
-        context, envelope, details = self._context, response.envelope, rejection.details
+        context = self._context
+        envelope = response.envelope
+        details = rejection.details
         if envelope is None:
             return
         if envelope.cluster == context.state.cluster_id:
@@ -240,7 +243,8 @@ class PeerMessageHandler:
 
     def _submit_placement_changes(self, snapshot: State, effects: Effects) -> bool:
         """Send the master the placement changes that its snapshot would roll back. Return whether there are any."""
-        context, link = self._context, self._context.follower.link
+        context = self._context
+        link = self._context.follower.link
         if context.state.cluster_id != snapshot.cluster_id:
             return False
         is_running = context.is_member and context.protocol_version >= 4
@@ -271,7 +275,8 @@ class PeerMessageHandler:
 
     def continue_catch_up(self, now: Now, effects: Effects) -> None:
         """After an append, request more records, or join the cluster if the log has reached the master's head."""
-        link, state = self._context.follower.link, self._context.state
+        link = self._context.follower.link
+        state = self._context.state
         if link.phase == "catching":
             if state.index < link.head:
                 self._context.follower.request_tail(state.term, effects)
@@ -325,7 +330,8 @@ class PeerRequestHandler:
     _master_role: MasterRole
 
     def handle_request(self, request: RequestReceived, now: Now, effects: Effects) -> None:
-        context, body = self._context, request.envelope.body
+        context = self._context
+        body = request.envelope.body
         if isinstance(body, Hello):
             context.reply(request.reply_to, self._handle_hello(request, body, now, effects), effects)
         elif isinstance(body, VoteRequest) and request.envelope.cluster == context.state.cluster_id:
@@ -354,7 +360,8 @@ class PeerRequestHandler:
         return None
 
     def _handle_master_request(self, request: RequestReceived, now: Now, effects: Effects) -> None:
-        context, body = self._context, request.envelope.body
+        context = self._context
+        body = request.envelope.body
         match body:
             case SubmitRequest():
                 self._master_role.handle_forwarded_commands(body, request.reply_to, now, effects)
@@ -373,7 +380,8 @@ class PeerRequestHandler:
         self, request: RequestReceived, hello: Hello, now: Now, effects: Effects
     ) -> Welcome | ErrorResponse:
         """Tell a node which master to follow, or why it cannot join yet."""
-        context, envelope = self._context, request.envelope
+        context = self._context
+        envelope = request.envelope
         if rejection := self._identity.check_duplicate_id(request, hello, now):
             effects.journal.append(JournalEntry("hello refused", {"address": hello.address, "why": rejection.reason}))
             return rejection

@@ -50,7 +50,8 @@ class IdentityGuard:
 
     def check_duplicate_id(self, request: RequestReceived, hello: Hello, now: Now) -> ErrorResponse | None:
         """Return a rejection if another node is using the sender's ID."""
-        context, source = self._context, request.envelope.source
+        context = self._context
+        source = request.envelope.source
         hint = Hint.advice("give the copy a fresh EXO_HOME, or delete its node-id file")
         if source == context.node_id:
             self._duplicate_address = hello.address
@@ -68,7 +69,8 @@ class IdentityGuard:
         self, response: ResponseReceived, rejection: ErrorResponse, address: str, now: Now, effects: Effects
     ) -> None:
         """Handle a `duplicate_id` rejection: stop if this node is a recently started copy, else only journal it."""
-        context, duplicate_address = self._context, str(rejection.details.get("address"))
+        context = self._context
+        duplicate_address = str(rejection.details.get("address"))
         if duplicate_address in context.former_addresses:
             return  # the peer has not noticed this node's address change yet
         if duplicate_address == context.address:
@@ -94,7 +96,8 @@ class IdentityGuard:
 
         On a tie, the node that sent `Hello` counts as later. If both did, the one with the greater address does.
         """
-        peer_uptime, duplicate_address = rejection.details.get("uptime_seconds"), rejection.details.get("address")
+        peer_uptime = rejection.details.get("uptime_seconds")
+        duplicate_address = rejection.details.get("address")
         if not isinstance(peer_uptime, int | float):
             return False
         if abs(peer_uptime - uptime) <= UPTIME_TOLERANCE_SECONDS and duplicate_address == self._duplicate_address:
@@ -124,7 +127,8 @@ class IdentityGuard:
     def record_probe_result(self, welcome: Welcome, address: str, effects: Effects) -> None:
         """Handle a `Welcome` that this node will not follow: watch a rival master, or report a cluster mismatch."""
         self.clear_rejection()
-        context, link = self._context, self._context.follower.link
+        context = self._context
+        link = self._context.follower.link
         if welcome.cluster_id == context.cluster_id and welcome.master != context.node_id:
             effects.messages.append(Subscribe(welcome.master_address, "gossip"))  # two masters: see `election`
             return
@@ -158,7 +162,8 @@ class ClusterMerger:
         `_seed_cluster_id` is the cluster last seen at a seed, and `_joined_seed_cluster_id` the one this node joined
         there. `_multi_node_cluster_id` is this node's last cluster that had other members.
         """
-        self._context, self.seeds = context, tuple(seeds)
+        self._context = context
+        self.seeds = tuple(seeds)
         self._transitions = transitions
         self._seed_cluster_id: str | None = None
         self._joined_seed_cluster_id: str | None = None
@@ -233,7 +238,8 @@ class ClusterMerger:
 
     def tick(self, now: Now, effects: Effects) -> None:
         """Track cluster membership, and resume as master if a merge times out."""
-        context, link = self._context, self._context.follower.link
+        context = self._context
+        link = self._context.follower.link
         if len(context.state.nodes) > 1:
             self._multi_node_cluster_id = context.state.cluster_id
             if context.is_member and self._multi_node_cluster_id == self._seed_cluster_id:

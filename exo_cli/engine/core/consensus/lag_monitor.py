@@ -24,14 +24,17 @@ class LagMonitor:
     """Watches the peers of a master, including those that it has removed or that have yet to join."""
 
     def __init__(self, node_id: str, membership: FailureDetector) -> None:
-        self._node_id, self._membership = node_id, membership
+        self._node_id = node_id
+        self._membership = membership
         self._lags: dict[str, _Lag] = {}
         self._checked_at = float("-inf")
 
     def check(self, state: State, now: float) -> Iterator[Condition]:
         """Yield a condition for each lagging peer. Call this on every tick."""
-        elapsed, self._checked_at = min(now - self._checked_at, SUSPECT_SECONDS), now
-        previous, self._lags = self._lags, {}
+        elapsed = min(now - self._checked_at, SUSPECT_SECONDS)
+        self._checked_at = now
+        previous = self._lags
+        self._lags = {}
         logged = {condition.node_id for condition in state.conditions if condition.kind is ConditionKind.LOG_LAGGING}
         for node_id, peer in self._membership.peers.items():
             position = None if peer.follower_count else (peer.term, peer.head)

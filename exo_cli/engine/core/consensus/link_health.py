@@ -129,7 +129,8 @@ class LinkHealth:
         own_hosts = {"localhost", "::1", *map(address_host, facts.all_addresses)}
         for peer in self._peers.values():
             peer.update_paths(own_hosts, now)
-            was_heard, peer.is_heard = peer.is_heard, peer.heard_at == now
+            was_heard = peer.is_heard
+            peer.is_heard = peer.heard_at == now
             for path in peer.paths.values() if was_heard != peer.is_heard else ():
                 path.recheck()
             are_members = self._node_id in state.nodes and peer.node_id in state.nodes
@@ -263,7 +264,8 @@ class LinkHealth:
 
     def list_conditions(self, now: float) -> list[Condition]:
         """Return one condition per peer to which no path is healthy."""
-        conditions, own_id = list[Condition](), self._node_id
+        conditions = list[Condition]()
+        own_id = self._node_id
         for peer in self._peers.values():
             name = (peer.name or address_host(next(iter(peer.addresses), "")))[:128]
             if found := peer.find_fault(now):

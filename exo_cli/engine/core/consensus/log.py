@@ -26,7 +26,8 @@ class ReplicaLog:
 
     def become_master(self, term: int) -> None:
         assert term > self.term, f"term {term} does not follow {self.term}"
-        self.term, self.is_master = term, True
+        self.term = term
+        self.is_master = True
 
     def step_down(self) -> None:
         assert not self.unstable, "cannot step down with unstable records"
@@ -59,13 +60,16 @@ class ReplicaLog:
 
     def drop_unstable(self) -> list[Record]:
         """Roll back and return the unstable records after a failed append."""
-        dropped, self.unstable = self.unstable, []
+        dropped = self.unstable
+        self.unstable = []
         self.last_index -= len(dropped)
         return dropped
 
     def restore(self, term: int, last_index: int) -> None:
         self.is_master = False
-        self.term, self.last_index, self.unstable = term, last_index, []
+        self.term = term
+        self.last_index = last_index
+        self.unstable = []
 
 
 MAX_BUFFERED_RECORDS = 4096

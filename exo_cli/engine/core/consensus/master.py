@@ -106,7 +106,8 @@ class MasterRole:
 
     def decide(self, submission: Submission, now: Now, effects: Effects) -> None:
         """Validate a command and propose its events. The result is sent once the records are durable."""
-        context, command_id = self._context, submission.command_id
+        context = self._context
+        command_id = submission.command_id
         if command_id in self._pending_indexes:
             return
         if (result := self._proposals.cached_result(command_id)) is not None:
@@ -189,7 +190,8 @@ class MasterRole:
         return decide(state, command, command_id, busy)
 
     def _is_reachable(self, now: Now, node_id: str) -> bool:
-        context, members = self._context, self._context.membership
+        context = self._context
+        members = self._context.membership
         return (
             node_id == context.node_id
             or members.is_alive(node_id, now.seconds)
@@ -199,7 +201,8 @@ class MasterRole:
     def _find_matching_instance(self, submission: Submission) -> str | None:
         if not isinstance(submission.command, PlaceInstance):
             return None
-        state, command = self._context.tentative, submission.command
+        state = self._context.tentative
+        command = submission.command
         instance = find_existing_instance(state, command)
         return instance.instance_id if instance else find_retried_placement(state, command, submission.command_id)
 
@@ -214,7 +217,8 @@ class MasterRole:
             size += len(lines[-1])
             if size > BATCH_BYTES:
                 effects.messages.append(Publish("events", LogBatch(term=record.term, lines=tuple(lines))))
-                lines, size = [], 0
+                lines = []
+                size = 0
         if lines:
             effects.messages.append(Publish("events", LogBatch(term=records[-1].term, lines=tuple(lines))))
         self.acknowledge_committed(now, effects)
@@ -226,7 +230,8 @@ class MasterRole:
         """
         if not self._pending_indexes:
             return  # fast path: this runs on every peer heartbeat
-        head, replicated_index = self._context.state.index, self._progress.replicated_index(now.seconds)
+        head = self._context.state.index
+        replicated_index = self._progress.replicated_index(now.seconds)
         is_alone = len(self._progress.match_indexes(now.seconds)) == 1
         for command_id in [pending_id for pending_id, index in self._pending_indexes.items() if index <= head]:
             index = self._pending_indexes[command_id]
@@ -238,7 +243,8 @@ class MasterRole:
             outcome = self._context.state.outcomes.get(command_id)
             subject, changed = (outcome.subject, outcome.changed) if outcome else (None, "changed")
             if command_id in self._noop_subjects:
-                subject, changed = self._noop_subjects.pop(command_id), "unchanged"
+                subject = self._noop_subjects.pop(command_id)
+                changed = "unchanged"
             result = CommandResult(
                 command_id=command_id,
                 status="committed",
@@ -336,7 +342,8 @@ class MasterRole:
     def _reconcile_placements(self, now: Now, effects: Effects) -> None:
         if self._context.protocol_version < 2 or not self._context.term_started:
             return
-        state, scheduler = self._context.tentative, self._context.scheduler
+        state = self._context.tentative
+        scheduler = self._context.scheduler
         for command in scheduler.due_reconciliations(state, partial(self._is_reachable, now), now.seconds):
             # The term keeps the instance IDs of rival masters distinct.
             command_id = f"reconcile-{command.placement_id}-{state.term}-{state.index}"

@@ -79,7 +79,8 @@ class ProgressTracker:
 
     def match_indexes(self, now: float) -> dict[str, int]:
         """Map this master and each live follower in its term to the last log index that node has."""
-        context, members = self._context, self._context.membership
+        context = self._context
+        members = self._context.membership
         own_index = {context.node_id: context.state.index}
         return own_index | {
             node_id: peer.head
@@ -94,7 +95,8 @@ class ProgressTracker:
 
     def replicated_index(self, now: float) -> int:
         """Return the highest index that survives the loss of any one node, or the head on a single node."""
-        match_indexes, voters = self.match_indexes(now), self._context.state.voters
+        match_indexes = self.match_indexes(now)
+        voters = self._context.state.voters
         if len(voters) > 1:
             voter_indexes = sorted((match_indexes.get(voter, -1) for voter in voters), reverse=True)
             return voter_indexes[len(voters) // 2]
@@ -103,7 +105,8 @@ class ProgressTracker:
 
     def _min_match_index(self) -> int:
         """Return the highest index that every member has reported in this term."""
-        context, peers = self._context, self._context.membership.peers
+        context = self._context
+        peers = self._context.membership.peers
         others = [peers.get(peer) for peer in context.state.nodes if peer != context.node_id]
         indexes = (peer.head if peer and peer.term == context.log.term else -1 for peer in others)
         return min([context.state.index, *indexes])
@@ -113,7 +116,8 @@ class ProgressTracker:
 
         The previous change must be replicated first, or two voter sets could both have a majority (Raft thesis, 4.1).
         """
-        state, match_indexes = self._context.state, self.match_indexes(now)
+        state = self._context.state
+        match_indexes = self.match_indexes(now)
         if self._context.log.unstable or self._config_change_index > self.replicated_index(now):
             return None
         desired = self._desired_voters(state, now)

@@ -69,7 +69,8 @@ class PendingProposals:
 
     def handle_master_response(self, response: SubmitResponse, now: Now, effects: Effects) -> None:
         """Resolve forwarded commands. Local reports that the master failed to write stay queued."""
-        follower, resolved_ids = self._context.follower, set[str]()
+        follower = self._context.follower
+        resolved_ids = set[str]()
         for result in response.answers:
             rejection = result.refusal if result.status == "refused" else None
             if rejection is not None:

@@ -22,7 +22,8 @@ class ReportTracker:
     def __init__(self, prefix: str) -> None:
         """Use command IDs of the form `prefix-1`, `prefix-2` and so on."""
         self.postponed: list[Submission] = []
-        self._prefix, self._count = prefix, 0
+        self._prefix = prefix
+        self._count = 0
         self._submissions: dict[str, Submission] = {}
         self._acknowledged_indexes: dict[str, int] = {}
         self._settled: dict[str, None] = {}
@@ -87,7 +88,8 @@ class ReportTracker:
         return command_id in self._submissions
 
     def take_postponed(self) -> list[Submission]:
-        postponed, self.postponed = self.postponed, []
+        postponed = self.postponed
+        self.postponed = []
         return postponed
 
     def _remove(self, command_ids: Iterable[str]) -> None:

@@ -21,7 +21,8 @@ class AddressAnnouncer:
 
     def __init__(self, context: ReplicaContext, master_role: MasterRole) -> None:
         """Stay idle until the first address change."""
-        self._context, self._master_role = context, master_role
+        self._context = context
+        self._master_role = master_role
         self._next_announce_at = float("inf")
         self._interface: str | None = None  # of the advertised address, remembered after the address is gone
         self.with_current_address(context.facts)
@@ -70,7 +71,9 @@ class AddressAnnouncer:
 
     def _avoids_advertised_address(self, runner: LocalRunner) -> bool:
         """Return whether both ring connections of a runner are known to use other interfaces."""
-        context, shards, rank = self._context, runner.instance.shards, runner.shard.rank
+        context = self._context
+        shards = runner.instance.shards
+        rank = runner.shard.rank
         following = shards[(rank + 1) % len(shards)]
         logged = (context.state.runners.get(shard.runner_id) for shard in (runner.shard, following))
         own_host, next_host = (address_host(entry.ring_endpoint or "") if entry else "" for entry in logged)
@@ -83,7 +86,8 @@ class AddressAnnouncer:
         )
 
     def _announce(self, now: Now, effects: Effects, *, to_all: bool) -> None:
-        context, follower = self._context, self._context.follower
+        context = self._context
+        follower = self._context.follower
         self._next_announce_at = now.seconds + ANNOUNCE_INTERVAL_SECONDS
         members = context.membership.peer_addresses(context.state, context.node_id)
         targets = [

@@ -69,7 +69,8 @@ class RouteTable:
 
     def _expand(self, name: str) -> list[str]:
         """Return `name` and the other addresses of its owner, except those that lead to this node or machine."""
-        peer, own_hosts = self._peers.get(self._owners.get(name, "")), set(map(address_host, self._own_addresses))
+        peer = self._peers.get(self._owners.get(name, ""))
+        own_hosts = set(map(address_host, self._own_addresses))
         aliases = (*peer.logged, *peer.announced) if peer else ()
         addresses = dict.fromkeys((name, *(alias for alias in aliases if address_host(alias) not in own_hosts)))
         return [address for address in addresses if address not in self._own_addresses]
@@ -85,7 +86,8 @@ class RouteTable:
 
     def set_subscription(self, subscription: Subscribe) -> None:
         """Record the replica's subscription to a name. It takes effect in `sync`."""
-        key, self._synced = Subscribe(subscription.address, subscription.topic), None
+        key = Subscribe(subscription.address, subscription.topic)
+        self._synced = None
         if subscription.enabled:
             self._wanted[key] = None
         else:

@@ -53,7 +53,8 @@ class RoleTransitions:
 
     def propose_term_start(self, now: Now, effects: Effects) -> None:
         """Propose the first records of the term. Called again if their append fails."""
-        context, by = self._context, By(node=self._context.node_id)
+        context = self._context
+        by = By(node=self._context.node_id)
         id_parts = (context.node_id, str(context.incarnation), now.at.isoformat())
         cluster_id = context.state.cluster_id or derive_id("c", *id_parts)
         self._progress.mark_config_change()

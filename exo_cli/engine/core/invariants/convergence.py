@@ -104,7 +104,8 @@ def _describe_last_status(context: ViolationContext, runner: Runner) -> str:
 
 
 def _describe_late_status(context: ViolationContext, event: RunnerStatusUpdated) -> str:
-    status_type, state = event.runner_status.type, context.state
+    status_type = event.runner_status.type
+    state = context.state
     if (shutdown_index := context.get_removal_index(("runner", context.id))) is not None:
         return f"had shut down at record {shutdown_index}, and a late {status_type} revived it"
     if (shard := state.shard_of_runner(context.id)) is not None:

@@ -140,7 +140,8 @@ class Findings:
     def resolve(self, key: Key, index: int, events: list[int]) -> None:
         """Mark an active finding as resolved at `index` and attach its event trace."""
         finding = self.active.pop(key)
-        finding.until_index, finding.events = index, events
+        finding.until_index = index
+        finding.events = events
         self.add(finding)
 
     def sorted_by_index(self) -> list[Finding]:

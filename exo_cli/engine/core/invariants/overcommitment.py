@@ -58,5 +58,6 @@ def _is_certain(state: State, instance: Instance, excess: Overcommitment) -> boo
 def _describe(state: State, excess: Overcommitment) -> str:
     name = shorten_node_name(state.nodes[excess.node_id].facts.name) or excess.node_id
     pool = _POOL_NAMES.get(excess.pool, excess.pool)
-    needed, missing = format_bytes(excess.needed_bytes), format_bytes(excess.missing_bytes)
+    needed = format_bytes(excess.needed_bytes)
+    missing = format_bytes(excess.missing_bytes)
     return f"it needs {needed} of {pool} on {name}, {missing} more than was available"

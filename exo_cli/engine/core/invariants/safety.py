@@ -29,14 +29,16 @@ def _check_runner_transition(state: State, event: RunnerStatusUpdated) -> Safety
     runner = state.runners.get(event.runner_id)
     if runner is None:
         return None
-    old_status, new_status = runner.status.type, event.runner_status.type
+    old_status = runner.status.type
+    new_status = event.runner_status.type
     if runner.attempt == event.attempt or runner.attempt is None or event.attempt is None:
         if is_valid_transition(old_status, new_status) or runner.status == event.runner_status:
             return None
         # Without attempt numbers, this transition is the only sign of a restart.
         if event.attempt is None and type(runner.status) is RunnerFailed and type(event.runner_status) is RunnerIdle:
             return None
-        kind, reason = "illegal_transition", f"{new_status} cannot follow {old_status} in one attempt"
+        kind = "illegal_transition"
+        reason = f"{new_status} cannot follow {old_status} in one attempt"
     elif event.attempt > runner.attempt:
         return None
     else:
@@ -56,7 +58,8 @@ def _check_task_transition(state: State, event: TaskStatusUpdated) -> SafetyViol
 
 def _check_new_instance(state: State, event: InstanceCreated) -> SafetyViolation | None:
     instance_id = event.instance.instance_id
-    entity, remedy = ("instance", instance_id), f"exo delete {quote(instance_id)}"
+    entity = ("instance", instance_id)
+    remedy = f"exo delete {quote(instance_id)}"
     if instance_id in state.instances:
         reason = f"instance {instance_id} was created but already existed"
         return SafetyViolation("overwritten_instance", entity, Diagnostic(reason, remedy))

@@ -9,7 +9,8 @@ def apportion(n_items: int, weights: Sequence[float], capacities: Sequence[int])
 
     This is the largest remainder (Hamilton) method. Unless a capacity binds, no part exceeds its quota rounded up.
     """
-    n, total = len(weights), sum(weights)
+    n = len(weights)
+    total = sum(weights)
     if n == 0 or n > n_items or total <= 0 or min(capacities) < 1 or sum(capacities) < n_items:
         return None
     quotas = [n_items * weight / total for weight in weights]
@@ -25,10 +26,12 @@ def apportion(n_items: int, weights: Sequence[float], capacities: Sequence[int])
 
 def water_fill(total: float, weights: Sequence[float], limits: Sequence[int]) -> list[float]:
     """Divide `total` in proportion to `weights`, passing what exceeds a limit on to the others in proportion."""
-    shares, remaining_weight = [0.0] * len(weights), sum(weights)
+    shares = [0.0] * len(weights)
+    remaining_weight = sum(weights)
     for index in sorted(range(len(weights)), key=lambda index: limits[index] / weights[index]):
         shares[index] = min(limits[index], total * weights[index] / max(remaining_weight, weights[index]))
-        total, remaining_weight = total - shares[index], remaining_weight - weights[index]
+        total = total - shares[index]
+        remaining_weight = remaining_weight - weights[index]
     return shares
 
 

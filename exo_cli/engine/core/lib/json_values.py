@@ -12,7 +12,8 @@ JsonChange = tuple[str, object, object]
 def diff_json(before: object, after: object, path: str = "") -> Iterator[JsonChange]:
     """Yield `(path, before, after)` for each difference between two JSON values. Missing values count as None."""
     if isinstance(before, dict) and isinstance(after, dict):
-        old_fields, new_fields = cast("dict[str, object]", before), cast("dict[str, object]", after)
+        old_fields = cast("dict[str, object]", before)
+        new_fields = cast("dict[str, object]", after)
         for name in sorted(old_fields.keys() | new_fields.keys()):
             yield from diff_json(old_fields.get(name), new_fields.get(name), f"{path}.{name}" if path else name)
     elif isinstance(before, list) and isinstance(after, list):

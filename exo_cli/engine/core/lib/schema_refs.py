@@ -55,7 +55,9 @@ def _longest_path_bound(edges: Mapping[str, list[str]], weights: Mapping[str, in
     the root, and at most one from each target of a back edge.
     """
     heights: dict[str, int] = {}
-    visited, starts, stack = {root}, {root}, [(root, iter(edges[root]))]
+    visited = {root}
+    starts = {root}
+    stack = [(root, iter(edges[root]))]
     while stack:
         node, children = stack[-1]
         for child in children:

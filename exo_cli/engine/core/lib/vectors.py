@@ -17,11 +17,13 @@ def decode_vector(data: str) -> tuple[float, ...]:
 
 def split_inputs(texts: Iterable[str]) -> Iterator[list[str]]:
     """Group consecutive texts into the inputs of tasks."""
-    group, size = list[str](), 0
+    group = list[str]()
+    size = 0
     for text in texts:
         if group and (len(group) == MAX_TASK_INPUTS or size + len(text) > _MAX_TASK_CHARACTERS):
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(text)
         size += len(text)
     if group:

@@ -79,7 +79,8 @@ def _parse_peft_config(config: Mapping[str, object]) -> AdapterConfig:
     _require(config, "init_lora_weights", (None, *_PLAIN_INITIALIZATIONS))
     for key in sorted(config.keys() - _KNOWN_PEFT_SETTINGS):  # PEFT keeps adding variants, which are off by default.
         _require(config, key, (None, False, {}, []))
-    rank_pattern, alpha_pattern = config.get("rank_pattern") or {}, config.get("alpha_pattern") or {}
+    rank_pattern = config.get("rank_pattern") or {}
+    alpha_pattern = config.get("alpha_pattern") or {}
     if not isinstance(rank_pattern, dict) or not isinstance(alpha_pattern, dict):
         raise ValueError(f"{ADAPTER_CONFIG}: rank_pattern and alpha_pattern must be objects")
     try:
@@ -89,7 +90,8 @@ def _parse_peft_config(config: Mapping[str, object]) -> AdapterConfig:
         }
     except re.error as error:
         raise ValueError(f"{ADAPTER_CONFIG}: alpha_pattern has an invalid regular expression: {error}") from None
-    base_model, revision = config.get("base_model_name_or_path"), config.get("revision")
+    base_model = config.get("base_model_name_or_path")
+    revision = config.get("revision")
     return AdapterConfig(
         is_peft=True,
         base_model=f"{base_model}{f'@{revision}' if revision else ''}" if base_model else None,

@@ -52,7 +52,8 @@ def capabilities_from_config(config: Mapping[str, object], *, has_pooling: bool)
     `has_pooling` is whether it has a sentence-transformers pooling module. Nothing else distinguishes an embedding
     model from the decoder that it was trained from.
     """
-    classes, labels = config.get("architectures"), config.get("id2label")
+    classes = config.get("architectures")
+    labels = config.get("id2label")
     model_class = str(classes[0]) if isinstance(classes, list) and classes else ""
     family = str(config.get("model_type"))
     # A decoder that exo cannot embed with may still generate text.

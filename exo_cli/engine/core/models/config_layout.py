@@ -64,19 +64,22 @@ def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> Mo
     """Describe each layer, given the language model's config. The stored bytes are divided by weight counts."""
     config = _Config(card, fields)
     blocks = [config.blocks(index) for index in range(card.n_layers)]
-    mixer_bits, mlp_bits = config.layer_bits(_MIXER_MATRIX, 4), config.layer_bits(_MLP_MATRIX, 3)
+    mixer_bits = config.layer_bits(_MIXER_MATRIX, 4)
+    mlp_bits = config.layer_bits(_MLP_MATRIX, 3)
     shares = [
         max(1, int(mixer.n_weights * mixer_bits[index] + mlp.n_weights * mlp_bits[index]))
         for index, (mixer, mlp) in enumerate(blocks)
     ]
     # The card's figure omits the scales and biases of a quantized embedding.
     embedding_bytes = int(card.embedding_bytes * config.stored_bits(card.bits) / max(1, card.bits or 16))
-    total_bytes, total_shares = max(0, card.storage_bytes - embedding_bytes), sum(shares)
+    total_bytes = max(0, card.storage_bytes - embedding_bytes)
+    total_shares = sum(shares)
     # A model that is run as a black box computes logits for every position.
     logits_size = 0 if config.is_known else card.vocab_size
     layers = []
     for (mixer, mlp), share in zip(blocks, shares, strict=True):
-        weight_bytes, n_weights = total_bytes * share // total_shares, max(1, mixer.n_weights + mlp.n_weights)
+        weight_bytes = total_bytes * share // total_shares
+        n_weights = max(1, mixer.n_weights + mlp.n_weights)
         layers.append(
             LayerSpec(
                 weight_bytes=weight_bytes,
@@ -112,7 +115,9 @@ class _Config:
     """An untrusted config. Implausible values count as missing, and are left for the loader to report."""
 
     def __init__(self, card: CardDimensions, fields: Mapping[str, object]) -> None:
-        self._card, self._fields, self._hidden = card, fields, card.hidden_size
+        self._card = card
+        self._fields = fields
+        self._hidden = card.hidden_size
         has_remote_code = "model_file" in fields
         self.is_known = not has_remote_code and is_known_architecture({"model_type": card.family})
         self._layout = _find_layout(card.family, fields) if self.is_known else CacheLayout()
@@ -131,7 +136,8 @@ class _Config:
 
     def layer_bits(self, pattern: re.Pattern[str], n_matrices: int) -> list[float]:
         """Return each layer's mean bits per weight in the matching matrices, which mixed quantization varies."""
-        default, extra_bits = self.stored_bits(self._card.bits), defaultdict[int, list[float]](list)
+        default = self.stored_bits(self._card.bits)
+        extra_bits = defaultdict[int, list[float]](list)
         for path, override in as_mapping(self._fields.get("quantization")).items():
             if pattern.search(path) and override is not True:
                 bits = self.stored_bits(read_size(as_mapping(override), "bits"))
@@ -195,12 +201,11 @@ class _Config:
         return _Block(self._hidden * width, width, attention=spec)
 
     def _latent_attention(self) -> _Block:
-        n_heads, q_rank, kv_rank = (
-            self._card.n_heads,
-            self._size("q_lora_rank"),
-            self._size("kv_lora_rank", default=512),
-        )
-        rope_dim, key_dim = self._size("qk_rope_head_dim", default=64), self._size("qk_nope_head_dim", default=128)
+        n_heads = self._card.n_heads
+        q_rank = self._size("q_lora_rank")
+        kv_rank = self._size("kv_lora_rank", default=512)
+        rope_dim = self._size("qk_rope_head_dim", default=64)
+        key_dim = self._size("qk_nope_head_dim", default=128)
         value_dim = self._size("v_head_dim", default=128)
         index_dim = self._size("index_head_dim", default=128) if self._layout.mixer == "sparse_latent" else 0
         spec = AttentionSpec(
@@ -223,12 +228,15 @@ class _Config:
     def _gated_delta_net(self) -> _Block:
         key_dim = self._size("linear_key_head_dim", default=192)
         inner = self._size("linear_num_value_heads", default=64) * self._size("linear_value_head_dim", default=128)
-        n_groups, kernel = self._size("linear_num_key_heads", default=16), self._size("linear_conv_kernel_dim")
+        n_groups = self._size("linear_num_key_heads", default=16)
+        kernel = self._size("linear_conv_kernel_dim")
         return self._recurrent(inner, key_dim, n_groups, kernel)
 
     def _mamba2(self) -> _Block:
-        n_heads, state_dim = self._size("mamba_num_heads"), self._size("ssm_state_size")
-        inner, scan_size = n_heads * self._size("mamba_head_dim"), 4 * n_heads * _SSM_BLOCK_TOKENS
+        n_heads = self._size("mamba_num_heads")
+        state_dim = self._size("ssm_state_size")
+        inner = n_heads * self._size("mamba_head_dim")
+        scan_size = 4 * n_heads * _SSM_BLOCK_TOKENS
         return self._recurrent(inner, state_dim, self._size("n_groups"), self._size("conv_kernel"), scan_size)
 
     def _recurrent(self, inner: int, state_dim: int, n_groups: int, kernel: int, scan_size: int = 0) -> _Block:
@@ -254,7 +262,8 @@ class _Config:
         )
 
     def _mlp(self, index: int, *, is_moe: bool, n_matrices: int = 3) -> _Block:
-        hidden, inner = self._hidden, self._size("intermediate_size", default=4 * self._hidden)
+        hidden = self._hidden
+        inner = self._size("intermediate_size", default=4 * self._hidden)
         if self._fields.get("use_double_wide_mlp") and index >= self._card.n_layers - self._n_kv_shared:
             inner *= 2
         if not is_moe:

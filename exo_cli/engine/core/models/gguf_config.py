@@ -16,7 +16,8 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
         UnsupportedGgufError: A setting is missing, invalid or not implemented.
     """
     metadata = GgufMetadata(header_metadata, architecture.per_layer_keys)
-    hidden, heads = metadata.get_number("embedding_length"), metadata.get_number("attention.head_count")
+    hidden = metadata.get_number("embedding_length")
+    heads = metadata.get_number("attention.head_count")
     n_layers = metadata.get_number("block_count") - metadata.get_number("nextn_predict_layers", 0)
     if not 0 < n_layers <= _MAX_LAYERS:
         raise metadata.refuse("block_count")

@@ -20,7 +20,8 @@ def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float) -
         routed_fraction: The fraction of a layer's experts that a token uses.
     """
     assert card.layout is not None, "every card of a language model has a layout"
-    is_k_quant, has_whole_blocks = "_K" in parse_hub_name(model_id).tag, card.hidden_size % _K_BLOCK_SIZE == 0
+    is_k_quant = "_K" in parse_hub_name(model_id).tag
+    has_whole_blocks = card.hidden_size % _K_BLOCK_SIZE == 0
     growth = 1.0
     if is_k_quant:
         growth = _K_QUANT_GROWTH if has_whole_blocks else _FALLBACK_GROWTH

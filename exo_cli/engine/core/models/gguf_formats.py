@@ -77,7 +77,8 @@ def select_formats(n_weights: Counter[Source], other_stored_bytes: int, other_by
 
 
 def _select_format(source: Source, growth: float) -> Format:
-    stored_bits, exact = source.type.bits_per_weight, EXACT_FORMATS.get(source.type.name)
+    stored_bits = source.type.bits_per_weight
+    exact = EXACT_FORMATS.get(source.type.name)
     if exact and exact.bits_per_weight <= max(growth, MAX_GROWTH) * stored_bits:
         return exact
     formats = [lossy for lossy in _LOSSY_FORMATS if source.columns % lossy.group_size == 0]

@@ -118,12 +118,15 @@ class _Reader:
     """A bounds-checked cursor over `head`, the first bytes of a file of size `file_bytes`."""
 
     def __init__(self, head: bytes, file_bytes: int) -> None:
-        self.head, self.file_bytes, self.offset = head, file_bytes, 0
+        self.head = head
+        self.file_bytes = file_bytes
+        self.offset = 0
         self.strings_left = _MAX_STRINGS
 
     def skip(self, count: int) -> int:
         """Advance by `count` bytes and return the previous offset."""
-        start, self.offset = self.offset, self.offset + count
+        start = self.offset
+        self.offset = self.offset + count
         if self.offset > self.file_bytes:
             raise ValueError("the GGUF header extends past the end of the file")
         if self.offset > len(self.head):
@@ -153,7 +156,8 @@ class _Reader:
             return self.read_string()
         if type_id != _ARRAY:
             raise ValueError(f"the GGUF header has a value of unknown type {type_id}")
-        element_type, count = self.read_scalar("I"), self.read_scalar("Q")
+        element_type = self.read_scalar("I")
+        count = self.read_scalar("Q")
         if element_type in _SCALAR_FORMATS:
             width = struct.calcsize("<" + _SCALAR_FORMATS[element_type])
             start = self.skip(count * width)
@@ -173,7 +177,8 @@ class _Reader:
         self.strings_left -= count
         if self.offset + 8 * count > self.file_bytes:
             raise ValueError("the GGUF header extends past the end of the file")
-        last, length = len(self.head) - 8, _LENGTH.unpack_from
+        last = len(self.head) - 8
+        length = _LENGTH.unpack_from
         for _ in range(count):
             if self.offset > last:
                 self.skip(8)
@@ -186,7 +191,8 @@ class _Reader:
 
     def read_tensor(self) -> Tensor:
         """Read one entry of the tensor table."""
-        name, dimensions = self.read_string(), self.read_scalar("I")
+        name = self.read_string()
+        dimensions = self.read_scalar("I")
         if dimensions > _MAX_DIMENSIONS:
             raise ValueError(f"the GGUF header has a tensor of {dimensions} dimensions")
         shape = self.unpack(f"{dimensions}Q")[::-1] or (1,)
@@ -235,14 +241,16 @@ def _read_metadata(reader: _Reader, arrays: Collection[str] = ()) -> tuple[dict[
         raise ValueError(f"the GGUF header is too large: {n_entries} metadata entries and {n_tensors} tensors")
     metadata: dict[str, object] = {}
     for _ in range(n_entries):
-        name, type_id = reader.read_string(), reader.read_scalar("I")
+        name = reader.read_string()
+        type_id = reader.read_scalar("I")
         metadata[name] = reader.read_value(type_id, full_array=name in arrays)
     return metadata, n_tensors
 
 
 def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | None = None) -> ModelCard:
     """Build a model's card from the headers of all its parts. Raises ValueError if it is not a text model."""
-    metadata, tensors = headers[0].metadata, [tensor for header in headers for tensor in header.tensors]
+    metadata = headers[0].metadata
+    tensors = [tensor for header in headers for tensor in header.tensors]
     architecture = metadata.get("general.architecture")
     if not isinstance(architecture, str) or not re.fullmatch(r"[a-z0-9_.-]{1,64}", architecture):
         raise ValueError(f"the GGUF header has no valid architecture name ({ascii(architecture)[:80]})")

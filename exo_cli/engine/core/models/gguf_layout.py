@@ -65,7 +65,8 @@ def _count_tied_bytes(sizes: Mapping[str, int], *, is_encoder: bool) -> int:
 
 class _LayerReader:
     def __init__(self, card: ModelCard, metadata: Mapping[str, object], *, is_encoder: bool) -> None:
-        self._card, self._metadata = card, metadata
+        self._card = card
+        self._metadata = metadata
         # The last layers may attend to the caches of earlier ones, or be a draft head that does not run.
         n_uncached = self._get_size("attention.shared_kv_layers") + self._get_size("nextn_predict_layers")
         self._n_cached = 0 if is_encoder else card.n_layers - n_uncached
@@ -78,7 +79,8 @@ class _LayerReader:
         return parse_optional_size(value[1] if isinstance(value, tuple) else value) or 0
 
     def _read_window_pattern(self) -> list[bool]:
-        architecture, n_layers = self._card.family, self._card.n_layers
+        architecture = self._card.family
+        n_layers = self._card.n_layers
         pattern = self._metadata.get(f"{architecture}.attention.sliding_window_pattern")
         if isinstance(pattern, list) and len(pattern) == n_layers:
             return [flag is True for flag in pattern]
@@ -121,7 +123,8 @@ class _LayerReader:
         return DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=kv_size, is_whole_file=not layers[0])
 
     def _count_inactive(self, expert_bytes: int) -> int:
-        n_experts, n_used = self._get_size("expert_count"), self._get_size("expert_used_count")
+        n_experts = self._get_size("expert_count")
+        n_used = self._get_size("expert_used_count")
         return expert_bytes * (n_experts - n_used) // n_experts if 0 < n_used < n_experts else 0
 
     def _count_kv(self, tensors: Tensors) -> int:

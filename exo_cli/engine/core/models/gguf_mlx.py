@@ -106,7 +106,8 @@ class Weight:
         if self.format is None:
             dtype = self.tensor.type.name if self.tensor.type.block_size == 1 else "F16"
             return (Parameter(self.name, "F32" if self.function else dtype, self.shape),)
-        module, (*rows, columns) = self.name.removesuffix(".weight"), self.shape
+        module = self.name.removesuffix(".weight")
+        (*rows, columns) = self.shape
         dtype, names = ("F16", ("scales", "biases")) if self.format.mode == "affine" else ("U8", ("scales",))
         return (
             Parameter(self.name, "U32", (*rows, columns * self.format.bits // 32)),
@@ -139,7 +140,8 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
 
     With `native`, the plan is for a CPU whose kernels take most matrices as they are stored.
     """
-    metadata, tensors = headers[0].metadata, [tensor for header in headers for tensor in header.tensors]
+    metadata = headers[0].metadata
+    tensors = [tensor for header in headers for tensor in header.tensors]
     shapes = {re.sub(r"^blk\.\d+\.", "", tensor.name): tensor.shape for tensor in tensors}
     architecture = _select_architecture(str(metadata.get("general.architecture")), shapes)
     shapes |= {tensor.name: tensor.shape for tensor in tensors}
@@ -194,7 +196,9 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
     """Yield the weights that a tensor holds."""
     match = _TENSOR_NAME.fullmatch(tensor.name)
     assert match is not None
-    layer, stem, suffix = None if match[1] is None else int(match[1]), match[2], match[3]
+    layer = None if match[1] is None else int(match[1])
+    stem = match[2]
+    suffix = match[3]
     if _is_unused(architecture, config, layer, stem):
         return
     targets = _find_targets(architecture, config, stem, layer)
@@ -338,7 +342,8 @@ def _list_types(weights: Iterable[Weight]) -> list[str]:
 def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     """Return `card` with the model type and sizes that it has after conversion. Raises UnsupportedGgufError."""
     plan = plan_conversion(headers)
-    sizes, native_sizes = _count_layer_bytes(plan), _count_layer_bytes(plan_conversion(headers, native=True))
+    sizes = _count_layer_bytes(plan)
+    native_sizes = _count_layer_bytes(plan_conversion(headers, native=True))
     embedding_bytes = sum(w.size_bytes for w in plan.weights if w.tensor.name.startswith(EMBEDDING_PREFIXES))
     # The layout estimates which share of a layer is replicated or inactive. Its bytes must not round to nothing.
     estimate = card_from_config(card.model_id, plan.config, 1 << 50)

@@ -46,7 +46,8 @@ def select_projector(
     for path in sorted(candidates, key=rank):
         if (header := read_header(path)) is None or not projects_into(header, model_header):
             continue
-        file_name, header_name = _parse_model_name(path), _read_model_name(header)
+        file_name = _parse_model_name(path)
+        header_name = _read_model_name(header)
         if file_name == name or (header_name and header_name == _normalize(model_header.metadata.get("general.name"))):
             return path
         if is_only_model and (is_repository or (file_name in _GENERIC_NAMES and not header_name)):

@@ -48,7 +48,8 @@ def _deinterleave(path: str, heads_key: str) -> Target:
     """Return the target of a projection whose heads the converter reordered for interleaved RoPE."""
 
     def select_rows(config: Config) -> list[Rows]:
-        n_heads, head_dim = config[heads_key], config["head_dim"]
+        n_heads = config[heads_key]
+        head_dim = config["head_dim"]
         return [Rows(0, n_heads * head_dim, (n_heads, head_dim // 2, 2))]
 
     return Target(path, select_rows)

@@ -46,7 +46,8 @@ def normalize_config(config: Mapping[str, object]) -> Config:
         raise ValueError("it is nested too deeply") from None
     if "model_file" in normalized:  # Remote code defines its own keys.
         return normalized
-    fields, rules = get_text_fields(normalized), resolve_family(normalized).config
+    fields = get_text_fields(normalized)
+    rules = resolve_family(normalized).config
     try:
         if fields is not normalized:
             _merge_outer_fields(normalized, fields, rules)

@@ -29,7 +29,8 @@ def may_need_correction(config: Config) -> bool:
         return True
     if not is_verified(config):
         return False
-    fields, family = get_text_fields(config), resolve_family(config)
+    fields = get_text_fields(config)
+    family = resolve_family(config)
     if not family.stock_rope_types or get_rope_parameters(fields)["rope_type"] not in family.stock_rope_types:
         return True
     return any(list_masked_windows(fields, family.name))
@@ -39,7 +40,8 @@ def find_unsupported_setting(config: Config) -> str | None:
     """Return why the MLX engine cannot run a model with this normalized config correctly, or None."""
     if "model_file" in config:
         return None
-    fields, model_type = get_text_fields(config), str(config.get("model_type"))
+    fields = get_text_fields(config)
+    model_type = str(config.get("model_type"))
     if find_family(model_type).limits.is_refused:
         return f"the MLX engine does not support model_type {model_type}"
     for key, requirement, holds in _iter_rules(resolve_family(config), model_type):
@@ -75,7 +77,8 @@ def format_values(values: tuple[object, ...]) -> str:
 
 def list_masked_windows(fields: Config, family: str) -> list[int | None]:
     """Return each layer's sliding window where mlx-lm ignores it. It is applied as a mask, over a full cache."""
-    rule, window = find_family(family).masked_window, fields.get("sliding_window")
+    rule = find_family(family).masked_window
+    window = fields.get("sliding_window")
     if rule is None or not window or window >= fields.get("max_position_embeddings", window + 1):
         return []
     if rule.switch_key and not fields.get(rule.switch_key):

@@ -54,11 +54,13 @@ def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension
         attention.append(_attention_dimension({**fields, **sliding_fields}))
     recurrent = []
     if n_groups := read_size(fields, "linear_num_key_heads"):
-        n_heads, head_size = read_size(fields, "linear_num_value_heads"), read_size(fields, "linear_value_head_dim")
+        n_heads = read_size(fields, "linear_num_value_heads")
+        head_size = read_size(fields, "linear_value_head_dim")
         recurrent.append(
             SplitDimension(n_groups, n_heads // n_groups or 1, head_size, _max_group_size(fields, "out_proj"))
         )
-    widths, alignment = (read_size(fields, key) for key in _MLP_KEYS), _max_group_size(fields, "down_proj")
+    widths = (read_size(fields, key) for key in _MLP_KEYS)
+    alignment = _max_group_size(fields, "down_proj")
     return attention, recurrent, [SplitDimension(width, alignment=alignment) for width in widths if width]
 
 

@@ -81,7 +81,8 @@ class SplitDimension:
 
 
 def _split_range(items: range, n_units: int, shares: Sequence[int]) -> list[range]:
-    parts, step = apportion(n_units, shares, [n_units] * len(shares)), len(items) // n_units
+    parts = apportion(n_units, shares, [n_units] * len(shares))
+    step = len(items) // n_units
     assert parts is not None, "each rank needs a unit"
     return [items[part.start * step : part.stop * step] for part in parts]
 

@@ -17,7 +17,8 @@ def ring_hops(node_ids: Sequence[str]) -> list[tuple[str, str]]:
 
 def find_broken_links(state: State, node_ids: Collection[str]) -> list[tuple[str, str]]:
     """Return the (source, sink) pairs among `node_ids` whose every address is unreachable or has blocked ring ports."""
-    members, edges = {*node_ids}, state.edges.values()
+    members = {*node_ids}
+    edges = state.edges.values()
     broken = {(edge.source, edge.sink) for edge in edges if not edge.carries_ring}
     if broken:
         broken.difference_update((edge.source, edge.sink) for edge in edges if edge.carries_ring)
@@ -78,7 +79,8 @@ def _find_cliques(neighbors: Mapping[str, set[str]]) -> Iterator[set[str]]:
                 yield clique
             continue
         pivot = max(candidates, key=lambda node_id: len(neighbors[node_id].intersection(candidates)))
-        remaining, excluded = list(candidates), set(excluded)
+        remaining = list(candidates)
+        excluded = set(excluded)
         for node_id in candidates:
             if node_id in neighbors[pivot]:
                 continue

@@ -39,7 +39,8 @@ def _replan(plan: Plan, context_tokens: int) -> Plan | None:
 
 def _leave_slack(plan: Plan) -> int:
     """Give up to 1/8 of a context that memory limits, so that the plan still fits with 1/16 less of that memory."""
-    problem, longest = plan.problem, plan.context_tokens
+    problem = plan.problem
+    longest = plan.context_tokens
     if longest >= min(AGENT_CONTEXT_TOKENS, problem.card.context_length):
         return longest
     proposer = create_proposer(problem)
@@ -102,7 +103,8 @@ def _summarize_layout(plan: Plan) -> tuple[bool, bool, Sequence[tuple[bool, str]
 
 def _leaves_room(plan: Plan) -> bool:
     """Return whether a plan takes at most half of each pool, and would on llama.cpp give up nothing for its context."""
-    offload, ledger = plan.shards[0].offload, plan.problem.ledger
+    offload = plan.shards[0].offload
+    ledger = plan.problem.ledger
     if offload is not None and (offload.n_slots == 1 or 0 < plan.gpu_fraction < 1):
         return False
     for shard in plan.shards:

@@ -10,9 +10,11 @@ def device_items(state: State, node_id: str) -> list[rpc.Device]:
     """Return a member's GPUs, with what it has reserved on each and what a new placement may."""
     if not (devices := state.nodes[node_id].facts.devices):
         return []
-    ledger, items = Ledger(state), list[rpc.Device]()
+    ledger = Ledger(state)
+    items = list[rpc.Device]()
     for device in devices:
-        memory, item = ledger.device(node_id, device), device_item(device)
+        memory = ledger.device(node_id, device)
+        item = device_item(device)
         limits = [memory, ledger.ram(node_id)] if device.shares_ram else [memory]
         item["reserved_bytes"] = memory.reserved_bytes
         item["usable_bytes"] = 0 if device.is_idle else min(each.usable_bytes for each in limits)

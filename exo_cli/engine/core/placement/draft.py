@@ -34,7 +34,8 @@ def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str |
 def estimate_mtp_bytes(card: ModelCard, *, on_cpu: bool, precision: Precision | None) -> int:
     """Estimate what an MTP head adds to rank 0: a layer and a projection, often not quantized, and a cache."""
     memory = RuntimeMemory(card, MTP_CONTEXT_TOKENS, on_cpu=on_cpu)
-    specs, element_bytes = memory.layout.specs, 4 if precision == "float32" else 2
+    specs = memory.layout.specs
+    element_bytes = 4 if precision == "float32" else 2
     n_weights = max(spec.weight_bytes for spec in specs) * 8 / bits_per_weight(card) + 2 * card.hidden_size**2
     cache_bytes = max(memory.cache_bytes(spec, MTP_CONTEXT_TOKENS + CACHE_GROWTH_TOKENS) for spec in specs)
     return int(element_bytes * n_weights) + cache_bytes + LIBRARY_BYTES * (not card.supports("vision"))

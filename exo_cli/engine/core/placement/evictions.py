@@ -87,7 +87,8 @@ def find_minimal_evictions(
 def find_blocking_instances(state: State, command: PlaceInstance, busy: Collection[str]) -> tuple[Instance, ...]:
     """Return the instances in use that would have to be evicted, besides all idle ones, for the model to fit."""
     state = without_instances(state, least_recently_used(state, busy))
-    in_use, scope = list(state.instances.values()), Scope(memo={})
+    in_use = list(state.instances.values())
+    scope = Scope(memo={})
 
     def is_enough(evicted: Sequence[Instance]) -> bool:
         return bool(evicted) and can_fit(without_instances(state, evicted), command, scope)

@@ -38,7 +38,8 @@ def predict_rates(state: State, instance: Instance) -> InstanceRates | None:
     """Return the prefill and decode rates of an instance on any engine, or None if it has lost a node."""
     if not state.nodes.keys() >= {*instance.node_ids}:
         return None
-    model, ranks = create_speed_model(state, instance), instance.shards
+    model = create_speed_model(state, instance)
+    ranks = instance.shards
     return InstanceRates(
         prefill_tokens_per_second=1 / model.prefill_seconds(ranks),
         decode_tokens_per_second=1 / model.step_seconds(ranks),
@@ -63,7 +64,9 @@ def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage:
         return None
     model = create_speed_model(state, instance)
     basis = model.find_basis(ranks)
-    model, prefill, decode = model.with_basis(basis), None, None
+    model = model.with_basis(basis)
+    prefill = None
+    decode = None
     if has_prefill:
         token_seconds = model.prefill_seconds(ranks, context_tokens=timing.cached_tokens + n_prefilled // 2)
         prefill = _compute_slowdown(timing.prefill_seconds, n_prefilled * token_seconds)

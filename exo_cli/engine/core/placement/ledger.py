@@ -124,7 +124,8 @@ class Ledger:
 
     def read_claim(self, instance: Instance, shard: Shard) -> Claim:
         """Return the reservation of a shard on a member."""
-        total_bytes, devices = shard_bytes(instance, shard), shard.devices
+        total_bytes = shard_bytes(instance, shard)
+        devices = shard.devices
         device = default_device(instance.engine, self._facts[shard.node_id])
         if device and not devices and shard.offload is None:  # A shard from before format 5 names no device.
             devices = (DeviceReservation(device_id=device.device_id, memory_bytes=total_bytes, n_layers=0),)
@@ -167,7 +168,8 @@ class Ledger:
 
     def for_engine(self, node_id: str, engine: str, card: ModelCard | None = None) -> NodeMemory:
         """Return a node's budget for one shard, over all the pools that `list_pools` names."""
-        accounts, pools = self._get_accounts(node_id), self.list_pools(node_id, engine, card)
+        accounts = self._get_accounts(node_id)
+        pools = self.list_pools(node_id, engine, card)
         if card is None or not is_offloaded(engine, card):
             return min((accounts[pool].memory for pool in pools), key=lambda memory: memory.usable_bytes)
         parts = [accounts[pool].memory for pool in pools if pool == RAM or not self._shares_ram(node_id, pool)]
@@ -228,7 +230,8 @@ class Ledger:
     def _open_account(self, node_id: str, pool: str, size_bytes: int, margin_bytes: int) -> _Account:
         if self._limits and (limit := self.find_limit(node_id, pool)):
             size_bytes = min(size_bytes, limit.limit_bytes + margin_bytes)
-        own_bytes, all_bytes = self._reserved[node_id][pool], self.count_reserved(node_id, pool)
+        own_bytes = self._reserved[node_id][pool]
+        all_bytes = self.count_reserved(node_id, pool)
         memory = NodeMemory(max(0, size_bytes - (all_bytes - own_bytes)), margin_bytes, own_bytes)
         return _Account(self._apply_node_limit(node_id, memory), max(0, size_bytes - margin_bytes - all_bytes))
 
@@ -250,7 +253,8 @@ class Ledger:
 
     def budget(self, node_id: str, earlier: Iterable[Claim] = ()) -> Budget:
         """Return what a shard may take on a node, after the `earlier` claims have taken their part."""
-        accounts, neighbors = self._get_accounts(node_id), self.neighbors(node_id)
+        accounts = self._get_accounts(node_id)
+        neighbors = self.neighbors(node_id)
         if node_id not in self._budgets:
             usable = {pool: account.memory.usable_bytes for pool, account in accounts.items()}
             if (allowance := self._find_allowance(node_id)) is not None:
@@ -259,7 +263,8 @@ class Ledger:
         nearby = [claim for claim in earlier if claim.node_id in neighbors]
         if not nearby:
             return self._budgets[node_id]
-        budget, taken = dict(self._budgets[node_id]), Counter[str]()
+        budget = dict(self._budgets[node_id])
+        taken = Counter[str]()
         for claim in nearby:
             charges = self.list_charges(claim)
             taken.update(charges)
@@ -291,7 +296,8 @@ class Ledger:
         """Return the pools that each claim would exceed after those before it. They fit if all the lists are empty."""
         results = list[list[Overcommitment]]()
         for rank, claim in enumerate(claims):
-            budget, exceeded = self.budget(claim.node_id, claims[:rank]), list[Overcommitment]()
+            budget = self.budget(claim.node_id, claims[:rank])
+            exceeded = list[Overcommitment]()
             for pool, needed_bytes in self.list_charges(claim).items():
                 # A device that the node no longer lists has no room.
                 usable_bytes = budget.get(pool, needed_bytes if pool == NODE_LIMIT else 0)

@@ -43,7 +43,8 @@ class MemoryCost:
 
         Assuming the most expensive range makes a node's capacity independent of the other nodes.
         """
-        spare_bytes, sums = capacity_bytes - self.runner_bytes - is_first * self.embedding_bytes, self.cumulative_bytes
+        spare_bytes = capacity_bytes - self.runner_bytes - is_first * self.embedding_bytes
+        sums = self.cumulative_bytes
         if not sums:
             return max(0, spare_bytes // max(1, self.layer_bytes))
         return bisect_right(
@@ -93,10 +94,13 @@ def _estimate_uniform(
 ) -> MemoryCost:
     """Assume equal layers with full attention, for a plugin engine or a card that has no layout."""
     profile = engine_profile(engine)
-    embedding, layers, dequantize_bytes = card.embedding_bytes, card.storage_bytes - card.embedding_bytes, 0
+    embedding = card.embedding_bytes
+    layers = card.storage_bytes - card.embedding_bytes
+    dequantize_bytes = 0
     element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
     if precision == "float32":
-        embedding, layers = 4 * _embedding_elements(card), 4 * int(layers * 8 / bits_per_weight(card))
+        embedding = 4 * _embedding_elements(card)
+        layers = 4 * int(layers * 8 / bits_per_weight(card))
         dequantize_bytes = layers // card.n_layers if _is_quantized(card) else 0
     if engine == "llamacpp" and _embedding_elements(card) == card.vocab_size * card.hidden_size:
         # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
@@ -152,12 +156,15 @@ def _estimate_diffusion(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> 
 def _estimate_from_layout(
     card: ModelCard, runtime: RuntimeMemory, *, on_cpu: bool, precision: Precision | None, is_native: bool
 ) -> MemoryCost:
-    profile, specs, pattern = engine_profile("mlx"), runtime.layout.specs, runtime.layout.pattern
+    profile = engine_profile("mlx")
+    specs = runtime.layout.specs
+    pattern = runtime.layout.pattern
     embedding = max(0, card.weight_bytes - sum(specs[index].weight_bytes for index in pattern))
     weights = [spec.sliced_bytes(runtime.tensor_slice) for spec in specs]
     if is_native and card.native_bytes:
         *weights, embedding = card.native_bytes
-        specs, pattern = tuple(runtime.layout.layers), tuple(range(card.n_layers))
+        specs = tuple(runtime.layout.layers)
+        pattern = tuple(range(card.n_layers))
     # A layer that needs conversion is read whole before it is sliced. That memory is free again by the first step.
     load_bytes = max(spec.weight_bytes for spec in specs) * ((runtime.tensor_slice != WHOLE) + bool(card.loaded_bytes))
     vision = VISION_FAMILIES.get(card.family) if card.supports("vision") else None

@@ -160,9 +160,13 @@ class _Planner:
         budget: MachineBudget,
         stage: Stage | None,
     ) -> None:
-        self._command, self._context_tokens, self._settings, self._budget = command, context_tokens, settings, budget
+        self._command = command
+        self._context_tokens = context_tokens
+        self._settings = settings
+        self._budget = budget
         self._card = card = command.model_card
-        self._stage, self._is_first = stage, stage is None or stage.is_first
+        self._stage = stage
+        self._is_first = stage is None or stage.is_first
         # The draft model of an instance from before format 5 has no layout.
         self._draft = draft if isinstance(draft := command.draft, ModelCard) and draft.gguf_layout else None
         self._draft_head = find_draft_head(card, command.draft)
@@ -254,7 +258,8 @@ class _Planner:
         self, devices: Sequence[tuple[Device, int]], first_expert_layer: int, staging_bytes: int
     ) -> _Assignment:
         """Fill the GPUs, but leave the first `staging_bytes` for the weights that prefill copies from RAM."""
-        end, parts = self._end, list[_GpuPart]()
+        end = self._end
+        parts = list[_GpuPart]()
         for position, (device, usable_bytes) in reversed(list(enumerate(devices))):
             fixed_bytes = self._on_gpu.compute_bytes(has_head=self._has_gpu_head and not parts)
             fixed_bytes += 0 if device.shares_ram else DEVICE_MARGIN_BYTES
@@ -313,7 +318,9 @@ class _Planner:
 
     def _count_ram(self, assignment: _Assignment, plan: OffloadPlan, checkpoint_bytes: int) -> int:
         """Return the RAM that the CPU's part of the model needs."""
-        card, profile, on_gpu = self._card, engine_profile("llamacpp"), bool(assignment.devices)
+        card = self._card
+        profile = engine_profile("llamacpp")
+        on_gpu = bool(assignment.devices)
         size = profile.runner_bytes + HOST_MARGIN_BYTES + (GPU_LIBRARY_BYTES if on_gpu else 0)
         size += self._resident_sums[assignment.first_layer] + self._expert_sums[assignment.first_expert_layer]
         if self._stage:  # The sender of a tensor holds it twice, and the receiver once more than it keeps.
@@ -329,13 +336,15 @@ class _Planner:
         return size + self._layout.input_bytes + (0 if self._has_gpu_head else self._layout.output_bytes)
 
     def _reserve(self, assignment: _Assignment) -> Offload:
-        settings, budget = self._settings, self._budget
+        settings = self._settings
+        budget = self._budget
         memory = self._size_model(self._card, on_gpu=bool(assignment.devices))
         checkpoint_bytes = memory.checkpoint_bytes(self._context_tokens)
         conversation_bytes = 0
         if settings.has_prompt_cache and not self._layout.pooling:
             conversation_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
-        split_layers, sums = range(assignment.first_layer, assignment.first_expert_layer), self._expert_sums
+        split_layers = range(assignment.first_layer, assignment.first_expert_layer)
+        sums = self._expert_sums
         plan = OffloadPlan(
             cache_tokens=memory.cache_tokens,
             n_slots=memory.n_slots,

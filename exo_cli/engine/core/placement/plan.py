@@ -50,9 +50,14 @@ class PlacementProblem:
     """
 
     def __init__(self, state: State, command: PlaceInstance, strategy: str, node_ids: NodeSet, scope: Scope) -> None:
-        self.state, self.command, self.strategy, self.scope = state, command, strategy, scope
-        self.card, self.rules = command.model_card, load_strategy(strategy)
-        self.is_offloaded, self.is_auto = is_offloaded(command.engine, self.card), command.strategy == AUTO_STRATEGY
+        self.state = state
+        self.command = command
+        self.strategy = strategy
+        self.scope = scope
+        self.card = command.model_card
+        self.rules = load_strategy(strategy)
+        self.is_offloaded = is_offloaded(command.engine, self.card)
+        self.is_auto = command.strategy == AUTO_STRATEGY
         self.ledger = ledger = Ledger(state, self.card.model_id)
         self.speed = SpeedModel(state, command, ledger)
         self.memory = {node_id: ledger.for_engine(node_id, command.engine, self.card) for node_id in node_ids}
@@ -201,7 +206,9 @@ class Plan:
     @cached_property
     def shards_without_disk(self) -> list[PlannedShard]:
         """The shards whose files are not known to be on their nodes, and would not fit there."""
-        state, card, lacking = self.problem.state, self.problem.card, list[PlannedShard]()
+        state = self.problem.state
+        card = self.problem.card
+        lacking = list[PlannedShard]()
         for shard in self.file_shards:
             if len(shard.layers) <= storable_layers(state, shard.node_id, card):
                 continue
@@ -226,7 +233,8 @@ class Plan:
         return int(self.download_fraction * self.problem.card.storage_bytes)
 
     def _count_missing_layers(self, shard: PlannedShard) -> float:
-        state, card = self.problem.state, self.problem.card
+        state = self.problem.state
+        card = self.problem.card
         present = self._list_former_layers(shard.node_id, needs_file=True)
         progress = state.downloads.get(shard.node_id, {}).get(card.model_id)
         if progress is not None and progress.layers is not None:
@@ -237,7 +245,8 @@ class Plan:
 
     def to_instance(self, command_id: str, predecessor: Instance | None = None) -> Instance:
         """Create the instance for this plan, with IDs from `command_id`. It is encrypted if its `predecessor` was."""
-        instance_id, card = derive_instance_id(command_id), self.problem.card
+        instance_id = derive_instance_id(command_id)
+        card = self.problem.card
         shards = tuple(
             Shard(
                 runner_id=make_runner_id(instance_id, rank),
@@ -269,7 +278,8 @@ class Plan:
 
     def _select_threads(self, predecessor: Instance | None) -> int | None:
         """Drop a thread count that was chosen for other nodes, if one of these has fewer cores."""
-        threads, nodes = self.problem.command.threads, self.problem.state.nodes
+        threads = self.problem.command.threads
+        nodes = self.problem.state.nodes
         if threads is None or predecessor is None or predecessor.node_ids == self.node_ids:
             return threads
         return threads if all(threads <= nodes[node_id].facts.cores for node_id in self.node_ids) else None

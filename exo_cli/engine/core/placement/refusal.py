@@ -34,7 +34,9 @@ def reject_stale_plan(command: PlaceInstance, rejection: Rejection) -> Rejection
 
 def reject_insufficient_memory(plan: Plan) -> Rejection:
     """Describe the shortfall of the plan that comes nearest to fitting."""
-    state, command, fit = plan.problem.state, plan.problem.command, explain_plan(plan)
+    state = plan.problem.state
+    command = plan.problem.command
+    fit = explain_plan(plan)
     # Suggest --force only if freeing memory could make the model fit.
     could_fit = all(_total_bytes(state.nodes[each.node_id].facts, each) >= each.memory_bytes for each in plan.shards)
     hint = f"{format_place_command(command)} --force" if could_fit else "exo node list"

@@ -57,7 +57,9 @@ class ReplicaCounter:
 
     def __init__(self, state: State, command: PlaceInstance, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._matching, self._by_host, self._by_node = Counter[str](), Counter[str](), Counter[str]()
+        self._matching = Counter[str]()
+        self._by_host = Counter[str]()
+        self._by_node = Counter[str]()
         for instance in state.instances.values():
             if instance.served_card.model_id != (command.adapter or command.model_card).model_id:
                 continue

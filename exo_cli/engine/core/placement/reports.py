@@ -198,7 +198,8 @@ def _build_node_fits(state: State, ledger: Ledger, instance: Instance, others: I
 
 def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Shard) -> Iterator[PoolFit]:
     """Yield the GPUs in layer order, and then the RAM if llama.cpp runs the shard."""
-    layout, devices = instance.model_card.gguf_layout, state.nodes[shard.node_id].facts.devices
+    layout = instance.model_card.gguf_layout
+    devices = state.nodes[shard.node_id].facts.devices
     with_experts = {index for index, layer in enumerate(layout.layers if layout else ()) if layer.expert_bytes}
     cpu_layers, *gpu_layers = shard.split_layers_by_device()
     in_ram = with_experts & {*cpu_layers, *(shard.offload.cpu_expert_layers if shard.offload else ())}

@@ -50,7 +50,9 @@ class RuntimeMemory:
         fast_kernels: bool = False,
     ) -> None:
         self.layout = card.layout or _uniform_layout(card)
-        self._context_tokens, self._on_cpu, self.tensor_slice = context_tokens, on_cpu, tensor_slice
+        self._context_tokens = context_tokens
+        self._on_cpu = on_cpu
+        self.tensor_slice = tensor_slice
         self._kv_bits = options.kv_bits if options else None
         # To reject a draft, a recurrent model returns to a snapshot, which is as large as a checkpoint.
         speculates = options is None or options.draft != "none"
@@ -172,7 +174,9 @@ class CacheBudget:
 
     def __init__(self, memory: RuntimeMemory, shards: Iterable[range], followers: Sequence[RuntimeMemory] = ()) -> None:
         """Rank i holds the layers `shards[i]`. `memory` describes rank 0, and without `followers` also the others."""
-        self.memory, self._memories, layers = memory, (memory, *followers), memory.layout.layers
+        self.memory = memory
+        self._memories = (memory, *followers)
+        layers = memory.layout.layers
         self._ranks = [
             (each, Counter(layers[shard.start : shard.stop])) for shard, each in zip(shards, cycle(self._memories))
         ]

@@ -67,7 +67,8 @@ def _has_tiny_context(candidate: Candidate) -> bool:
 
 def _loses_image_input(candidate: Candidate) -> bool:
     """Return whether rank 0 lacks the extra that encodes images, although another node has it."""
-    plan, problem = candidate.plan, candidate.plan.problem
+    plan = candidate.plan
+    problem = candidate.plan.problem
     if problem.card.source == "gguf" or not problem.card.supports("vision"):
         return False
     able = [node_id for node_id in problem.node_ids if has_multimodal(problem.state.nodes[node_id].facts)]
@@ -92,7 +93,8 @@ def _delays_recovery(candidate: Candidate) -> bool:
 
 def _measure_change(candidate: Candidate) -> tuple[float, bool]:
     """Return what a replacement must download, and whether it differs from every instance that it replaces."""
-    plan, former = candidate.plan, candidate.plan.problem.scope.former
+    plan = candidate.plan
+    former = candidate.plan.problem.scope.former
     if not former:
         return 0, False
     layout = [(shard.node_id, shard.layers, shard.share) for shard in plan.shards]
@@ -159,7 +161,8 @@ def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
     Unless the strategy is `auto`, plans on the same hardware count as equally fast. What tells them apart is mostly
     the size of their formats, which the catalog only estimates.
     """
-    is_auto, time = candidates[0].plan.problem.is_auto, _create_timer(candidates)
+    is_auto = candidates[0].plan.problem.is_auto
+    time = _create_timer(candidates)
     limit_seconds = (AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO) * min(map(time, candidates))
     fast = [candidate for candidate in candidates if time(candidate) <= limit_seconds]
     if is_auto:

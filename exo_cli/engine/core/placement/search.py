@@ -30,8 +30,10 @@ class Search:
     """The candidates of one problem. `check` must have passed before the other methods are called."""
 
     def __init__(self, problem: PlacementProblem) -> None:
-        self.problem, self.proposer = problem, create_proposer(problem)
-        command, n_suitable = problem.command, len(problem.node_ids)
+        self.problem = problem
+        self.proposer = create_proposer(problem)
+        command = problem.command
+        n_suitable = len(problem.node_ids)
         self._min_nodes = problem.scope.n_nodes or (len(command.nodes) if command.layers else command.min_nodes)
         self._max_nodes = self._min_nodes if command.layers or problem.scope.n_nodes else n_suitable
         sizes = range(self._min_nodes, self._max_nodes + 1)
@@ -66,7 +68,8 @@ class Search:
     @cached_property
     def _groups(self) -> list[NodeSet]:
         """The sets of nodes from which the ranks of a split can be drawn. Those without an impaired link come first."""
-        state, node_ids = self.problem.state, self.problem.node_ids
+        state = self.problem.state
+        node_ids = self.problem.node_ids
         if not (min_size := next((size for size in self._sizes if size > 1), None)):
             return []
         broken = find_broken_links(state, node_ids)
@@ -88,7 +91,8 @@ class Search:
     @cached_property
     def _layouts(self) -> list[Layout]:
         """The split that `--layers` gives, or else those of the instances that this one replaces."""
-        problem, counts = self.problem, self.problem.command.layers
+        problem = self.problem
+        counts = self.problem.command.layers
         if counts and problem.is_sliced(len(counts)):
             return [Layout(problem.command.nodes, [range(problem.card.n_layers)] * len(counts), counts)]
         if counts:
@@ -98,7 +102,8 @@ class Search:
 
     def _adapt_former(self, shards: Sequence[Shard]) -> Iterator[Layout]:
         """Yield a former split as it was, or if it has lost one node, with each other node in that one's place."""
-        problem, node_ids = self.problem, tuple(shard.node_id for shard in shards)
+        problem = self.problem
+        node_ids = tuple(shard.node_id for shard in shards)
         was_sliced = len(shards) > 1 and shards[0].partial_layers is None
         if was_sliced != problem.is_sliced(len(shards)):  # With `auto`, the strategy may have been another.
             return
@@ -156,7 +161,8 @@ class Search:
 
     def _try_set(self, node_ids: NodeSet, context_tokens: int, tried: dict[frozenset[str], list[Plan]]) -> list[Plan]:
         """Return the fitting plans that use all of these nodes."""
-        problem, key = self.problem, frozenset(node_ids)
+        problem = self.problem
+        key = frozenset(node_ids)
         if len(key) > 1 and sum(problem.memory[node_id].usable_bytes for node_id in key) < self.proposer.min_bytes:
             return []
         if key not in tried:
@@ -192,7 +198,9 @@ class Search:
 
     def _defer_neighbors(self, node_ids: Sequence[str]) -> NodeSet:
         """Move the nodes that share a pool with an earlier one to the end, since they may add no memory."""
-        problem, seen, deferred = self.problem, set[tuple[str, str]](), set[str]()
+        problem = self.problem
+        seen = set[tuple[str, str]]()
+        deferred = set[str]()
         for node_id in node_ids:
             pools = {(problem.ledger.host_id(node_id), pool) for pool in problem.pools[node_id]}
             if pools <= seen:
@@ -215,7 +223,8 @@ class Search:
 
 
 def _validate_layer_counts(problem: PlacementProblem, counts: Sequence[int]) -> str | None:
-    card, names = problem.card, problem.command.nodes
+    card = problem.card
+    names = problem.command.nodes
     if not len(counts) == len(names) == len({*names}):
         return "list each node once, with its layer count"
     if problem.is_sliced(len(names)):

@@ -136,7 +136,9 @@ class SpeedModel:
     """The cost of one token of a command's model, on any shards in a cluster."""
 
     def __init__(self, state: State, command: PlaceInstance, ledger: Ledger) -> None:
-        self._state, self._command, self._ledger = state, command, ledger
+        self._state = state
+        self._command = command
+        self._ledger = ledger
         self._card = card = command.model_card
         self._is_offloaded = is_offloaded(command.engine, card)
         self._mlx_rates = dict[tuple[str, bool], Rate]()
@@ -144,7 +146,8 @@ class SpeedModel:
         if self._is_offloaded and (layout := card.gguf_layout):
             self._expert_bytes = [layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
             sizes = [layer.dense_bytes + layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
-            self._head_bytes, self._has_experts = float(layout.output_bytes), layout.has_experts
+            self._head_bytes = float(layout.output_bytes)
+            self._has_experts = layout.has_experts
         else:
             sizes = [spec.active_bytes for spec in card.layout.layers] if card.layout else []
             self._head_bytes = card.vocab_size * card.hidden_size * bits_per_weight(card) / 8
@@ -218,7 +221,8 @@ class SpeedModel:
         """Return the basis of the earlier samples on these ranks, or else a new one with the current rates."""
         if observed := self._find_observed(ranks):
             return observed.basis
-        processors, rates = self._list_processors(ranks), list[Rate]()
+        processors = self._list_processors(ranks)
+        rates = list[Rate]()
         for processor in processors:
             device = self._find_device(processor)
             rates.append(self.gpu_rate(processor.node_id, device) if device else self.cpu_rate(processor.node_id))
@@ -232,7 +236,8 @@ class SpeedModel:
     def with_basis(self, basis: SpeedBasis | None) -> Self:
         """Return the model that knows of no request, with the rates of a basis."""
         model = copy(self)
-        model._observed, model._known_rates = [], {}
+        model._observed = []
+        model._known_rates = {}
         if basis is not None:
             for processor, bytes_per_second in zip(basis.processors, basis.bytes_per_second, strict=True):
                 model._known_rates[processor.node_id, processor.device_id] = Rate(bytes_per_second)
@@ -257,7 +262,8 @@ class SpeedModel:
         if device.backend == "metal":
             return Rate(_METAL_BYTES_PER_SECOND)
         if device.shares_ram:
-            cpu, slowdown = self.cpu_rate(node_id), _BASIC_GPU_SLOWDOWN if device.is_basic else 1
+            cpu = self.cpu_rate(node_id)
+            slowdown = _BASIC_GPU_SLOWDOWN if device.is_basic else 1
             return Rate(cpu.bytes_per_second / slowdown, overhead=cpu.overhead * slowdown)
         return Rate(_CARD_BYTES_PER_SECOND)
 
@@ -316,7 +322,8 @@ class SpeedModel:
 
     def _find_mlx_rate(self, node_id: str, *, on_gpu: bool) -> Rate:
         """Return the rate of the processor that MLX uses: measured, else from its memory bandwidth, else assumed."""
-        facts, bits = self._state.nodes[node_id].facts, bits_per_weight(self._card)
+        facts = self._state.nodes[node_id].facts
+        bits = bits_per_weight(self._card)
         if measured := weights_per_second(facts, self._card):
             return Rate(measured * bits / 8, "measured")
         if on_gpu:
@@ -332,7 +339,8 @@ class SpeedModel:
     # Ranks
 
     def _count_reads(self, rank: Rank, *, has_head: bool) -> _Reads:
-        layers, sums = rank.layers, self._active_bytes
+        layers = rank.layers
+        sums = self._active_bytes
         total_bytes = sums[layers.stop] - sums[layers.start] + has_head * self._head_bytes
         if rank.offload is None:
             on_gpu = bool(rank.devices) or self._runs_on_gpu(rank.node_id)
@@ -364,7 +372,8 @@ class SpeedModel:
 
     def stage_seconds(self, rank: Rank, *, has_head: bool = False, n_positions: float = 1) -> float:
         """Return the time that a rank computes for one step of whole layers."""
-        reads, cpu = self._count_reads(rank, has_head=has_head), self.cpu_rate(rank.node_id)
+        reads = self._count_reads(rank, has_head=has_head)
+        cpu = self.cpu_rate(rank.node_id)
         seconds = reads.cpu_bytes / cpu.bytes_per_second
         launch_seconds = (len(rank.layers) - reads.n_gpu_layers) * _CPU_LAYER_SECONDS * cpu.overhead
         if reads.gpu_bytes:
@@ -521,7 +530,8 @@ class SpeedModel:
         """Return the mean time per token with the placement's speculation, which pays each latency less often."""
         if (observed := self._find_observed(ranks)) and observed.decode.value:
             return observed.decode.value * self.with_basis(observed.basis).speculative_seconds(ranks)
-        plain, draft = self.step_seconds(ranks), self._command.draft or "lookup"
+        plain = self.step_seconds(ranks)
+        draft = self._command.draft or "lookup"
         if draft == "none" or self._command.engine != "mlx":
             return plain
         latency = interval = self.step_seconds(ranks, _WINDOW_POSITIONS)
@@ -558,7 +568,8 @@ class SpeedModel:
 
     def _all_reduce_seconds(self, node_ids: Sequence[str], n_positions: float, *, on_gpu: bool) -> float:
         """CPU ranks pass whole vectors in N - 1 steps. MLX's ring passes 1/N of one in twice as many."""
-        n, hops = len(node_ids), ring_hops(node_ids)
+        n = len(node_ids)
+        hops = ring_hops(node_ids)
         if on_gpu:
             slowest = max(self._transfer_seconds(*hop, n_positions / n) for hop in hops)
             return 2 * (n - 1) * (_MLX_RING_STEP_SECONDS + slowest)

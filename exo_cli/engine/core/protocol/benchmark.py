@@ -98,10 +98,12 @@ def _throughput(test: Phase, run: Run) -> float | None:
         tokens = sum(request.usage.prompt_tokens - request.usage.cached_tokens for request in run)
         seconds = max(request.first_token_seconds for request in run)
     elif test == "decode":
-        tokens, seconds = sum(request.usage.tokens for request in run), _duration(run)
+        tokens = sum(request.usage.tokens for request in run)
+        seconds = _duration(run)
     else:
         [request] = run
-        tokens, seconds = request.usage.tokens - 1, request.decode_seconds
+        tokens = request.usage.tokens - 1
+        seconds = request.decode_seconds
     return tokens / seconds if tokens > 0 and seconds > 0 else None
 
 

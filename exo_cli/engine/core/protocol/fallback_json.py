@@ -10,8 +10,10 @@ from exo_cli.engine.core.state import State
 
 def fallback_items(state: State, instance: Instance, shard: Shard) -> list[rpc.Fallback]:
     """Return the fallbacks of a shard's runner, each with its cause, cost and remedy."""
-    runner, node = state.runners.get(shard.runner_id), state.nodes.get(shard.node_id)
-    host, items = node.facts.name if node else shard.node_id, list[rpc.Fallback]()
+    runner = state.runners.get(shard.runner_id)
+    node = state.nodes.get(shard.node_id)
+    host = node.facts.name if node else shard.node_id
+    items = list[rpc.Fallback]()
     model = instance.served_card.model_id
     for fallback in get_fallbacks(runner.status) if runner else ():
         meaning = FALLBACK_TYPES[fallback.kind]

@@ -12,7 +12,8 @@ from exo_cli.engine.core.topology import Edge, Endpoint, Impairment, edge_key
 
 def link_items(state: State) -> list[rpc.Link]:
     """List one link per ordered pair of nodes and address of the sink."""
-    best, items = best_links(state), list[rpc.Link]()
+    best = best_links(state)
+    items = list[rpc.Link]()
     for source, sink in permutations(state.nodes, 2):
         for endpoint in candidate_endpoints(state, source, sink):
             edge = state.edges.get(edge_key(source, sink, endpoint.address))
@@ -42,7 +43,8 @@ def _link_state(state: State, edge: Edge, endpoint: Endpoint) -> str:
         return "blocked" if edge.blocked_port else edge.impairment or "up"
     if edge.impairment:
         return edge.impairment
-    source, sink = state.nodes[edge.source].facts, state.nodes[edge.sink].facts
+    source = state.nodes[edge.source].facts
+    sink = state.nodes[edge.sink].facts
     is_advertised = edge.address in sink.addresses
     if not is_advertised and edge.interface not in {None, *(own.interface for own in source.endpoints)}:
         return "unreachable"  # the source was unplugged, and the sink kept its address

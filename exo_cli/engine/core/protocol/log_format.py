@@ -113,7 +113,8 @@ def decode_line(line: bytes) -> SegmentLine:
     if (body := _extract_record_json(line)) is not None:
         return _parse_record(body)
     line = line.rstrip(b"\n")
-    head, tail = line[:-_CRC_SUFFIX_BYTES], line[-_CRC_SUFFIX_BYTES:]
+    head = line[:-_CRC_SUFFIX_BYTES]
+    tail = line[-_CRC_SUFFIX_BYTES:]
     if not tail.startswith(_CRC_PREFIX) or not tail.endswith(b'"}'):
         raise BadLineError("line is truncated or has no crc")
     if b"%08x" % zlib.crc32(head) != tail[len(_CRC_PREFIX) : -2]:

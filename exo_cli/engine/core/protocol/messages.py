@@ -477,7 +477,8 @@ class InvalidMessageError(ValueError):
 
     def __init__(self, reason: str, detail: str = "", sender: tuple[str, int] | None = None) -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
-        self.reason, self.sender = reason, sender
+        self.reason = reason
+        self.sender = sender
 
 
 def encode_envelope(envelope: Envelope) -> bytes:

@@ -52,7 +52,9 @@ class DownloadCoordinator:
         self._link_rate = link_rate
         self.status: FetchStatus = "nothing" if is_offline else "waiting"
         self.layers = layers
-        self._node_id, self._is_offline, self._last_peer_activity = node_id, is_offline, now
+        self._node_id = node_id
+        self._is_offline = is_offline
+        self._last_peer_activity = now
         self._requesters = set[str]()
         self._inventories = dict[str, PeerInventory]()
         self._changed_at = dict[str, float]()

@@ -50,7 +50,8 @@ class Secret:
 
 def parse_secret(text: str) -> Secret:
     """Parse the encoding produced by `Secret.text`. Raise ValueError, without echoing the input, if invalid."""
-    prefix, encoded = text[: len(_PREFIX)], text[len(_PREFIX) :].strip()
+    prefix = text[: len(_PREFIX)]
+    encoded = text[len(_PREFIX) :].strip()
     try:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
     except ValueError:

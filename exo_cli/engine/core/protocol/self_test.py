@@ -37,7 +37,8 @@ def _build_speculative_prompt() -> Tokens:
 
     Both come within the first two drafts, which are tried whatever they cost. Later ones depend on measured times.
     """
-    cue, junk = _random_tokens(8), _random_tokens(4)
+    cue = _random_tokens(8)
+    junk = _random_tokens(4)
     decoys = (token for length in (7, 6, 5) for token in (*cue, *OUTPUT[:length], *junk))
     return *_random_tokens(WINDOW_TOKENS), *decoys, *cue
 

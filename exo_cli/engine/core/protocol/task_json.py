@@ -24,7 +24,8 @@ def finished_task_item(
     task: GenerationTask, end: TaskStatusUpdated, at: datetime | None, model: str | None, hosts: Sequence[str]
 ) -> rpc.FinishedTask:
     """Describe a task as it was created, with the event that ended it `at` that time."""
-    timing, migration = end.timing, task.migration
+    timing = end.timing
+    migration = task.migration
     item: rpc.FinishedTask = {
         "task_id": task.task_id,
         "kind": task.type,

@@ -48,8 +48,11 @@ class LogCursor:
 
     def view_at(self, position: int, context_rows: int) -> CursorView:
         """Return the view at a position, with up to `context_rows` rows on each side."""
-        first, last = max(0, position - context_rows), min(len(self) - 1, position + context_rows)
-        state, state_after, rows = self._restore_state_before(first), State(), list[EventRow]()
+        first = max(0, position - context_rows)
+        last = min(len(self) - 1, position + context_rows)
+        state = self._restore_state_before(first)
+        state_after = State()
+        rows = list[EventRow]()
         related_ids: frozenset[str] = frozenset()
         for row_position in range(first, last + 1):
             entry = self.log.placed[row_position]
@@ -72,16 +75,15 @@ class LogCursor:
 
         An event's description is searched both as it is and as `display` shows it.
         """
-        state, matches = self.log.base.copy(), list[int]()
+        state = self.log.base.copy()
+        matches = list[int]()
         for candidate, entry in enumerate(self.log.placed):
             description = build_event_row(state, entry)["what"]
             if text in entry.event.model_dump_json() or text in description or text in display(description):
                 matches.append(candidate)
             state = self.log.apply_event(state, entry)
-        before, after = (
-            [candidate for candidate in matches if candidate < position],
-            [candidate for candidate in matches if candidate > position],
-        )
+        before = [candidate for candidate in matches if candidate < position]
+        after = [candidate for candidate in matches if candidate > position]
         return next(iter([*after, *matches] if direction > 0 else [*reversed(before), *reversed(matches)]), None)
 
     def _get_active_findings(self, index: int) -> list[Finding]:

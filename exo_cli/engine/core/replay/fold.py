@@ -173,7 +173,8 @@ class LogFold:
         return finding.to_dict()
 
     def _apply_record(self, record: Record) -> None:
-        state, index = self.state, record.index
+        state = self.state
+        index = record.index
         if index != state.index + 1 or record.term < state.term:
             if index > self._stop_index:
                 self.is_done = True
@@ -266,7 +267,8 @@ class LogFold:
             raise BadLineError(f"invalid state in header: {str(error).splitlines()[0]}") from None
         if state.index != header.base_index:
             raise BadLineError(f"header state is at index {state.index}, expected {header.base_index}")
-        self.state, self._is_complete = state, True
+        self.state = state
+        self._is_complete = True
         for signal in iter_snapshot_signals(state):
             self.on_signal(signal, state.index, None)
         self._verify_state_hash(header.state_hash, header.base_index, header.version)

@@ -89,7 +89,8 @@ class IndexedEvent:
 
     def to_record(self) -> Record:
         """Convert to a log record, filling in UNKNOWN_TIME and UNKNOWN_AUTHOR where needed."""
-        at, by = self.at or UNKNOWN_TIME, self.by or UNKNOWN_AUTHOR
+        at = self.at or UNKNOWN_TIME
+        by = self.by or UNKNOWN_AUTHOR
         return Record(index=self.index, term=self.term or 0, at=at, by=by, cause=self.cause, event=self.event)
 
 
@@ -435,7 +436,8 @@ def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool 
 
 
 def _describe_final_runner_state(state: State, runner_id: str, shutdown_suffix: str) -> str:
-    runner, instance = state.runners.get(runner_id), state.instance_of_runner(runner_id)
+    runner = state.runners.get(runner_id)
+    instance = state.instance_of_runner(runner_id)
     if runner is None:
         return "it is not in the state" + (", but its instance is" if instance is not None else "")
     since = f"since record {runner.since_index}"

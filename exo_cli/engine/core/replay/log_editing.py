@@ -52,7 +52,8 @@ class InMemoryLog:
 
     def check_invariants(self, placed: Sequence[IndexedEvent]) -> Findings:
         """Replay the given events from the base state and return the invariant violations."""
-        state, findings = self.base.copy(), Findings()
+        state = self.base.copy()
+        findings = Findings()
         checker = InvariantChecker(state, findings, timed=self.timed)
         for entry in placed:
             if (snapshot := self.adopted.get(entry.index)) is not None and state.index < entry.index:
@@ -99,11 +100,10 @@ class EditResult:
 
 def evaluate_edit(log: InMemoryLog, edited: Sequence[IndexedEvent]) -> EditResult:
     """Check the original and edited logs and compare their findings."""
-    before, after = log.check_invariants(log.placed), log.check_invariants(edited)
-    original_keys, edited_keys = (
-        set(map(get_finding_key, before.sorted_by_index())),
-        set(map(get_finding_key, after.sorted_by_index())),
-    )
+    before = log.check_invariants(log.placed)
+    after = log.check_invariants(edited)
+    original_keys = set(map(get_finding_key, before.sorted_by_index()))
+    edited_keys = set(map(get_finding_key, after.sorted_by_index()))
     return EditResult(
         after,
         [finding for finding in before.sorted_by_index() if get_finding_key(finding) not in edited_keys],
@@ -158,13 +158,15 @@ def _iter_candidate_subsets(log: InMemoryLog, subject_id: str) -> Iterator[list[
 def _delta_debug(
     entries: Sequence[IndexedEvent], reproduces: Callable[[Sequence[IndexedEvent]], bool]
 ) -> list[IndexedEvent]:
-    remaining, n_chunks = list(entries), 2
+    remaining = list(entries)
+    n_chunks = 2
     for _ in range(MAX_SHRINK_ROUNDS):
         chunk_size = max(1, -(-len(remaining) // n_chunks))
         for start in range(0, len(remaining), chunk_size):
             candidate = remaining[:start] + remaining[start + chunk_size :]
             if reproduces(candidate):
-                remaining, n_chunks = candidate, max(2, n_chunks - 1)
+                remaining = candidate
+                n_chunks = max(2, n_chunks - 1)
                 break
         else:
             if chunk_size == 1:

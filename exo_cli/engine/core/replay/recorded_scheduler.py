@@ -64,7 +64,9 @@ class RecordedScheduler(Scheduler):
 
     def begin_step(self, effects: JsonObject) -> None:
         """Set the recorded effects of the step that the replica runs next."""
-        self._effects, self._records, self._rejections = effects, None, {}
+        self._effects = effects
+        self._records = None
+        self._rejections = {}
         self._unclaimed_rejections = deque(_list_rejections(effects))
 
     def complete_results(self, actual: JsonObject) -> None:

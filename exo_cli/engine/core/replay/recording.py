@@ -301,7 +301,8 @@ def decode_step(line: bytes) -> tuple[RecordedStep, StepInput]:
 
 
 def _decode_input(serialized: JsonObject) -> StepInput:
-    tag, fields = serialized.get("type"), {key: item for key, item in serialized.items() if key != "type"}
+    tag = serialized.get("type")
+    fields = {key: item for key, item in serialized.items() if key != "type"}
     if not isinstance(tag, str):
         raise BadLineError("input has no type")
     if tag not in INPUT_TYPES:

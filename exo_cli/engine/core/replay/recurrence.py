@@ -44,7 +44,8 @@ def measure_pattern(incident: Incident) -> Pattern:
     count = sum(fault.count for fault in repeats)
     origins = (fault.first_start or (fault.detected if fault.count == 1 else fault.start) for fault in repeats)
     origin = min(origins, key=lambda position: position.index)
-    first, last = origin.earliest(incident.start), max((fault.detected for fault in repeats), key=lambda at: at.index)
+    first = origin.earliest(incident.start)
+    last = max((fault.detected for fault in repeats), key=lambda at: at.index)
     span = None if last.has_clock_step_since(origin) else last.seconds_since(origin)
     lengths = [length for fault in repeats if (length := _measure_length(fault)) is not None]
     period = span / (count - 1) if span and count > 1 else None

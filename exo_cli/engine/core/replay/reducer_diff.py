@@ -45,7 +45,8 @@ class ReducerDiff:
         if self._custom_state is not None:
             self._custom_state = self._apply_custom_reducer(self._custom_state, record)
             return
-        custom_state, builtin_state = self._apply_custom_reducer(_copy_for_mutation(state), record), state.copy()
+        custom_state = self._apply_custom_reducer(_copy_for_mutation(state), record)
+        builtin_state = state.copy()
         apply(builtin_state, record)
         if custom_state != builtin_state and (paths := diff_states(builtin_state, custom_state)):
             self._custom_state, self.event, self.paths = custom_state, build_event_row(state, entry), paths

@@ -45,7 +45,8 @@ def group_by_root_cause(faults: Iterable[Incident], instances: Instances) -> lis
 
 def combine(root: Incident, others: Iterable[Incident]) -> Incident:
     """Return a copy of `root` with the other incidents' faults as consequences, and one outage per placement."""
-    incident, parts = replace(root), sorted([root, *others], key=lambda part: part.start.index)
+    incident = replace(root)
+    parts = sorted([root, *others], key=lambda part: part.start.index)
     outages: dict[str, Outage] = {}
     for outage in (outage for part in parts for outage in part.outages):
         first = outages.get(outage.placement_id, outage)

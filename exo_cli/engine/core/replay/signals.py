@@ -196,7 +196,8 @@ def _make_pending_signal(instance: Instance, cause: str) -> Signal:
 
 
 def _make_failure_signal(state: State, instance: Instance, runner_id: str, status: RunnerFailed) -> Signal:
-    message, node_id = status.error_message or "", state.node_of_runner(runner_id) or ""
+    message = status.error_message or ""
+    node_id = state.node_of_runner(runner_id) or ""
     is_network = status.is_network_error or bool(_FORMAT_1_NETWORK_ERROR.search(message))
     if is_network and (edge := find_blocked_hop(state, instance)) is not None:
         return _make_link_signal("port_blocked", edge, (instance.instance_id,))
@@ -204,7 +205,8 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
     detail = summarize_error(_RANK.sub(lambda match: hosts.get(match[1], match[0]), message))
     cause = status.cause or (FailureCause.HOST_MEMORY if _OUT_OF_MEMORY.search(message) else None)
     if cause is None and status.signal == _SIGKILL and _is_low_on_memory(state, node_id):
-        cause, detail = FailureCause.HOST_MEMORY, f"{detail}, while {node_id} was out of memory"
+        cause = FailureCause.HOST_MEMORY
+        detail = f"{detail}, while {node_id} was out of memory"
     return Signal(
         "runner_failed",
         node_id,
@@ -257,7 +259,8 @@ def _make_download_signal(progress: DownloadProgress) -> Signal | None:
 
 
 def _on_download_progress(_state: State, event: NodeDownloadProgress) -> Signal | None:
-    progress, signal = event.download_progress, _make_download_signal(event.download_progress)
+    progress = event.download_progress
+    signal = _make_download_signal(event.download_progress)
     if not progress.damaged_files:
         return signal
     signal = signal or Signal("files_damaged", progress.node_id, model_id=progress.model_id)
@@ -275,7 +278,8 @@ def _list_active_requests(state: State, instance_id: str) -> tuple[str, ...]:
 
 
 def _on_runner_status(state: State, event: RunnerStatusUpdated) -> Signal | None:
-    status, previous = event.runner_status, state.runners.get(event.runner_id)
+    status = event.runner_status
+    previous = state.runners.get(event.runner_id)
     was_serving = previous is not None and previous.status.type in SERVING
     if was_serving == (status.type in SERVING) and type(status) is not RunnerFailed:
         return None  # the hot path
@@ -352,7 +356,8 @@ def _on_node_refused(_state: State, event: NodeRefused) -> Signal:
 
 
 def _on_edge_changed(state: State, event: TopologyEdgeCreated | TopologyEdgeDeleted) -> Signal | None:
-    edge, is_deleted = event.edge, type(event) is TopologyEdgeDeleted
+    edge = event.edge
+    is_deleted = type(event) is TopologyEdgeDeleted
     old = state.edges.get(edge_key(edge.source, edge.sink, edge.address))
     if edge.carries_ring and not is_deleted:
         return None if old and old.carries_ring else _make_link_signal("link_restored", edge)

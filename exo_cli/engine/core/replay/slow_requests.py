@@ -97,7 +97,8 @@ class RequestAnalyzer:
 
     def observe(self, state: State, entry: IndexedEvent, _size: int) -> None:
         """Process an event, given the state before it. Upstream logs have no times, and so no requests."""
-        event, at = entry.event, entry.at
+        event = entry.event
+        at = entry.at
         if at is None:
             return
         self._last_at = at
@@ -139,7 +140,8 @@ class RequestAnalyzer:
         self._spans.begin(request.to_span())
 
     def _finish(self, end: TaskStatusUpdated, at: datetime) -> None:
-        request, timing = self._running.pop(end.task_id), end.timing
+        request = self._running.pop(end.task_id)
+        timing = end.timing
         # A task is first logged after a second, or when it ends.
         seconds = timing.queue_seconds + timing.prefill_seconds + timing.decode_seconds if timing else end.seconds or 0
         request = replace(request, admitted_at=min(request.admitted_at, _subtract(at, seconds)), end=end, ended_at=at)
@@ -162,8 +164,10 @@ class RequestAnalyzer:
         end = request.end or TaskStatusUpdated(task_id=task.task_id, task_status=TaskStatus.RUNNING)
         samples = self._samples[request.model, task.type]
         phases = _compare_phases(request, end, samples)
-        start, stop = request.started_at, request.ended_at or self._last_at
-        overlaps, n_requests = list[Overlap](), 0
+        start = request.started_at
+        stop = request.ended_at or self._last_at
+        overlaps = list[Overlap]()
+        n_requests = 0
         spans = self._spans.find_overlaps(request.neighbor_ids, start, stop)
         for span, seconds in sorted(spans, key=lambda pair: (pair[0].kind == "request", -pair[1])):
             if span.kind == "request" and span.subject in (task.task_id, task.migration and task.migration.task_id):
@@ -204,7 +208,8 @@ def _is_typical(task: GenerationTask, end: TaskStatusUpdated) -> bool:
 
 def _compare_phases(request: LoggedRequest, end: TaskStatusUpdated, samples: Sequence[_Sample]) -> list[Phase]:
     """Return each phase with its median among the samples, scaled to this request's token counts without a miss."""
-    task, phases = request.task, list[Phase]()
+    task = request.task
+    phases = list[Phase]()
 
     def add(name: str, seconds: float, others: Sequence[float], detail: str) -> None:
         usual = round(median(others), 3) if others else None
@@ -243,7 +248,8 @@ def _describe_prompt(request: LoggedRequest, timing: RequestTiming) -> str:
 
 def _summarize(phases: Sequence[Phase], item: rpc.FinishedTask) -> str:
     if miss := item.get("cache_miss"):
-        total, lost = item["seconds"] or 0, miss.get("lost_seconds", 0)
+        total = item["seconds"] or 0
+        lost = miss.get("lost_seconds", 0)
         if lost >= _MAIN_CAUSE_FRACTION * total:
             return f"took {format_latency(total)}, of which a cache miss cost {format_latency(lost)}"
     return _compare_totals(phases)
@@ -253,7 +259,8 @@ def _compare_totals(phases: Sequence[Phase]) -> str:
     def usual_seconds(phase: Phase) -> float:
         return phase["seconds"] if phase["usual_seconds"] is None else phase["usual_seconds"]
 
-    total, usual = sum(phase["seconds"] for phase in phases), sum(map(usual_seconds, phases))
+    total = sum(phase["seconds"] for phase in phases)
+    usual = sum(map(usual_seconds, phases))
     longest = max(phases, key=lambda phase: phase["seconds"])["phase"]
     if all(phase["usual_seconds"] is None for phase in phases if phase["phase"] != "pause"):
         return f"took {format_latency(total)}, mostly {longest}; the log has no other request of this model to compare"

@@ -164,7 +164,8 @@ class TimelineBuilder:
             for rejection, index in indexed_rejections
             if (first <= index <= last if isinstance(index, int) else not is_truncated)
         ]
-        all_findings, rejections_by_runner = list(findings), self._group_rejections_by_runner(rejections_in_range, last)
+        all_findings = list(findings)
+        rejections_by_runner = self._group_rejections_by_runner(rejections_in_range, last)
         return {
             "first_index": first,
             "last_index": last,
@@ -187,7 +188,8 @@ class TimelineBuilder:
         """Reconcile the lanes with a snapshot after a log gap, keeping only unchanged spans open."""
         snapshot_spans = dict(self._iter_state_spans(state))
         for key in list(self._lanes):
-            current_span, new_span = self._get_open_span(key), snapshot_spans.get(key)
+            current_span = self._get_open_span(key)
+            new_span = snapshot_spans.get(key)
             if (
                 current_span is not None
                 and new_span is not None
@@ -232,7 +234,8 @@ class TimelineBuilder:
             self._start_span(("node", condition.node_id), status, state, entry, error)
 
     def _on_runner_status(self, state: State, entry: IndexedEvent, event: RunnerStatusUpdated) -> None:
-        key, status = ("runner", event.runner_id), event.runner_status.type.removeprefix("Runner")
+        key = ("runner", event.runner_id)
+        status = event.runner_status.type.removeprefix("Runner")
         if status == "Shutdown":
             self._close_span(key, entry)
             return

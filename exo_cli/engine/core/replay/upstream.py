@@ -332,7 +332,8 @@ class UpstreamTranslator:
     def _translate_download_progress(self, fields: Fields) -> Event:
         kind, payload = split_tagged_union(fields["download_progress"])
         _, shard = split_tagged_union(payload["shard_metadata"])
-        model_id, node_id = str(shard["model_card"]["model_id"]), str(payload["node_id"])
+        model_id = str(shard["model_card"]["model_id"])
+        node_id = str(payload["node_id"])
         shard_key = (shard.get("start_layer"), shard.get("end_layer"), shard.get("device_rank"))
         # Upstream merges two shards of the same model on one node into a single entry.
         self.counters["downloads_merged"] += self._shards.get((node_id, model_id), shard_key) != shard_key

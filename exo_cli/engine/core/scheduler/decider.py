@@ -270,7 +270,8 @@ def _decide_download_report(state: State, report: ReportDownload) -> Decision:
 
 def _decide_task_report(state: State, report: ReportTask) -> Decision:
     """Log the start or end of a task. For a deleted instance, accept only reports that end the task."""
-    task, task_id = report.task, report.task.task_id
+    task = report.task
+    task_id = report.task.task_id
     is_instance_deleted = task.instance_id not in state.instances
     if is_instance_deleted and task.instance_id not in state.past_instances:
         return Rejection("stale", f"task {task_id} refers to an unknown instance")

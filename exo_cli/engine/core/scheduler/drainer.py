@@ -170,15 +170,18 @@ class DrainTracker:
     ) -> Iterator[MoveInstance]:
         """Yield the migration steps that are due. `now` is monotonic seconds; `at` is the master's wall-clock time."""
         if not state.cordons and not any(instance.replaces for instance in state.instances.values()):
-            self._idle_since, self._last_planned_index = {}, {}
+            self._idle_since = {}
+            self._last_planned_index = {}
             return
         draining = [instance for instance in state.instances.values() if is_draining(state, instance)]
-        busy_ids, idle_since = get_busy() if draining else (), dict[str, float]()
+        busy_ids = get_busy() if draining else ()
+        idle_since = dict[str, float]()
         self._last_planned_index = {
             instance.instance_id: self._last_planned_index.get(instance.instance_id, -1) for instance in draining
         }
         for instance in draining:
-            instance_id, replacement = instance.instance_id, find_replacement(state, instance.instance_id)
+            instance_id = instance.instance_id
+            replacement = find_replacement(state, instance.instance_id)
             is_due = is_drain_overdue(state, instance, at)
             if replacement is None:
                 is_due |= self._finds_room(state, instance)

@@ -73,7 +73,8 @@ def explain_runner(state: State, runner_id: str, at: datetime | None, *, upstrea
 
 
 def _evaluate_rule(context: _RunnerContext, rule: str, *, upstream: bool) -> RuleVerdict:
-    runner_id, instance_id = context.shard.runner_id, context.instance.instance_id
+    runner_id = context.shard.runner_id
+    instance_id = context.instance.instance_id
     actions = (
         candidate
         for candidate in RULES[rule](context.view)
@@ -158,7 +159,8 @@ def _explain_no_kill(context: _RunnerContext) -> str:
 
 
 def _explain_no_create(context: _RunnerContext) -> str:
-    state, instance_id = context.view.state, context.instance.instance_id
+    state = context.view.state
+    instance_id = context.instance.instance_id
     if context.shard.runner_id in context.view.local.runners:
         return f"already exists: {context.describe_rank(context.shard)}"
     failures = state.failures.get(instance_id)
@@ -176,7 +178,8 @@ def _explain_no_create(context: _RunnerContext) -> str:
 
 
 def _explain_no_download(context: _RunnerContext) -> str:
-    model_id, node_id = context.instance.model_card.model_id, context.shard.node_id
+    model_id = context.instance.model_card.model_id
+    node_id = context.shard.node_id
     progress = context.view.state.downloads.get(node_id, {}).get(model_id)
     if context.view.has_files(context.instance, node_id):
         return f"{model_id} is on node {node_id}"

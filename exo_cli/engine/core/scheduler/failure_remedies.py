@@ -75,7 +75,8 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
     templates = _list_cures(state, instance, failure)
     if not templates and not is_retried:
         templates = (_LOGS, _RETRY) if failure.runner_id else (_RETRY,)
-    model, path = instance.model_card.model_id, instance.model_card.path
+    model = instance.model_card.model_id
+    path = instance.model_card.path
     values = {**failure._asdict(), "instance": instance.instance_id, "source": path or model, "model": model}
     return [fill_hint(template, **values) for template in templates]
 

@@ -21,7 +21,8 @@ def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
 
 def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
     """Return the lost instance with each absent node replaced by the member that now has its name."""
-    lost, members = pending.instance, _members_by_name(state)
+    lost = pending.instance
+    members = _members_by_name(state)
     if (placement := lost.placement) is None:
         return lost
     # These names may have been ambiguous all along, so only a node that joined after the loss can inherit one.

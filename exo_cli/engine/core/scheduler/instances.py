@@ -107,7 +107,8 @@ def _build_placement(state: State, command: PlaceInstance, instance: Instance) -
 
 def _pin_context(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
     """Keep a default context from being shortened below a length that a user has since asked for."""
-    placement, required_tokens = instance.placement, 0 if command.is_default_context else command.context_tokens or 0
+    placement = instance.placement
+    required_tokens = 0 if command.is_default_context else command.context_tokens or 0
     if placement is None or not placement.default_context_tokens or required_tokens <= placement.min_context_tokens:
         return ()
     pinned = copy_with(placement, {"min_context_tokens": required_tokens})
@@ -199,7 +200,8 @@ def placement_deletion_events(state: State, placement_id: str) -> tuple[Event, .
 
 def deletion_events(state: State, instance_id: str, reason: DeleteReason) -> tuple[Event, ...]:
     """Return the events that end an instance's open tasks and then delete it. Runners report their own shutdown."""
-    status, error = TaskStatus.CANCELLED, None
+    status = TaskStatus.CANCELLED
+    error = None
     if reason is not DeleteReason.REQUESTED and state.instances[instance_id].placement is not None:
         status, error = TaskStatus.FAILED, reason.value  # hashed with the state, so a code rather than a sentence
     ended = [

@@ -146,7 +146,8 @@ class PathDiagnosis:
         if now < self._next_probe_at:
             return None
         handshakes = THOROUGH_HANDSHAKES if self._is_thorough_due else 1
-        self._next_probe_at, self._is_thorough_due = inf, False
+        self._next_probe_at = inf
+        self._is_thorough_due = False
         return PathProbe(self.address, self._port_offset, handshakes, contact_at)
 
     def recheck(self) -> None:
@@ -162,7 +163,9 @@ class PathDiagnosis:
         backoff_seconds = min(self._backoff_seconds, max_backoff_seconds)
         is_idle = self._next_probe_at < inf and self.fault is None and self.is_connectable
         if is_idle and now >= self._thorough_at + backoff_seconds:
-            self._next_probe_at, self._is_thorough_due, self.is_settled = now, True, False
+            self._next_probe_at = now
+            self._is_thorough_due = True
+            self.is_settled = False
 
     def postpone(self, now: float) -> None:
         """Probe rarely while a confirmed fault lasts, because another path works."""
@@ -171,7 +174,8 @@ class PathDiagnosis:
 
     def record(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
         """Apply a probe's result, which is None if this machine could not send it."""
-        self._next_probe_at, self.is_settled = now + CHECK_SECONDS, True
+        self._next_probe_at = now + CHECK_SECONDS
+        self.is_settled = True
         self.is_testable = sample is not None
         if sample is None:
             return
@@ -192,12 +196,16 @@ class PathDiagnosis:
         if self.fault is not None:
             self._refutations = self._refutations + 1 if _refutes(sample, self.fault.kind) else 0
             if self._refutations >= _REFUTATIONS:
-                self.fault, self._refutations = None, 0
+                self.fault = None
+                self._refutations = 0
         kind = symptom.kind if symptom else None
         if self._symptom is ConditionKind.LINK_LOSSY and sample.lost == _LOSSY_HANDSHAKES - 1:
             return  # neither confirms nor refutes it
         if kind != self._symptom:
-            self._symptom, self._symptom_since, self._confirmations, self._first_contact_at = kind, now, 0, inf
+            self._symptom = kind
+            self._symptom_since = now
+            self._confirmations = 0
+            self._first_contact_at = inf
         self._confirmations += 1
         if probe.contact_at > self._symptom_since:
             self._first_contact_at = min(self._first_contact_at, probe.contact_at)
@@ -206,7 +214,8 @@ class PathDiagnosis:
         # A dead node is not a firewall: the peer must have kept running while the probes failed.
         is_running = probe.contact_at >= self._first_contact_at + _CONTACT_SPAN_SECONDS
         self.fault = symptom if is_running or kind is not ConditionKind.LINK_REFUSED else None
-        self._refutations, self._backoff_seconds = 0, 0.0
+        self._refutations = 0
+        self._backoff_seconds = 0.0
 
     def _schedule(self, probe: PathProbe, sample: PathSample, now: float) -> None:
         fault = self.fault
@@ -214,7 +223,9 @@ class PathDiagnosis:
         is_delayed = sample.lost > 0 or delay_seconds > _DELAY_SECONDS
         if self._symptom is not None and (fault is None or fault.kind is not self._symptom):
             if self.is_connectable:
-                self._next_probe_at, self._is_thorough_due, self.is_settled = now, True, False
+                self._next_probe_at = now
+                self._is_thorough_due = True
+                self.is_settled = False
             elif now - probe.contact_at < CHECK_SECONDS:
                 # One thorough probe tells a firewall from heavy loss.
                 self._next_probe_at, self._is_thorough_due = now + 0.5, self._confirmations == 1

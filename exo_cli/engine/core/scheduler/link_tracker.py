@@ -94,14 +94,16 @@ class LinkTracker:
 
     def invalidate(self) -> None:
         """Measure all links again, including those over loopback, which are otherwise skipped."""
-        self._links, self._includes_loopback = {}, True
+        self._links = {}
+        self._includes_loopback = True
 
     def take_due(self, state: State, now: float) -> list[TrackedLink]:
         """Return the links to measure now. Each is due again only after `record`."""
         own = state.nodes.get(self._node_id)
         addresses = {endpoint.address for endpoint in own.facts.endpoints} if own else set[str]()
         if addresses != self._own_addresses:  # the routes may have changed too
-            self._links, self._own_addresses = {}, addresses
+            self._links = {}
+            self._own_addresses = addresses
         self._links = {key: self._links.get(key) or TrackedLink(key[0], key[2]) for key in self._targets(state)}
         self._retest_stalled_rings(state, now)
         # On a faulty link the test would fail, or take all of a slow one.
@@ -114,9 +116,11 @@ class LinkTracker:
     def set_faults(self, faults: Mapping[tuple[str, str], LinkFault]) -> None:
         """Apply the faults that `LinkHealth` has found, by (sink, address). A link that recovers is measured again."""
         for link in self._links.values():
-            had_fault, link.fault = link.fault is not None, faults.get((link.sink, link.address))
+            had_fault = link.fault is not None
+            link.fault = faults.get((link.sink, link.address))
             if had_fault and link.fault is None:
-                link.needs_measurement, link.backoff_seconds = True, MIN_BACKOFF_SECONDS
+                link.needs_measurement = True
+                link.backoff_seconds = MIN_BACKOFF_SECONDS
                 if link.next_test_at < float("inf"):
                     link.next_test_at = float("-inf")
 
@@ -128,13 +132,15 @@ class LinkTracker:
 
     def _retest_stalled_rings(self, state: State, now: float) -> None:
         """Measure the links to the next rank once per attempt if a ring does not connect: a firewall may be new."""
-        previous, self._connecting_since = self._connecting_since, {}
+        previous = self._connecting_since
+        self._connecting_since = {}
         for instance in state.instances.values():
             shard = instance.shard_on_node(self._node_id)
             runner = state.runners.get(shard.runner_id) if shard else None
             if shard is None or runner is None or runner.status.type != "RunnerConnecting":
                 continue
-            key, sink = (shard.runner_id, runner.attempt), instance.node_ids[(shard.rank + 1) % shard.world_size]
+            key = (shard.runner_id, runner.attempt)
+            sink = instance.node_ids[(shard.rank + 1) % shard.world_size]
             since = previous.get(key, now)
             if now - since >= STALLED_RING_SECONDS:
                 since = float("inf")
@@ -165,7 +171,8 @@ class LinkTracker:
             link.next_test_at = now
             return
         link.edge = edge.model_copy(update=asdict(result))
-        link.needs_measurement, link.backoff_seconds = bool(result.blocked_port), MIN_BACKOFF_SECONDS
+        link.needs_measurement = bool(result.blocked_port)
+        link.backoff_seconds = MIN_BACKOFF_SECONDS
         link.next_test_at = now + (BLOCKED_RETEST_SECONDS if result.blocked_port else MIN_BACKOFF_SECONDS)
 
     def pending_report(self, state: State) -> ReportLinks | None:
@@ -184,7 +191,8 @@ class LinkTracker:
 
 
 def _follow_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
-    previous, link.saturated_rate = link.saturated_rate, traffic.bytes_per_second if traffic.is_saturated else None
+    previous = link.saturated_rate
+    link.saturated_rate = traffic.bytes_per_second if traffic.is_saturated else None
     if link.edge is None or (old_rate := link.edge.bytes_per_second) is None:
         return
     if old_rate * _MATERIAL_RATIO >= link.former_rate or link.remeasure_seconds > _MAX_REMEASURE_SECONDS:
@@ -198,7 +206,8 @@ def _follow_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
     rate = max(traffic.bytes_per_second, previous if previous and traffic.is_saturated else old_rate)
     is_material = max(rate, old_rate) > min(rate, old_rate) * _MATERIAL_RATIO
     if is_material and now - link.rate_changed_at >= _RATE_CHANGE_SECONDS:
-        link.edge, link.rate_changed_at = link.edge.model_copy(update={"bytes_per_second": rate}), now
+        link.edge = link.edge.model_copy(update={"bytes_per_second": rate})
+        link.rate_changed_at = now
         link.former_rate, link.remeasure_at = max(link.former_rate, old_rate), now + link.remeasure_seconds
 
 

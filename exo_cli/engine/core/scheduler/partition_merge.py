@@ -57,9 +57,11 @@ def _find_missing_placements(local: State, snapshot: State) -> tuple[list[Instan
     """
     if not _may_restore(local, snapshot):
         return [], []
-    ours, theirs = _active_placements(local), _active_placements(snapshot)
+    ours = _active_placements(local)
+    theirs = _active_placements(snapshot)
     unmatched = Counter(instance.served_card.model_id for key, instance in theirs.items() if _is_unknown(local, key))
-    missing, duplicates = list[Instance](), list[str]()
+    missing = list[Instance]()
+    duplicates = list[str]()
     for placement_id, instance in ours.items():
         if instance.placement is None or _is_pinned(instance) or not _is_unknown(snapshot, placement_id):
             continue

@@ -38,7 +38,9 @@ def add_advice(error: ExoError, state: State, request: PlacementRequest) -> ExoE
     request = request.amend(force=False, planned_at=None)
     if plan_request(state, request):  # The cluster has changed since the refusal, or an instance is busy.
         return error
-    lines, hints, details = [error.message], list[str](), dict(error.details)
+    lines = [error.message]
+    hints = list[str]()
+    details = dict(error.details)
     if nearest := suggest_alternative(state, request):
         lines.append(nearest.what)
         hints.append(nearest.command)
@@ -97,7 +99,8 @@ def _relax_constraints(request: PlacementRequest) -> Iterator[tuple[str, Placeme
 
 def _format_command(request: PlacementRequest, plan: Plan, *, changes_engine: bool = False) -> str:
     """Return the command line of a request that has this plan: by its catalog name, or else by the plan's files."""
-    command, requested = plan.problem.command, request.command.engine
+    command = plan.problem.command
+    requested = request.command.engine
     has_choice = bool(request.name) or command.model_card.source == "gguf"
     names_engine = changes_engine or (has_choice and requested == "mlx")
     if request.name:
@@ -106,7 +109,8 @@ def _format_command(request: PlacementRequest, plan: Plan, *, changes_engine: bo
 
 
 def _describe_change(description: str, original: PlacementRequest, request: PlacementRequest, plan: Plan) -> Nearest:
-    command, n_nodes = plan.problem.command, len(plan.shards)
+    command = plan.problem.command
+    n_nodes = len(plan.shards)
     change = description.format(
         nodes=", ".join(shorten_node_name(plan.problem.state.nodes[key].facts.name) for key in plan.node_ids)
         if n_nodes <= _MAX_NODES_LISTED
@@ -133,7 +137,8 @@ def suggest_context(state: State, request: PlacementRequest) -> Nearest | None:
     if plans := _find_longest_plans(state, request, above_tokens=placed_tokens):
         return _describe_contexts("it fits with", request, plans)
     if placed and (plans := _find_longest_plans(without_instances(state, placed), request, above_tokens=placed_tokens)):
-        nearest, names = _describe_contexts("it fits with", request, plans), [each.instance_id for each in placed]
+        nearest = _describe_contexts("it fits with", request, plans)
+        names = [each.instance_id for each in placed]
         what = f"without {', '.join(names)}, {nearest.what}"
         return Nearest(what=what, command=f"exo delete {' '.join(names)} && {nearest.command}")
     return None
@@ -152,7 +157,8 @@ def _find_longest_plans(
 
     Contexts of at most `above_tokens` are left out.
     """
-    command, plans = request.command, list[Plan]()
+    command = request.command
+    plans = list[Plan]()
     wanted_tokens = min(command.context_tokens or 0, command.model_card.context_length)
     for kv_bits in (command.kv_bits, *(bits for bits in (8, 4) if bits < (command.kv_bits or 16))):
         if above_tokens >= wanted_tokens:

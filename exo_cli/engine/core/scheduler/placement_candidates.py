@@ -140,7 +140,8 @@ def _describe(state: State, row: _Row, variant: Variant, winner: Outcome, fastes
     option = PlanOption(model=name, engine=command.engine, strategy=row.strategy, n_nodes=row.n_nodes)
     if isinstance(row.result, str):
         return copy_with(option, {"why_not": row.result})
-    plan, why_not = row.result, None
+    plan = row.result
+    why_not = None
     if plan.missing_bytes:
         why_not = f"{format_bytes(plan.missing_bytes)} more than available"
     elif len(plan.shards) < command.min_nodes:
@@ -167,7 +168,8 @@ def _describe(state: State, row: _Row, variant: Variant, winner: Outcome, fastes
 
 def _explain(state: State, plan: Plan, variant: Variant, winner: Outcome) -> str:
     """Return why a plan that fits was not chosen: an option excludes it, or it has a lower score."""
-    command, strategy = variant.command, plan.problem.strategy
+    command = variant.command
+    strategy = plan.problem.strategy
     if command.layers:
         return "is not the split of --layers"
     if (command.strategy or "pipeline") not in (AUTO_STRATEGY, strategy) or winner.candidate is None:

@@ -116,7 +116,8 @@ def resolve_command(
 
 
 def _check_llamacpp_options(command: PlaceInstance) -> None:
-    card, hint = command.model_card, format_place_command(copy_with(command, {"batch_tokens": None, "processor": None}))
+    card = command.model_card
+    hint = format_place_command(copy_with(command, {"batch_tokens": None, "processor": None}))
     if card.gguf_layout is None and (command.batch_tokens or command.processor):
         flag = "--prefill-batch" if command.batch_tokens else "--processor"
         raise _unsupported(f"{flag} requires a GGUF file on the llamacpp engine", hint)
@@ -128,7 +129,8 @@ def _check_llamacpp_options(command: PlaceInstance) -> None:
 
 
 def _check_kv_bits(command: PlaceInstance) -> None:
-    card, hint = command.model_card, format_place_command(copy_with(command, {"kv_bits": None}))
+    card = command.model_card
+    hint = format_place_command(copy_with(command, {"kv_bits": None}))
     if command.engine == "mlx":
         check_kv_quantization(card, command, hint)
     elif command.engine != "llamacpp":
@@ -138,7 +140,8 @@ def _check_kv_bits(command: PlaceInstance) -> None:
 
 
 def _check_expert_option(command: PlaceInstance, flag: str, without: dict[str, object]) -> None:
-    card, hint = command.model_card, format_place_command(copy_with(command, without))
+    card = command.model_card
+    hint = format_place_command(copy_with(command, without))
     if card.gguf_layout is None:
         raise _unsupported(f"{flag} requires a GGUF file on the llamacpp engine", hint)
     if not card.gguf_layout.has_experts:

@@ -228,8 +228,10 @@ def _kill_runner(view: PlannerView) -> Iterator[Action]:
 
 def _may_keep_weights(view: PlannerView, runner: LocalRunner) -> bool:
     """Return whether a healthy rank is about to be created again. A restart by a user always gets a new process."""
-    state, node = view.state, view.state.nodes.get(view.local.node_id)
-    logged, failures = state.runners.get(runner.runner_id), state.failures.get(runner.instance.instance_id)
+    state = view.state
+    node = view.state.nodes.get(view.local.node_id)
+    logged = state.runners.get(runner.runner_id)
+    failures = state.failures.get(runner.instance.instance_id)
     return (
         node is not None
         and (node.facts.protocol or 1) >= 4
@@ -301,7 +303,8 @@ def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
 
     Both nodes evaluate this condition: the idle runner waits, and the connecting runner shuts down.
     """
-    statuses, since_index = (idle.status.type, connecting.status.type), connecting.since_index
+    statuses = (idle.status.type, connecting.status.type)
+    since_index = connecting.since_index
     return (
         statuses == ("RunnerIdle", "RunnerConnecting")
         and since_index <= (idle.attempt or 0)
@@ -338,7 +341,8 @@ def _download_model(view: PlannerView) -> Iterator[Action]:
     for runner in view.local.runners.values():
         if runner.status_name not in _PRE_LOAD_STATUSES or not _is_placed(view, runner):
             continue
-        instance_id, model_id = runner.instance.instance_id, view.missing_model(runner.instance, view.local.node_id)
+        instance_id = runner.instance.instance_id
+        model_id = view.missing_model(runner.instance, view.local.node_id)
         if model_id is None or model_id in view.local.downloading:
             continue
         # Check the backoff before anything is logged, so that a failing download cannot flood the log.

@@ -69,7 +69,8 @@ class DownloadTracker:
 
         After a failure, progress is reported only once it exceeds the previous maximum.
         """
-        model_id, max_bytes = progress.model_id, self._max_downloaded_bytes.get(progress.model_id, -1)
+        model_id = progress.model_id
+        max_bytes = self._max_downloaded_bytes.get(progress.model_id, -1)
         self._max_downloaded_bytes[model_id] = max(max_bytes, progress.downloaded_bytes)
         backoff = self._local.download_backoff
         if progress.kind == DownloadKind.ONGOING:
@@ -100,7 +101,8 @@ class DownloadTracker:
             if self._needs_download(state, instance)
         }
         unneeded = self._local.downloading - needed
-        to_cancel, self._cancelled = sorted(unneeded - self._cancelled), unneeded
+        to_cancel = sorted(unneeded - self._cancelled)
+        self._cancelled = unneeded
         return [CancelDownload(model_id=model_id) for model_id in to_cancel]
 
     def _needs_download(self, state: State, instance: Instance) -> bool:
@@ -171,7 +173,8 @@ class Reconciler:
         runner = self.local.runners.get(runner_id)
         if runner is None or runner.attempt != attempt:
             return []
-        previous_kind, runner.status = runner.status_name, status
+        previous_kind = runner.status_name
+        runner.status = status
         if isinstance(status, RunnerFailed) and runner.pending_command == "Shutdown":
             runner.pending_command = None  # ignore failures during shutdown; the planner repeats the command
             return []
@@ -339,7 +342,8 @@ class Reconciler:
         for runner_id in state.instances[admitted.task.instance_id].runner_ids:
             if (runner := self.local.runners.get(runner_id) or state.runners.get(runner_id)) is None:
                 return f"runner {runner_id} was shut down"
-            status, attempt = runner.status, runner.attempt
+            status = runner.status
+            attempt = runner.attempt
             if isinstance(status, RunnerFailed):
                 return f"runner {runner_id} failed: {status.error_message or 'no reason given'}"
             if attempt is not None and admitted.attempts.setdefault(runner_id, attempt) != attempt:

@@ -73,7 +73,8 @@ def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_r
     failures = state.failures.get(instance.instance_id)
     if failures is None or not failures.blocks_restart:
         return _correct_spill(state, instance, replan)
-    runner, shard = state.runners.get(failures.runner_id), instance.shard_for_runner(failures.runner_id)
+    runner = state.runners.get(failures.runner_id)
+    shard = instance.shard_for_runner(failures.runner_id)
     if runner is None or shard is None or not isinstance(runner.status, RunnerFailed):
         return None
     incident = _FailedInstance(state, instance, shard, runner.status, failures, replan)
@@ -92,8 +93,13 @@ class _FailedInstance:
         failures: Failures,
         replan: Replanner,
     ) -> None:
-        self._state, self._instance, self._shard, self._replan = state, instance, shard, replan
-        self._status, self._failures, self._cause = status, failures, status.cause or FailureCause.ENGINE_ERROR
+        self._state = state
+        self._instance = instance
+        self._shard = shard
+        self._replan = replan
+        self._status = status
+        self._failures = failures
+        self._cause = status.cause or FailureCause.ENGINE_ERROR
         self._short_pools = _list_short_pools(state, instance, shard, status)
         # Another node may have a working engine, but it would find the same fault in the model.
         is_model_fault = status.is_permanent and status.exit_code != ExitCode.UNAVAILABLE
@@ -104,7 +110,8 @@ class _FailedInstance:
         is_short_at_load = bool(self._short_pools) and self._status.phase not in SERVING
         max_failures = _MAX_LOADS_OUT_OF_MEMORY if is_short_at_load else FAILURES_MAX
         is_last_try = bool(self._status.is_permanent) or self._failures.n_own >= max_failures
-        limits, plan = tuple[MemoryLimit, ...](), None
+        limits = tuple[MemoryLimit, ...]()
+        plan = None
         if self._is_replaceable and self._short_pools and not self._may_be_bystander():
             limits, plan = self._shrink()
         elif self._is_replaceable and (is_last_try or self._failures.n_own >= FAILURES_BEFORE_MOVE):
@@ -125,7 +132,9 @@ class _FailedInstance:
     def _conclude(
         self, action: RecoveryAction, limits: Sequence[MemoryLimit] = (), plan: Plan | None = None
     ) -> Recovery:
-        instance_id, node_id, cause = self._instance.instance_id, self._shard.node_id, self._cause
+        instance_id = self._instance.instance_id
+        node_id = self._shard.node_id
+        cause = self._cause
         event = RecoveryDecided(instance_id=instance_id, node_id=node_id, cause=cause, action=action, limits=(*limits,))
         return Recovery(event, plan)
 
@@ -181,7 +190,8 @@ def _list_short_pools(state: State, instance: Instance, shard: Shard, status: Ru
     """Return the pools that may have run out. Unless the engine names one of a shard's GPUs, all of them count."""
     if status.cause not in MEMORY_CAUSES:
         return []
-    message, pools = status.error_message or "", list[_Pool]()
+    message = status.error_message or ""
+    pools = list[_Pool]()
     for each in instance.shards[1:] if "allocate RPC" in message else (shard,):  # Rank 0 allocates for all ranks.
         devices = each.devices if status.cause is FailureCause.DEVICE_MEMORY else ()
         named = [device for device in devices if f"allocate {device.llamacpp_name} buffer" in message]
@@ -200,7 +210,8 @@ def _learn_limit(state: State, instance: Instance, pool: _Pool, fraction: float)
 
     A failure in a pool that was mostly empty says more about the model than about the pool, so it limits only that.
     """
-    ledger, (shard, name) = Ledger(without_instances(state, [instance])), pool
+    ledger = Ledger(without_instances(state, [instance]))
+    (shard, name) = pool
     limit_bytes = ledger.count_reserved(shard.node_id, name) + int(fraction * _count_own_bytes(ledger, instance, pool))
     size_bytes = ledger.measure_pool(shard.node_id, name)
     return MemoryLimit(
@@ -224,7 +235,8 @@ def _correct_spill(state: State, instance: Instance, replan: Replanner) -> Recov
     """
     if not _is_replaceable(state, instance):
         return None
-    others, limits = without_instances(state, [instance]), list[MemoryLimit]()
+    others = without_instances(state, [instance])
+    limits = list[MemoryLimit]()
     ledger = Ledger(others)
     for shard in instance.shards:
         budget = ledger.budget(shard.node_id)

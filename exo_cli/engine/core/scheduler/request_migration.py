@@ -74,15 +74,18 @@ class MigrationPolicy:
         """Record that the request is being sent to `instance`."""
         if self.cause == "runner_failed":
             self._crashes += 1
-        self.instance, self.cause = instance, None
+        self.instance = instance
+        self.cause = None
         self._runner_attempts = _runner_attempts(state, instance)
         self._incarnations = _incarnations(state, instance)
 
     def interrupt(self, code: str, now: float, progress: int = 0) -> None:
         """Record that the attempt ended with an error in `CAUSE_BY_ERROR_CODE`, after `progress` tokens in all."""
-        self.cause, self._interrupted_at = CAUSE_BY_ERROR_CODE[code], now
+        self.cause = CAUSE_BY_ERROR_CODE[code]
+        self._interrupted_at = now
         if progress > self._progress:
-            self._progress, self._interruptions_in_a_row = progress, 0
+            self._progress = progress
+            self._interruptions_in_a_row = 0
         self.interruptions += self.cause is not None
         self._interruptions_in_a_row += self.cause is not None
         if self.cause is not None or self._paused_at is None:
@@ -95,7 +98,8 @@ class MigrationPolicy:
     ) -> Resume | Wait | Abort:
         """Return the next step. `suspects` are the members that have missed heartbeats."""
         assert self._paused_at is not None, "the request was interrupted"
-        source_id, is_settled = self.instance.instance_id, now - self._interrupted_at >= SETTLE_SECONDS
+        source_id = self.instance.instance_id
+        is_settled = now - self._interrupted_at >= SETTLE_SECONDS
         is_removed = source_id not in state.instances
         is_deleted = is_deleted_by_user(state, source_id, self.instance.placement_id)
         if is_deleted or (self.cause == "instance_deleted" and is_settled and not is_removed):
@@ -203,7 +207,8 @@ def is_deleted_by_user(state: State, instance_id: str, placement_id: str | None 
 
     Pass `placement_id` if it is known: the state cannot look it up for an instance from the losing side of a partition.
     """
-    tombstone, status = state.endings.get(instance_id), placement_status(state, placement_id or instance_id)
+    tombstone = state.endings.get(instance_id)
+    status = placement_status(state, placement_id or instance_id)
     return DeleteReason.REQUESTED in (tombstone and tombstone.reason, status.ended)
 
 

@@ -266,13 +266,17 @@ def _plan_correction(state: State, failed: Instance, avoided: Collection[str]) -
 
 def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> Plan | PlacementBlocked:
     """Return the plan of a replacement, or the reason to stay pending."""
-    placement, plan = _placement(lost), _plan_replacement(state, lost)
+    placement = _placement(lost)
+    plan = _plan_replacement(state, lost)
     if plan is None:
-        reason, missing_bytes = PendingReason.INSUFFICIENT_NODES, 0
+        reason = PendingReason.INSUFFICIENT_NODES
+        missing_bytes = 0
     elif plan.missing_bytes and not _is_forced(placement, lost, plan):
-        reason, missing_bytes = PendingReason.INSUFFICIENT_MEMORY, plan.missing_bytes
+        reason = PendingReason.INSUFFICIENT_MEMORY
+        missing_bytes = plan.missing_bytes
     elif plan.download_bytes > LARGE_DOWNLOAD_BYTES and not allow_download:
-        reason, missing_bytes = PendingReason.DOWNLOAD_DEFERRED, plan.download_bytes
+        reason = PendingReason.DOWNLOAD_DEFERRED
+        missing_bytes = plan.download_bytes
     else:
         return plan
     return PlacementBlocked(placement_id=placement.placement_id, reason=reason, missing_bytes=missing_bytes)
@@ -309,7 +313,8 @@ def _plan_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> Plan 
     strategy = lost.strategy
     if _placement(lost).is_auto:  # The original instance may have had another strategy.
         strategy = "tensor" if len(shards) > 1 and shards[0].partial_layers is None else "pipeline"
-    node_ids, layers = tuple(shard.node_id for shard in shards), split_counts(strategy, shards)
+    node_ids = tuple(shard.node_id for shard in shards)
+    layers = split_counts(strategy, shards)
     pins = {"strategy": strategy, "nodes": node_ids, "min_nodes": len(shards), "layers": layers}
     return choose_plan(state, copy_with(replacement_command(lost), pins), _describe_former(lost))
 
@@ -328,7 +333,8 @@ class RescheduleTracker:
         self, state: State, is_reachable: Callable[[str], bool], now: float
     ) -> Iterator[ReconcilePlacement]:
         """Yield the commands that would produce events, oldest first. The caller may apply each one to `state`."""
-        previous, self._noop_inputs = self._noop_inputs, {}
+        previous = self._noop_inputs
+        self._noop_inputs = {}
         for command in self._candidates(state, now):
             live = with_reachable_nodes(state, is_reachable)
             inputs = (state.term, state.index, tuple(live.nodes))
@@ -338,7 +344,8 @@ class RescheduleTracker:
                 self._noop_inputs[command] = inputs
 
     def _list_recoveries(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
-        previous, self._failed_since = self._failed_since, {}
+        previous = self._failed_since
+        self._failed_since = {}
         for instance in state.instances.values():
             if not needs_recovery(state, instance):
                 continue
@@ -359,15 +366,18 @@ class RescheduleTracker:
         ]
         commands += self._list_recoveries(state, now)
         broken = {*find_broken_links(state, state.nodes)}
-        previous, self._broken_since = self._broken_since, {}
+        previous = self._broken_since
+        self._broken_since = {}
         for instance_id, instance in state.instances.items():
             if _must_leave_broken_link(instance, broken):
                 since = self._broken_since[instance_id] = previous.get(instance_id, now)
                 allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
                 commands.append(ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download))
-        pending_since, self._pending_since = self._pending_since, {}
+        pending_since = self._pending_since
+        self._pending_since = {}
         for placement_id, pending in state.pending_placements.items():
-            key, keep_alive = (pending.instance.instance_id, pending.since), pending.instance.keep_alive_seconds
+            key = (pending.instance.instance_id, pending.since)
+            keep_alive = pending.instance.keep_alive_seconds
             since = self._pending_since[key] = pending_since.get(key, now)
             commands.append(
                 ReconcilePlacement(

@@ -86,10 +86,12 @@ def _simulate(
     target: Sequence[RolloutStep] = (),
 ) -> list[RolloutStep] | RolloutFailure:
     """Place the requests in turn. With a `target`, first evict what keeps each from matching its step there."""
-    steps, planned_ids = list[RolloutStep](), list[str]()
+    steps = list[RolloutStep]()
+    planned_ids = list[str]()
     for position, request in enumerate(requests):
         evicted = _select_evictions(state, request, obsolete, target[position].plan) if obsolete else ()
-        state, obsolete = without_instances(state, evicted), [each for each in obsolete if each not in evicted]
+        state = without_instances(state, evicted)
+        obsolete = [each for each in obsolete if each not in evicted]
         if (plan := plan_request(state, request)) is None:
             return RolloutFailure(position, state, planned_ids)
         plan = default_context_plan(plan)

@@ -123,7 +123,8 @@ class RoutingTable:
         routing = Routing(prefixes=demand.new_prefixes, is_background=is_background(request.client_id))
         if len(replicas) == 1:
             return replicas[0], routing
-        load, by_id = self._count_requests(state), {replica.instance_id: replica for replica in replicas}
+        load = self._count_requests(state)
+        by_id = {replica.instance_id: replica for replica in replicas}
         predictions = list[ReplicaPrediction]()
         for replica, rates in zip(replicas, _list_rates(state, replicas, now), strict=True):
             n_ahead = _count_requests_ahead(load, replica, routing)
@@ -149,7 +150,8 @@ class RoutingTable:
             return _Demand(1 + sum(map(len, request.inputs)) // _CHARS_PER_TOKEN)
         if not isinstance(request, ChatParams):
             return _Demand(1, _DEFAULT_OUTPUT_TOKENS)
-        conversation, prefixes = digest_conversation(request), list[tuple[str, int]]()
+        conversation = digest_conversation(request)
+        prefixes = list[tuple[str, int]]()
         reply_sizes = {index: conversation.sizes[index] for index, _ in conversation.replies}
         n_chars = len(repr(request.listed_tools))
         for index, digest in enumerate(conversation.digest_prefixes()):
@@ -169,7 +171,8 @@ class RoutingTable:
     def _predict(
         self, replica: Instance, rates: InstanceRates, demand: _Demand, n_requests: int, now: datetime
     ) -> ReplicaPrediction:
-        instance_id, n_seats = replica.instance_id, _count_seats(replica)
+        instance_id = replica.instance_id
+        n_seats = _count_seats(replica)
         hits = (n_tokens for digest, n_tokens in demand.prefixes if (instance_id, digest) in self._prefixes)
         cached_tokens = min(max(hits, default=0), demand.prompt_tokens)
         prefill_seconds = (demand.prompt_tokens - cached_tokens) / rates.prefill_tokens_per_second

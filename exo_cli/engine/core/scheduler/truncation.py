@@ -16,7 +16,10 @@ def find_cut_points(messages: Sequence[ChatMessage], step_bytes: int) -> list[in
     depend only on earlier messages. Later turns therefore get the same cut and can reuse the prefix cache.
     """
     result_indexes = {message.call_id: index for index, message in enumerate(messages) if message.role == "tool"}
-    cuts, last_cut, size_bytes, exchange_end = [0], 0, 0, -1
+    cuts = [0]
+    last_cut = 0
+    size_bytes = 0
+    exchange_end = -1
     for index, message in enumerate(messages):
         starts_exchange = message.role == "assistant" and message.calls and index and messages[index - 1].role == "tool"
         if size_bytes + last_cut and index > exchange_end and (message.role == "user" or starts_exchange):

@@ -169,7 +169,8 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
         options.pop("processor", None)
     if not options:
         return command, None
-    tuned, flags = copy_with(command, options), TunableOptions.model_validate(options).format()
+    tuned = copy_with(command, options)
+    flags = TunableOptions.model_validate(options).format()
     is_valid = validate_draft(tuned.model_card, tuned.draft, tuned.engine) is None
     if not is_valid or _find_nodes(state, tuned) != node_ids:
         return command, f"not using {flags} from exo bench --tune, which would not fit on the same nodes now"

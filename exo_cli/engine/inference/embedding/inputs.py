@@ -38,8 +38,10 @@ class InputEncoder(ABC):
     """Applies a model's prompt and length limit. Its tokenizer puts `first_ids` and `last_ids` around every text."""
 
     def __init__(self, max_tokens: int, vocab_size: int, first_ids: list[int], last_ids: list[int]) -> None:
-        self._max_tokens, self._vocab_size = max_tokens, vocab_size
-        self._first_ids, self._last_ids = first_ids, last_ids
+        self._max_tokens = max_tokens
+        self._vocab_size = vocab_size
+        self._first_ids = first_ids
+        self._last_ids = last_ids
         self._prompts: dict[str, str] = {}
         self._default_prompt_name: str | None = None
 
@@ -83,7 +85,9 @@ class InputEncoder(ABC):
 
     def _has_own_ids(self, item: TokenInput) -> bool:
         """Whether token IDs are the model's and not OpenAI's. Raises EngineError if that is unclear."""
-        ids, first, last = list(item.token_ids), self._first_ids, self._last_ids
+        ids = list(item.token_ids)
+        first = self._first_ids
+        last = self._last_ids
         if first or last:
             is_own = ids[: len(first)] == first and ids[len(ids) - len(last) :] == last
             reason = f"the model's (which start with {first} and end with {last})"

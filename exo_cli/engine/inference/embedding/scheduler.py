@@ -44,7 +44,9 @@ class EmbeddingScheduler:
     def __init__(
         self, forward: Callable[[Sequence[TokenizedInput]], Array], batch_tokens: int, *, normalize: bool
     ) -> None:
-        self._forward, self._batch_tokens, self._normalize = forward, batch_tokens, normalize
+        self._forward = forward
+        self._batch_tokens = batch_tokens
+        self._normalize = normalize
         self._requests = dict[str, EmbeddingRequest]()
         self._is_oldest_turn = False
 
@@ -77,7 +79,8 @@ class EmbeddingScheduler:
             for length, index in inputs
             if length <= width
         )
-        batch, total_padding = list[tuple[str, int]](), 0
+        batch = list[tuple[str, int]]()
+        total_padding = 0
         for padding, _, task_id, index in candidates[: max(1, self._batch_tokens // width)]:
             if (total_padding := total_padding + padding) > self._batch_tokens * _MAX_PADDING_FRACTION:
                 break

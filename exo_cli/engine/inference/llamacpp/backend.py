@@ -52,7 +52,8 @@ class Backend(ABC):
     device_bytes: tuple[int, ...] = ()
 
     def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata) -> None:
-        self.settings, self.metadata = settings, metadata
+        self.settings = settings
+        self.metadata = metadata
         self.folder = SocketFolder()
         self.client = ServerClient(self.folder.socket_path)
         self.vocabulary = Vocabulary(self.client, metadata)

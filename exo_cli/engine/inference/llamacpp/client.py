@@ -48,7 +48,8 @@ class ServerClient:
 
     def close(self) -> None:
         """Abandon the request of `poll_health`."""
-        probe, self._probe = self._probe, None
+        probe = self._probe
+        self._probe = None
         if probe is not None:
             probe.close()
 

@@ -54,12 +54,16 @@ class Completion:
         on_chunk: ChunkCallback,
     ) -> None:
         """Raises EngineError if the payload's grammar or one of its images is rejected."""
-        self._backend, self._lease, self._on_chunk = backend, lease, on_chunk
-        self._gate, self._prefill = gate, prefill
+        self._backend = backend
+        self._lease = lease
+        self._on_chunk = on_chunk
+        self._gate = gate
+        self._prefill = prefill
         self._payload = {name: value for name, value in payload.items() if name not in PENALTIES}
         self._penalties = [payload[name] for name in PENALTIES if name in payload]
         self._guide: Guide | None = None
-        self._may_lose_logprobs, self._avoids_drafts = "n_probs" in payload and backend.settings.speculates, False
+        self._may_lose_logprobs = "n_probs" in payload and backend.settings.speculates
+        self._avoids_drafts = False
         # The server cannot start a grammar midway.
         may_restart = self._penalties or self._may_lose_logprobs
         if "grammar" in payload and (may_restart or "grammar_prefix" in payload or not backend.enforces_grammars):
@@ -71,7 +75,8 @@ class Completion:
         self._room = backend.settings.context_tokens - self._prompt_length
         self._max_tokens = self._room if payload["n_predict"] < 0 else min(self._room, payload["n_predict"])
         self._token_counts = Counter[int]()
-        self._draft_counts, self._stream_draft_counts = Counter[str](), Counter[str]()
+        self._draft_counts = Counter[str]()
+        self._stream_draft_counts = Counter[str]()
         self._n_tokens = self._n_requests = self._n_retries = self._n_repeats = 0
         self._n_tokens_before_stream = self._n_requested = self._sent_length = self._held_length = self._chunk_end = 0
         self._has_output = self._is_finished = self._must_pause = self._must_resample = self._must_verify = False
@@ -99,7 +104,8 @@ class Completion:
 
     def _verify_logits(self) -> None:
         """Raise EngineError if the logits after the output so far are not finite."""
-        self._must_verify, self._n_requested = False, 1
+        self._must_verify = False
+        self._n_requested = 1
         request = self._build_request() | {"n_probs": 1}
         request.pop("grammar", None)
         for entry in self._backend.sample_token(request).get("completion_probabilities", ()):
@@ -107,7 +113,8 @@ class Completion:
 
     def _reserve(self) -> bool:
         """Set the next request's token limit, and wait until the KV cache has room for it. False means cancelled."""
-        context_tokens, remaining = self._backend.settings.context_tokens, self._max_tokens - self._n_tokens
+        context_tokens = self._backend.settings.context_tokens
+        remaining = self._max_tokens - self._n_tokens
         step_tokens = remaining if "grammar" in self._payload else count_step_tokens(context_tokens)
         # The server withholds an incomplete character, so a request that got no further must ask for more.
         request_tokens = _UNDRAFTED_TOKENS if self._avoids_drafts else step_tokens
@@ -121,7 +128,8 @@ class Completion:
     def _stream(self) -> None:
         """Prefill up to the next stop or the end of a chunk, or else generate."""
         self._gate.enter(self._prefill)
-        stop, chunk_end = self._lease.find_stop(), self._find_chunk_end()
+        stop = self._lease.find_stop()
+        chunk_end = self._find_chunk_end()
         if self._must_pause:
             return
         if (end := min(filter(None, (stop, chunk_end)), default=None)) is not None:
@@ -205,7 +213,8 @@ class Completion:
         if choice["finish_reason"] is not None:
             self._end_stream(choice["finish_reason"], n_tokens)
             return True
-        token, text = parse_token_id(chunk), choice["text"]
+        token = parse_token_id(chunk)
+        text = choice["text"]
         logprobs = (choice.get("logprobs") or {}).get("content", ())
         if self._may_lose_logprobs and not logprobs:
             self._must_resample = self._avoids_drafts = True
@@ -247,8 +256,11 @@ class Completion:
 
     def _resample_character(self) -> None:
         """Sample allowed tokens until they end in a whole character, which a stream must start from."""
-        guide, decoder, text = self._guide, codecs.getincrementaldecoder("utf-8")("replace"), ""
-        self._must_resample, self._n_retries = False, 0
+        guide = self._guide
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        text = ""
+        self._must_resample = False
+        self._n_retries = 0
         while self._n_tokens < self._max_tokens and self._reserve():
             request = self._build_request()
             if guide is not None:

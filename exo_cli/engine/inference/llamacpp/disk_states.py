@@ -28,7 +28,8 @@ class DiskStates:
     """One model's saved states. The size limit may delete any file at any time."""
 
     def __init__(self, files: CacheFiles, *, is_trimmable: bool) -> None:
-        self._files, self._is_trimmable = files, is_trimmable
+        self._files = files
+        self._is_trimmable = is_trimmable
         self._entries: dict[str, PrefixEntry] = {}
         for name in files.list_names():
             if name.startswith((_ANCHOR, _STEP)) and (data := files.read(name)) is not None:

@@ -43,7 +43,8 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
     def warmup(self, cancelled: Cancelled) -> None:
         """Run one batch, which gives the vector size."""
         card = self._config.instance.model_card
-        is_reranker, has_cache = card.supports("rerank"), bool(card.gguf_layout and card.gguf_layout.has_cache)
+        is_reranker = card.supports("rerank")
+        has_cache = bool(card.gguf_layout and card.gguf_layout.has_cache)
         max_tokens = self._context_tokens - has_cache  # The server keeps a position of a cache free for output.
         try:
             self._encoder = _ServerInputEncoder(self._server, max_tokens, is_reranker=is_reranker)
@@ -99,9 +100,11 @@ class _ServerInputEncoder(InputEncoder):
 
     def __init__(self, backend: Backend, max_tokens: int, *, is_reranker: bool) -> None:
         self._client = client = backend.client
-        text_ids, ids = client.tokenize("a"), client.tokenize("a", add_special_tokens=True)
+        text_ids = client.tokenize("a")
+        ids = client.tokenize("a", add_special_tokens=True)
         start = ids.index(text_ids[0])
-        first_ids, last_ids = ids[:start], ids[start + len(text_ids) :]
+        first_ids = ids[:start]
+        last_ids = ids[start + len(text_ids) :]
         super().__init__(max_tokens, backend.metadata.vocab_size, first_ids, last_ids)
         self._n_added_tokens = len(ids) - len(text_ids)
         if is_reranker:
@@ -119,7 +122,8 @@ class _ServerInputEncoder(InputEncoder):
 
     def _encode_pair(self, query: str, document: str) -> TokenizedInput:
         """Shorten the longer text first, as sentence-transformers does."""
-        n_query, n_document = self._count_tokens(query), self._count_tokens(document)
+        n_query = self._count_tokens(query)
+        n_document = self._count_tokens(document)
         is_truncated = n_query + n_document > self._room
         if is_truncated:
             query = self._cut(query, max(self._room // 2, self._room - n_document))

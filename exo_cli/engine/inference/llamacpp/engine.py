@@ -84,7 +84,8 @@ class LlamaCppEngine:
     @property
     def max_concurrent_requests(self) -> int:
         """The number of slots, or of running requests if they have reserved the whole KV cache."""
-        reserved_tokens, count = sum(request.reserved_tokens for request in self._running.values()), len(self._running)
+        reserved_tokens = sum(request.reserved_tokens for request in self._running.values())
+        count = len(self._running)
         return self._plan.n_slots if reserved_tokens < self._plan.cache_tokens else count
 
     @property
@@ -93,7 +94,8 @@ class LlamaCppEngine:
         return 0 if self._slots is None else self._count_kv_bytes() + self._slots.saved_bytes
 
     def _count_kv_bytes(self) -> int:
-        instance, plan = self._config.instance, self._plan
+        instance = self._config.instance
+        plan = self._plan
         if instance.model_card.gguf_layout is not None:
             return count_cache_bytes(instance, self._config.shard, plan)
         # A card from before format 5 has no layout.
@@ -130,12 +132,16 @@ class LlamaCppEngine:
         if not model_path.is_file():
             raise EngineError(f"the llamacpp engine requires a GGUF file, got {model_path.name}", "bad_model")
         program = _find_program()
-        config, shard = self._config, self._config.shard
-        headers, metadata = read_gguf_headers(model_path), TokenizerMetadata(model_path)
-        parts, card = [*headers, *self._list_companions(model_path)], config.instance.model_card
+        config = self._config
+        shard = self._config.shard
+        headers = read_gguf_headers(model_path)
+        metadata = TokenizerMetadata(model_path)
+        parts = [*headers, *self._list_companions(model_path)]
+        card = config.instance.model_card
         if card.gguf_layout is None:
             card = with_gguf_layout(card, list(headers.values()))
-        model_bytes, available_bytes = sum(part.stat().st_size for part in parts), memory_bytes()[1]
+        model_bytes = sum(part.stat().st_size for part in parts)
+        available_bytes = memory_bytes()[1]
         network, clients = self._relay_tunnels(program)
         if model_bytes < available_bytes and not self._plan.mapped_bytes and not clients:
             _prefetch_weights(parts, len(shard.layers), on_progress, cancelled)
@@ -165,7 +171,8 @@ class LlamaCppEngine:
 
     def _list_companions(self, model_path: Path) -> list[Path]:
         """Return the files of any draft model and projector. Raises EngineError if they do not suit the model."""
-        resources, files = self._config.resources, list[Path]()
+        resources = self._config.resources
+        files = list[Path]()
         if (draft_path := resources.draft_path) is not None:
             if not has_same_vocabulary(model_path, draft_path):
                 raise EngineError(
@@ -355,7 +362,9 @@ def _count_ram_bytes(shard: Shard, model_bytes: int) -> int:
 
 def _prefetch_weights(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:
     """Read the weights into the page cache, since the server's own load has no progress reports or cancellation."""
-    total, bytes_read, buffer = sum(part.stat().st_size for part in parts), 0, bytearray(_READ_BYTES)
+    total = sum(part.stat().st_size for part in parts)
+    bytes_read = 0
+    buffer = bytearray(_READ_BYTES)
     for part in parts:
         with part.open("rb", buffering=0) as source:
             while count := source.readinto(buffer):

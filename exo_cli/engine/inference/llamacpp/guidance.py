@@ -25,7 +25,8 @@ class Vocabulary:
     """The bytes of a server's tokens. They are fetched for the first grammar."""
 
     def __init__(self, client: ServerClient, metadata: TokenizerMetadata) -> None:
-        self._client, self.metadata = client, metadata
+        self._client = client
+        self.metadata = metadata
         self._lock = threading.Lock()
         self._factory: TokenCheckerFactory | None = None
         self.pieces: Sequence[bytes] = ()
@@ -47,7 +48,8 @@ class Guide:
 
     def __init__(self, vocabulary: Vocabulary, grammar: str, prefix: str) -> None:
         """`prefix` is the grammar's text that the prompt already has. Raises EngineError if either is rejected."""
-        self._vocabulary, self._checker = vocabulary, vocabulary.create_checker(grammar)
+        self._vocabulary = vocabulary
+        self._checker = vocabulary.create_checker(grammar)
         if prefix and not self._checker.accept_text(prefix):
             raise EngineError("cannot enforce the JSON schema: the vocabulary cannot spell the start of the call")
 
@@ -71,7 +73,8 @@ class Guide:
 
     def mask_biases(self, request: Mapping[str, Any]) -> list[tuple[int, float | bool]]:
         """Ban the disallowed tokens, or boost the allowed ones if those are fewer. A penalty would scale the boost."""
-        mask, biases = self._checker.compute_mask(), dict(request["logit_bias"])
+        mask = self._checker.compute_mask()
+        biases = dict(request["logit_bias"])
         if self._checker.is_accepting:
             for token in self._vocabulary.metadata.eos_token_ids:
                 mask[token] = 1

@@ -52,7 +52,8 @@ class PrefillGate:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        self._clock, self._sleep = clock, sleep
+        self._clock = clock
+        self._sleep = sleep
         self._lock = threading.Lock()
         self._open: set[Prefill] = set()
         self._paused: list[Prefill] = []
@@ -83,7 +84,8 @@ class PrefillGate:
         with self._lock:
             is_contended = bool(self._list_others(prefill))
         if not is_contended or prefill.slice_start is None:
-            prefill.slice_start, prefill.n_batches = now, 0
+            prefill.slice_start = now
+            prefill.n_batches = 0
             return False
         prefill.n_batches += 1
         prefill.batch_seconds = (now - prefill.slice_start) / prefill.n_batches
@@ -112,7 +114,8 @@ class PrefillGate:
             self._sleep(_POLL_SECONDS)
 
     def _may_resume(self, prefill: Prefill) -> bool:
-        others, now = self._list_others(prefill), self._clock()
+        others = self._list_others(prefill)
+        now = self._clock()
         if not others:
             return True
         has_streams = any(other.is_done for other in others)

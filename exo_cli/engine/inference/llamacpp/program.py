@@ -49,7 +49,9 @@ class ProgramBackend(Backend):
         `network` has the `rpc_endpoints` of the settings.
         """
         super().__init__(settings, metadata)
-        self._program, self._on_exit, self._network = program, on_exit, network or SharedNetwork()
+        self._program = program
+        self._on_exit = on_exit
+        self._network = network or SharedNetwork()
         self._process: ServerProcess | None = None
 
     @property

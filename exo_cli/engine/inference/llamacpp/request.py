@@ -88,14 +88,17 @@ class Request:
     ) -> None:
         """Render the prompt. Raises EngineError if the request is invalid."""
         self._start_time = time.perf_counter()
-        self._params, self._cancelled, self._context_tokens = params, cancelled, context_tokens
+        self._params = params
+        self._cancelled = cancelled
+        self._context_tokens = context_tokens
         self.counts_only = bool(params.count_only)
         sampling = params.sampling.with_defaults(tokenizer_metadata.default_sampling).with_defaults(DEFAULT_SAMPLING)
         self._sampling = _clamp_sampling(sampling, context_tokens, tokenizer_metadata.vocab_size)
         self._seed = resolve_seed(params)
         _validate_params(params, tokenizer_metadata.vocab_size)
         params, self._images = extract_images(params, has_projector=has_projector)
-        self._rendered_params, self._metadata = params, tokenizer_metadata
+        self._rendered_params = params
+        self._metadata = tokenizer_metadata
         prompt, self._parser = prepare_prompt(task_id, params, tokenizer_metadata)
         if not prompt.content:
             raise EngineError("the prompt is empty", "bad_request")
@@ -116,7 +119,8 @@ class Request:
         self._output_bytes: list[int] = []
         self._grammar: Grammar | None = None
         self._broken_step: Step | None = None
-        self._constraint, self._special_token_ids = self._needed_constraint, tokenizer_metadata.special_token_ids
+        self._constraint = self._needed_constraint
+        self._special_token_ids = tokenizer_metadata.special_token_ids
         self._output_texts: list[str] = []
         self._resumed_tokens = 0
         self._spell_continuation = tokenizer_metadata.spell_continuation
@@ -168,7 +172,8 @@ class Request:
     @convert_panics()
     def replay(self) -> list[ParsedOutput]:
         """Restore the state in the request's checkpoint and return its output. This may finish the request."""
-        checkpoint, outputs = self._params.checkpoint, list[ParsedOutput]()
+        checkpoint = self._params.checkpoint
+        outputs = list[ParsedOutput]()
         if checkpoint is None or not checkpoint.tokens:
             return outputs
         self._record_prompt_usage(checkpoint.prompt_tokens, 0)
@@ -197,16 +202,19 @@ class Request:
         self._constraint, self._resumed_tokens = self._needed_constraint, self._usage.tokens
         tracked = None if isinstance(self._constraint, Step) else self._constraint  # The parser tracks a step.
         self._grammar = None if tracked is None else create_byte_grammar(tracked, self._output_bytes)
-        self.segment, self._is_unconstrained = [], False
+        self.segment = []
+        self._is_unconstrained = False
 
     def _continue_segment(self) -> list[int | str]:
         """Return the tokens to prefill after the segment's prompt, or none if they must be decoded again."""
-        has_diverged, self._has_diverged = self._has_diverged, False
+        has_diverged = self._has_diverged
+        self._has_diverged = False
         is_seeded = self._params.sampling.seed is not None and bool(self._sampling.temperature)
         if (self._constraint is not None or is_seeded) and not has_diverged:
             self._expected = deque(self.segment)
             return []
-        self._resumed_tokens, self._is_unconstrained = self._usage.tokens, True
+        self._resumed_tokens = self._usage.tokens
+        self._is_unconstrained = True
         return [part for token in self.segment for part in self._to_prompt_parts(token)]
 
     def _to_prompt_parts(self, token: GeneratedToken) -> Sequence[int | str]:
@@ -248,7 +256,8 @@ class Request:
         """
         self._update_segment()
         self._draft_counts.append((0, 0))
-        sampling, self._pending_delta = self._sampling, None
+        sampling = self._sampling
+        self._pending_delta = None
         is_stepwise = self._constraint is None and _has_occurrence_penalty(sampling)
         prompt = self._segment_prompt + ([] if is_stepwise else self._continue_segment())
         payload: Payload = {
@@ -345,7 +354,8 @@ class Request:
 
     def _process_choice(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:
         """Emit a choice's text, delaying it by one chunk if it ends in a special token that may be EOS."""
-        pending, self._pending_delta = self._pending_delta, None
+        pending = self._pending_delta
+        self._pending_delta = None
         reason = choice.get("finish_reason")
         if reason is None:
             yield from self._emit_text(*pending) if pending else ()
@@ -358,7 +368,8 @@ class Request:
         if reason == "length":
             yield from self._emit_text(*pending) if pending else ()
         else:
-            text, num_generated = pending[0] if pending else "", num_generated - 1
+            text = pending[0] if pending else ""
+            num_generated = num_generated - 1
             yield from self._emit_text(
                 text.removesuffix(next(filter(text.endswith, self._special_tokens), "")), (), num_generated
             )
@@ -388,7 +399,8 @@ class Request:
             self.segment.append(GeneratedToken(token_id, next(iter(token_logprobs), None), text, tokens))
             self._unreported.append(self.segment[-1])
         if text and self._strip_leading_space:
-            text, self._strip_leading_space = text.removeprefix(" "), False
+            text = text.removeprefix(" ")
+            self._strip_leading_space = False
         outputs = list(self._parser.feed(text, tokens))
         logprobs = self._align_logprobs(token_logprobs, text)
         self._output_bytes += text.encode()
@@ -411,7 +423,8 @@ class Request:
     def _report_tokens(self, outputs: list[ParsedOutput]) -> list[ParsedOutput]:
         """What a grammar cannot resume enters the checkpoint only once the client sees it. Until then, it restarts."""
         if self._unreported and (self._grammar is None or any(map(is_visible, outputs))):
-            outputs, self._unreported = attach_tokens(outputs, *self._unreported), []
+            outputs = attach_tokens(outputs, *self._unreported)
+            self._unreported = []
         return outputs
 
     def _record_prompt_usage(self, prompt_tokens: int, cached_tokens: int) -> None:

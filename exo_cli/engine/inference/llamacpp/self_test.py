@@ -144,7 +144,8 @@ def _select_batch_tokens(llamacpp_name: str | None) -> int:
 
 def _generate(engine: Engine, requests: Sequence[ChatParams]) -> list[tuple[Logprobs, Usage]]:
     """Run requests concurrently, and return their logprobs and usage in order. Raises EngineError."""
-    logprobs, usages = {str(index): list[SampledTokenLogprob]() for index in range(len(requests))}, dict[str, Usage]()
+    logprobs = {str(index): list[SampledTokenLogprob]() for index in range(len(requests))}
+    usages = dict[str, Usage]()
     for task_id, request in zip(logprobs, requests, strict=True):
         engine.add_request(task_id, request, lambda: False)
     while len(usages) < len(requests):
@@ -165,7 +166,8 @@ def write_model(file: Path, n_experts: int) -> None:
     """Write a seeded model with 4-bit and 8-bit matrices, whose logits have a standard deviation of about 1."""
     import gguf
 
-    writer, rng = gguf.GGUFWriter(file, PLAIN_ARCHITECTURE), np.random.default_rng(0)
+    writer = gguf.GGUFWriter(file, PLAIN_ARCHITECTURE)
+    rng = np.random.default_rng(0)
     writer.add_block_count(_N_LAYERS)
     writer.add_context_length(CONTEXT_TOKENS)
     writer.add_embedding_length(_HIDDEN_SIZE)
@@ -198,7 +200,8 @@ def write_model(file: Path, n_experts: int) -> None:
 
 
 def _list_shapes(n_experts: int) -> Iterator[tuple[str, tuple[int, ...]]]:
-    square, kv_shape = (_HIDDEN_SIZE, _HIDDEN_SIZE), (_N_KV_HEADS * _HEAD_DIM, _HIDDEN_SIZE)
+    square = (_HIDDEN_SIZE, _HIDDEN_SIZE)
+    kv_shape = (_N_KV_HEADS * _HEAD_DIM, _HIDDEN_SIZE)
     yield from ((name, (VOCAB_SIZE, _HIDDEN_SIZE)) for name in ("token_embd", "output"))
     yield "output_norm", (_HIDDEN_SIZE,)
     shapes: dict[str, tuple[int, ...]] = {

@@ -57,9 +57,12 @@ def count_buffer_bytes(lines: Sequence[str], devices: Sequence[str]) -> tuple[in
 
     A context may reserve its compute buffer several times, so only the largest counts. A mapped file does not count.
     """
-    totals, compute = dict.fromkeys(devices, 0), dict.fromkeys(devices, 0)
+    totals = dict.fromkeys(devices, 0)
+    compute = dict.fromkeys(devices, 0)
     for match in filter(None, map(_BUFFER.search, lines)):
-        device, kind, size_bytes = match[1], match[2], int(float(match[3]) * (1 << 20))
+        device = match[1]
+        kind = match[2]
+        size_bytes = int(float(match[3]) * (1 << 20))
         if device in totals and kind == "compute buffer":
             compute[device] = max(compute[device], size_bytes)
         elif device in totals:

@@ -145,7 +145,8 @@ def default_plan(instance: Instance, shard: Shard, *, has_gpu: bool) -> OffloadP
 
     Idle prompts move to a separate cache of one context length, because they slow every step in the unified cache.
     """
-    profile, context_tokens = ENGINES["llamacpp"], instance.context_tokens
+    profile = ENGINES["llamacpp"]
+    context_tokens = instance.context_tokens
     return OffloadPlan(
         cache_tokens=2 * context_tokens,
         n_slots=MAX_SLOTS,
@@ -173,7 +174,8 @@ def plan_settings(
         EngineError: A reserved device has no name in llama.cpp.
     """
     plan = shard.offload or default_plan(instance, shard, has_gpu=has_gpu)
-    gpu_layers, layout = _count_gpu_layers(shard), instance.model_card.gguf_layout
+    gpu_layers = _count_gpu_layers(shard)
+    layout = instance.model_card.gguf_layout
     remote_layers = tuple(count for other in instance.shards[1:] for _, count in list_served_devices(other))
     uses_all_devices = shard.offload is None and has_gpu
     is_all_on_gpu = uses_all_devices or (sum(gpu_layers.values()) > shard.n_layers and not plan.cpu_expert_layers)
@@ -222,7 +224,8 @@ def has_slot_files(settings: ServerSettings, options: Collection[str]) -> bool:
 
 def server_arguments(settings: ServerSettings, options: Collection[str] = ()) -> list[str]:
     """Return the arguments of `llama-server`, except its address. `options` are the flags in the build's help."""
-    plan, keeps_own_cache = settings.plan, not has_slot_files(settings, options)
+    plan = settings.plan
+    keeps_own_cache = not has_slot_files(settings, options)
     values: dict[str, object] = {
         "--model": settings.model_path,
         "--rpc": ",".join(settings.rpc_endpoints) or None,  # It must precede the options that name devices.

@@ -23,7 +23,9 @@ class SlotFiles:
     """Each file is private, and exists only during its copy. One thread at a time may call the methods."""
 
     def __init__(self, client: ServerClient, folder: SocketFolder, *, is_trimmable: bool) -> None:
-        self._client, self._folder, self._is_trimmable = client, folder, is_trimmable
+        self._client = client
+        self._folder = folder
+        self._is_trimmable = is_trimmable
 
     def save(self, slot: int, size_bytes: int) -> tuple[bytes, int]:
         """Return a slot's state, of about `size_bytes`, and its length in tokens. Raises SlotFileError."""
@@ -60,7 +62,8 @@ class SlotFiles:
     @contextmanager
     def _create_file(self, size_bytes: int) -> Iterator[Path]:
         """Yield the file that the server knows. If there is room, it is a link into shared memory."""
-        file, shared_file = self._folder.path / _FILE_NAME, self._folder.shared_memory_path
+        file = self._folder.path / _FILE_NAME
+        shared_file = self._folder.shared_memory_path
         try:
             with suppress(OSError):
                 if _ROOM_FACTOR * size_bytes < min(shutil.disk_usage(shared_file.parent).free, memory_bytes()[1]):

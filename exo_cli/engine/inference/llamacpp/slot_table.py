@@ -115,7 +115,9 @@ class SlotTable:
 
     def __init__(self, shape: CacheShape, limit_bytes: int, *, has_disk: bool = False) -> None:
         """`limit_bytes` applies to the saved states. With `has_disk`, one that exceeds it is still worth saving."""
-        self.shape, self.limit_bytes, self._has_disk = shape, limit_bytes, has_disk
+        self.shape = shape
+        self.limit_bytes = limit_bytes
+        self._has_disk = has_disk
         self._min_stop_tokens = _MIN_TRIMMABLE_STOP_TOKENS if shape.is_trimmable else _MIN_STOP_TOKENS
         self.running: dict[int, SlotClaim] = {}
         self.idle: dict[int, PrefixEntry] = {}
@@ -199,7 +201,8 @@ class SlotTable:
         """Keep a finished request's sequence in its slot."""
         claim = self.running.pop(slot)
         self._last_prompt_tokens[slot] = claim.sent_tokens or min(claim.stops, default=len(claim.tokens))
-        tokens, checkpoints = claim.tokens[: claim.position], dict[int, int]()
+        tokens = claim.tokens[: claim.position]
+        checkpoints = dict[int, int]()
         if claim.sent_tokens:
             # The last token may not have been decoded.
             tokens = claim.tokens
@@ -270,7 +273,8 @@ class SlotTable:
         cached_tokens = in_slots.get(slot, 0)
         # Taking over a slot that cannot be saved would trade a whole conversation for a short prefix.
         if cached_tokens < MIN_PREFIX_TOKENS or self._would_lose(slot, cached_tokens):
-            slot, cached_tokens = spare_slot, in_slots.get(spare_slot, 0)
+            slot = spare_slot
+            cached_tokens = in_slots.get(spare_slot, 0)
         states = [state for state in self.saved if len(state.entry.tokens) <= self.free_tokens]
         certain_tokens = cached_tokens
         if not self.shape.is_trimmable and cached_tokens and cached_tokens < len(self.idle[slot].tokens) - 1:
@@ -301,7 +305,8 @@ class SlotTable:
             candidates = dict.fromkeys((branch, *claim.boundaries), StateKind.ANCHOR)
             if not claim.starts_turn:
                 candidates |= dict.fromkeys(claim.boundaries[-1:], StateKind.STEP)
-        stops, previous = dict[int, StateKind](), 0
+        stops = dict[int, StateKind]()
+        previous = 0
         for position, kind in sorted(candidates.items()):
             prefix = claim.tokens[: position + 1]
             covered = max((previous, *(match_prompt(state.entry, prefix) for state in self.saved)))
@@ -324,7 +329,8 @@ class SlotTable:
         self, pending_bytes: int = 0, *, is_forced: bool = False
     ) -> tuple[dict[int, PrefixEntry], list[int]]:
         """Move idle sequences out, since they slow every step. One that would evict a state stays while it has room."""
-        save, erase = dict[int, PrefixEntry](), list[int]()
+        save = dict[int, PrefixEntry]()
+        erase = list[int]()
         spare_bytes = self.limit_bytes - pending_bytes - sum(len(s.data) for s in self.saved if not s.is_demoted)
         for slot, entry in list(self.idle.items()):
             size_bytes = self.shape.count_bytes(len(entry.tokens))

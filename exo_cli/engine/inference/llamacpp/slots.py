@@ -20,7 +20,9 @@ class SlotPool:
     """Thread-safe. Without `files`, it only divides the KV cache, and the server chooses slots by itself."""
 
     def __init__(self, table: SlotTable, files: SlotFiles | None, disk: DiskStates | None = None) -> None:
-        self._table, self._files, self._disk = table, files, disk
+        self._table = table
+        self._files = files
+        self._disk = disk
         self._reserved_bytes = table.limit_bytes
         self._changed = threading.Condition()
         self._waiting: list[SlotClaim] = []
@@ -101,7 +103,8 @@ class SlotPool:
     def reach_stop(self, claim: SlotClaim, slot: int, position: int) -> None:
         """Save a slot that holds the first `position` tokens of its prompt, if anything needs that."""
         with self._changed:
-            kind, tokens = claim.stops.pop(position), claim.tokens[:position]
+            kind = claim.stops.pop(position)
+            tokens = claim.tokens[:position]
             claim.position = position
             is_trimmable = self._table.shape.is_trimmable
             is_needed = kind is StateKind.ANCHOR or not is_trimmable or position in claim.awaited
@@ -219,7 +222,9 @@ class SlotLease:
     """
 
     def __init__(self, pool: SlotPool, claim: SlotClaim, cancelled: Cancelled) -> None:
-        self._pool, self.claim, self._cancelled = pool, claim, cancelled
+        self._pool = pool
+        self.claim = claim
+        self._cancelled = cancelled
         self._slot: int | None = None
         self.cached_tokens: int | None = None
         self.queue_seconds = 0.0
@@ -239,7 +244,8 @@ class SlotLease:
             self.claim.tokens = tokens
             return True
         self.close()
-        old, start = self.claim, time.perf_counter()
+        old = self.claim
+        start = time.perf_counter()
         self.claim = SlotClaim(tokens, reserved_tokens, old.boundaries, old.starts_turn, old.uses_cache)
         self._slot = self._pool.acquire(self.claim, self._cancelled, is_resuming=is_resuming)
         if not is_resuming:

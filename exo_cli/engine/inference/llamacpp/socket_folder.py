@@ -21,7 +21,8 @@ def _choose_folder() -> Path:
 
     The node's may be too long for a socket, or on a disk that is full or holds no sockets. llama.cpp splits at commas.
     """
-    name, parent = secrets.token_hex(8), os.environ.get(SOCKETS_VARIABLE)
+    name = secrets.token_hex(8)
+    parent = os.environ.get(SOCKETS_VARIABLE)
     if parent and "," not in parent:
         folder = Path(parent, name)
         with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:

@@ -7,7 +7,9 @@ class ServerTokenizer:
     """Implements `QueryTokenizer`. A rendered chat prompt gets the same tokens as in a completion."""
 
     def __init__(self, backend: Backend, *, raw: bool) -> None:
-        self._client, self._metadata, self._raw = backend.client, backend.metadata, raw
+        self._client = backend.client
+        self._metadata = backend.metadata
+        self._raw = raw
         self.vocab_size: int | None = backend.metadata.vocab_size
         self._encoded: list[int] = []
         self._pieces: dict[int, bytes] = {}

@@ -34,7 +34,8 @@ class TokenizerMetadata:
     def __init__(self, file: Path) -> None:
         """Read the GGUF header. Raises EngineError if the file is invalid."""
         metadata = _read_metadata(file)
-        tokens, token_types = _get_list(metadata, _TOKENS_KEY), _get_list(metadata, _TOKEN_TYPES_KEY)
+        tokens = _get_list(metadata, _TOKENS_KEY)
+        token_types = _get_list(metadata, _TOKEN_TYPES_KEY)
         ids_by_name = _read_named_token_ids(metadata, len(tokens))
         eos_token_ids = [ids_by_name[name] for name in _EOS_TOKEN_NAMES if name in ids_by_name]
         self.vocab_size = len(tokens)
@@ -76,7 +77,8 @@ class TokenizerMetadata:
             else:
                 # Without any token ID, the server would take the texts for a batch of prompts.
                 length = int(len(parts) == 1)
-                head, rest = piece[:length], piece[length:]
+                head = piece[:length]
+                rest = piece[length:]
             parts += [*self._spell(head), rest]
         return parts
 

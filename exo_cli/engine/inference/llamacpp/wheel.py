@@ -54,18 +54,25 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
     """Return the equivalent of `server_arguments`. Raises EngineError if the wheel cannot follow the plan."""
     import xllamacpp
 
-    params, plan = xllamacpp.CommonParams(), settings.plan
+    params = xllamacpp.CommonParams()
+    plan = settings.plan
     params.model.path = str(settings.model_path)
     params.cpuparams.n_threads = params.cpuparams_batch.n_threads = settings.threads
-    params.n_parallel, params.kv_unified = plan.n_slots, True
+    params.n_parallel = plan.n_slots
+    params.kv_unified = True
     params.n_ctx, params.kv_unified_per_slot = plan.cache_tokens, settings.context_tokens
     params.n_batch, params.n_ubatch = settings.logical_batch_tokens, plan.batch_tokens
     params.cache_type_k = params.cache_type_v = getattr(xllamacpp.ggml_type, f"GGML_TYPE_{settings.cache_type.upper()}")
     params.flash_attn_type = xllamacpp.llama_flash_attn_type.LLAMA_FLASH_ATTN_TYPE_ENABLED
     params.cache_ram_mib, params.n_ctx_checkpoints = 0, settings.n_server_checkpoints
-    params.fit_params, params.warmup, params.ui, params.endpoint_slots = False, False, False, False
+    params.fit_params = False
+    params.warmup = False
+    params.ui = False
+    params.endpoint_slots = False
     params.verbosity, params.n_threads_http = constants.LOG_LEVEL_ERROR, plan.n_slots + 1
-    params.special, params.chat_template, params.use_jinja = True, "chatml", False
+    params.special = True
+    params.chat_template = "chatml"
+    params.use_jinja = False
     params.no_extra_bufts = bool(plan.mapped_bytes)
     modes = xllamacpp.llama_load_mode
     params.load_mode = modes.LLAMA_LOAD_MODE_MMAP if plan.mapped_bytes else modes.LLAMA_LOAD_MODE_AUTO
@@ -97,7 +104,8 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
     # llama.cpp ignores integrated GPUs if there are others.
     names = [str(each["name"]) for each in [each for each in devices if not each["is_integrated"]] or devices]
     if [name for name in names if name in gpu_layers] != list(gpu_layers):
-        planned, available = ", then ".join(gpu_layers), ", ".join(names) or "none"
+        planned = ", then ".join(gpu_layers)
+        available = ", ".join(names) or "none"
         reason = f"the xllamacpp wheel cannot use {planned}: its devices are {available}"
         raise EngineError(f"{reason}; start the node with --llama-server llama-server", "no_backend")
     params.n_gpu_layers = sum(gpu_layers.values())
@@ -111,8 +119,10 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
 def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSettings) -> None:
     from xllamacpp import common_speculative_type
 
-    lookup, draft = params.speculative.ngram_simple, params.speculative.draft
-    lookup.size_n, lookup.size_m = constants.LOOKUP_NGRAM_TOKENS, LOOKUP_DRAFT_TOKENS
+    lookup = params.speculative.ngram_simple
+    draft = params.speculative.draft
+    lookup.size_n = constants.LOOKUP_NGRAM_TOKENS
+    lookup.size_m = LOOKUP_DRAFT_TOKENS
     types = [common_speculative_type.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
     if settings.draft_type is not None:
         draft.mparams.path = str(settings.draft_path or "")

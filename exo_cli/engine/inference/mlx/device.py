@@ -152,7 +152,8 @@ def set_blas_threads(threads: int) -> None:
 
 
 def _explain_backend_error(error: Exception) -> str:
-    machine, release = platform.machine(), platform.mac_ver()[0]
+    machine = platform.machine()
+    release = platform.mac_ver()[0]
     if sys.platform == "darwin" and (machine != "arm64" or int(release.partition(".")[0] or 0) < 14):
         return f"mlx needs a Mac with Apple silicon and macOS 14 or newer (this is {machine}, macOS {release})"
     library, version = platform.libc_ver()

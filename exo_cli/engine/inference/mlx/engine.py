@@ -57,7 +57,8 @@ class MlxEngine:
         self._follower: FollowerRank | None = None
         self._scheduler: Scheduler | None = None
         self._spare_bytes: Sequence[int] = ()
-        self.max_concurrent_requests, self.spare_seats = 1, 0
+        self.max_concurrent_requests = 1
+        self.spare_seats = 0
         self._forget_tasks()
 
     def _forget_tasks(self) -> None:
@@ -78,7 +79,8 @@ class MlxEngine:
             from exo_cli.engine.inference.mlx.parallel.tensor_channel import TensorChannel
 
             channel: Channel | None = None
-            instance, resources = self._config.instance, self._config.resources
+            instance = self._config.instance
+            resources = self._config.resources
             if (key := resources.ring_key) and instance.prefers_tls and instance.shares:
                 channel = TensorChannel(ring, rank, key, resources.is_interrupted)
             elif key and instance.prefers_tls:
@@ -144,7 +146,8 @@ class MlxEngine:
         from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler, run_warmup
 
         leader = self._loaded
-        model_runner, limits = leader.model_runner, leader.scheduler_config
+        model_runner = leader.model_runner
+        limits = leader.scheduler_config
         if self._ring is None and not device.on_gpu():
             # A single CPU rank only needs to exercise the code path. Chunk size matters on a GPU, where it selects the
             # kernels to compile, and in a group, where it sets the message size.
@@ -157,7 +160,8 @@ class MlxEngine:
         if cancelled():
             raise OperationCancelledError("warm-up")
         if can_batch(model_runner, leader.supports_batching):
-            self.max_concurrent_requests, self.spare_seats = MLX_SEATS, 1
+            self.max_concurrent_requests = MLX_SEATS
+            self.spare_seats = 1
         check_kv_range()
         self._scheduler = Scheduler(model_runner, leader.tokenizer, leader.scheduler_config)
         self._scheduler.set_spare_bytes(self._spare_bytes)
@@ -194,10 +198,12 @@ class MlxEngine:
         self._release_ranks_if_idle()
 
     def _step_tasks(self) -> Iterator[tuple[str, EngineOutput]]:
-        answers, self._answers = self._answers, []
+        answers = self._answers
+        self._answers = []
         yield from answers
         yield from self._admit_compiled_requests()
-        outputs, profiler = self._active_scheduler.step(), self._loaded.profiler
+        outputs = self._active_scheduler.step()
+        profiler = self._loaded.profiler
         yield from profiler.annotate(outputs) if profiler and profiler.task_ids else outputs
 
     def check_health(self, cancelled: Cancelled) -> None:

@@ -105,11 +105,13 @@ def _decayed_scores(q: mx.array, k: mx.array, g: mx.array) -> tuple[mx.array, mx
         return q @ _transpose(k) * decay, k @ _transpose(k) * decay
     # Per-channel gates must be applied before the product. Splitting each decay at a position between its two tokens
     # keeps both factors at most 1.
-    qk, kk = q @ _transpose(k) * mx.eye(chunk_size), mx.zeros((chunk_size, chunk_size))
+    qk = q @ _transpose(k) * mx.eye(chunk_size)
+    kk = mx.zeros((chunk_size, chunk_size))
     for size, quadrants in _lower_quadrants(chunk_size):
         since_start, until_end = _block_decays(g, size)
         keys = _transpose(k * until_end)
-        qk, kk = mx.where(quadrants, q * since_start @ keys, qk), mx.where(quadrants, k * since_start @ keys, kk)
+        qk = mx.where(quadrants, q * since_start @ keys, qk)
+        kk = mx.where(quadrants, k * since_start @ keys, kk)
     return qk, kk
 
 
@@ -118,7 +120,8 @@ def _block_decays(g: mx.array, size: int) -> tuple[mx.array, mx.array]:
     if size == 1:
         return g, mx.array(1.0)
     blocks = g.reshape(-1, size, g.shape[-1])
-    since_start, until_end = mx.cumprod(blocks, axis=1), mx.cumprod(blocks, axis=1, reverse=True, inclusive=False)
+    since_start = mx.cumprod(blocks, axis=1)
+    until_end = mx.cumprod(blocks, axis=1, reverse=True, inclusive=False)
     return since_start.reshape(g.shape), until_end.reshape(g.shape)
 
 

@@ -130,7 +130,8 @@ class GenericModel(ModelAdapter):
     image_inputs: ImageInputs | None = None
 
     def __init__(self, model: Any, new_cache: Any) -> None:
-        self._model, self._new_cache = model, new_cache
+        self._model = model
+        self._new_cache = new_cache
 
     def new_cache(self) -> PromptCache:
         return list(self._new_cache(self._model))
@@ -163,7 +164,8 @@ class LocalModelRunner:
 
     def __init__(self, model: ModelAdapter, *, eager: bool = False) -> None:
         """Wrap a full model. `eager` means that its kernels compute immediately."""
-        self._model, self._eager = model, eager
+        self._model = model
+        self._eager = eager
         self.kv_caches = KVCacheStore(model.new_cache, allows_padded_prefill=model.allows_padded_prefill)
         self.rank_cache = RankCache(self.kv_caches, frozenset)
         self._steps = 0
@@ -301,7 +303,8 @@ class Stage(ModelAdapter):
     def _run_layers(
         self, partial_pass: PartialPass, tokens: mx.array, cache: PromptCache, arrays: Arrays, **options: mx.array
     ) -> mx.array:
-        images, self.image_inputs = self.image_inputs, None
+        images = self.image_inputs
+        self.image_inputs = None
         layers = get_model_parts(self._model).backbone.layers if images else []
         with images.applied_to(layers, self._local_layers) if images else nullcontext():
             return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))

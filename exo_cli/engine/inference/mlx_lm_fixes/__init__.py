@@ -18,7 +18,8 @@ from exo_cli.engine.inference.mlx_lm_fixes.windows import mask_windows
 
 def apply_fixes(model: Any, config: Config) -> None:
     """Adjust a newly built model to its normalized config, and extend its `sanitize` to transformers' layouts."""
-    fields, family = get_text_fields(config), get_family(config)
+    fields = get_text_fields(config)
+    family = get_family(config)
     fixes = find_fixes(family)
     if is_verified(config):
         fix_rope(model, fields, fixes.rope)

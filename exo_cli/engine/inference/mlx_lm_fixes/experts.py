@@ -23,7 +23,8 @@ def use_mlx_lm_experts(model: Any) -> None:
     """Give experts that mlx-vlm built the classes of mlx-lm, which are the only ones that the CPU kernels know."""
     patches.defer_package_init("mlx_lm")
     for module in model.modules():
-        name, is_foreign = type(module).__name__, type(module).__module__.startswith("mlx_vlm.")
+        name = type(module).__name__
+        is_foreign = type(module).__module__.startswith("mlx_vlm.")
         if is_foreign and name in ("SwitchLinear", "QuantizedSwitchLinear"):
             module.global_scale = None  # mlx-lm's classes have this attribute.
             patches.replace_class(module, getattr(import_module("mlx_lm.models.switch_layers"), name))
@@ -55,7 +56,8 @@ def stack_experts(weights: Weights, modules: dict[str, Any]) -> None:
     for match in filter(None, map(_EXPERT_TENSOR.fullmatch, list(weights))):
         if (target := targets.get(parse_layer_index(match[0]))) is None:
             continue
-        value, (_, expert, parameter, fused) = weights.pop(match[0]), match.groups()
+        value = weights.pop(match[0])
+        (_, expert, parameter, fused) = match.groups()
         n_experts = modules[target].down_proj.weight.shape[0]
         if fused == "gate_up_proj":
             half = value.shape[1] // 2

@@ -41,7 +41,8 @@ def fix_rope(model: Any, fields: Config, quirks: RopeQuirks) -> None:
 def _read_parameters(fields: Config, path: str, built: Any) -> Config:
     """Return the RoPE settings of the attention module at `path`, to which mlx-lm gave the RoPE `built`."""
     if has_rope_per_layer_type(fields):
-        layer_types, layer = fields.get("layer_types"), LAYER_PATTERN.search(f"{path}.")
+        layer_types = fields.get("layer_types")
+        layer = LAYER_PATTERN.search(f"{path}.")
         layer_type = layer_types[int(layer[1])] if layer_types and layer else "full_attention"
         parameters = get_rope_parameters(fields, layer_type)
         parameters.pop("truncate", None)  # transformers reads this only from a flat `rope_parameters`.
@@ -53,7 +54,8 @@ def _read_parameters(fields: Config, path: str, built: Any) -> Config:
 
 
 def _create_rope(dims: int, traditional: bool, parameters: Config, max_positions: int | None) -> Any:
-    base, parameters = parameters["rope_theta"], {"original_max_position_embeddings": max_positions, **parameters}
+    base = parameters["rope_theta"]
+    parameters = {"original_max_position_embeddings": max_positions, **parameters}
     rope = import_module("mlx_lm.models.rope_utils").initialize_rope(dims, base, traditional, parameters, max_positions)
     if parameters["rope_type"] == "yarn":
         rope._freqs, rope.mscale = _compute_yarn(dims, base, parameters)
@@ -62,14 +64,17 @@ def _create_rope(dims: int, traditional: bool, parameters: Config, max_positions
 
 def _compute_yarn(dims: int, base: float, parameters: Config) -> tuple[mx.array, float]:
     """Return YaRN's periods and input scale (arXiv:2309.00071). mlx-lm lacks `truncate` and `attention_factor`."""
-    factor, context = parameters["factor"], parameters["original_max_position_embeddings"]
+    factor = parameters["factor"]
+    context = parameters["original_max_position_embeddings"]
     low, high = (
         dims / 2 * math.log(context / (2 * math.pi * turns), base)
         for turns in (parameters.get("beta_fast") or 32, parameters.get("beta_slow") or 1)
     )
     if parameters.get("truncate", True):
-        low, high = math.floor(low), math.ceil(high)
-    low, high = max(low, 0), min(high, dims - 1)
+        low = math.floor(low)
+        high = math.ceil(high)
+    low = max(low, 0)
+    high = min(high, dims - 1)
     interpolated = mx.clip((mx.arange(dims // 2) - low) / (high - low or 0.001), 0, 1)
     periods = base ** (mx.arange(0, dims, 2) / dims) / (1 - interpolated + interpolated / factor)
     weights = parameters.get("mscale") or 0, parameters.get("mscale_all_dim") or 0

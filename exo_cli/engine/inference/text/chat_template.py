@@ -57,8 +57,11 @@ class ChatTemplate:
         override: RenderFunction | None = None,
     ) -> None:
         """Use `tool_source` for requests with tools. `override` replaces Jinja if the template is Python code."""
-        self.source, self.tool_source = source or tool_source, tool_source or source
-        self._variables, self._override, self.is_python = dict(variables), override, override is not None
+        self.source = source or tool_source
+        self.tool_source = tool_source or source
+        self._variables = dict(variables)
+        self._override = override
+        self.is_python = override is not None
         self._compiled: dict[str, RenderFunction] = {}
 
     def render(

@@ -104,7 +104,8 @@ class ControlTokens:
 def encode_escaped(text: str, encode: Callable[[str], list[int]]) -> list[int]:
     """Tokenize text that may contain breaks."""
     first, *pieces = text.split(BREAK)
-    tokens, anchor = encode(first), encode(_ANCHOR) if pieces else []
+    tokens = encode(first)
+    anchor = encode(_ANCHOR) if pieces else []
     for piece in pieces:
         # SentencePiece puts a space before its input, so let a discarded digit take it.
         anchored = encode(_ANCHOR + piece)

@@ -24,7 +24,8 @@ def with_image_parts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def _to_parts(content: str) -> str | list[dict[str, str]]:
     """Split content into text and image parts, unless it has no images."""
-    parts, start = list[dict[str, str]](), 0
+    parts = list[dict[str, str]]()
+    start = 0
     for marker in IMAGE_MARKER.finditer(content):
         parts += _text_part(content[start : marker.start()])
         parts += {"type": "image"}, *_text_part(f"{_PREFIX}{marker['index']}part")

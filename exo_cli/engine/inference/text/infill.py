@@ -16,7 +16,8 @@ class InfillFormat:
 
     def render(self, prefix: str, suffix: str) -> str:
         """Return the prompt for the text between `prefix` and `suffix`."""
-        before, after = self.prefix + prefix, self.suffix + suffix
+        before = self.prefix + prefix
+        after = self.suffix + suffix
         return (after + before if self.suffix_first else before + after) + self.middle
 
 

@@ -254,7 +254,8 @@ def _close_objects(root: object) -> None:
     groups = [_collect_group(schema, root) for schema in _walk(root) if "properties" in schema or _joins(schema)]
     members = {id(member) for _, *others in groups for member in others}
     for group in groups:
-        schema, declared = group[0], [key for member in group for key in member.get("properties", ())]
+        schema = group[0]
+        declared = [key for member in group for key in member.get("properties", ())]
         is_open = any(member.keys() & {"additionalProperties", "patternProperties"} for member in group)
         needs_more = any(member.get("minProperties", 0) > len(declared) for member in group)
         is_empty = not declared and not (schema is root and "properties" in schema)
@@ -273,7 +274,8 @@ def _joins(schema: Schema) -> bool:
 
 def _collect_group(schema: Schema, root: object) -> list[Schema]:
     """Return a schema, followed by those that apply to the same value through combinators and references."""
-    group, seen = [schema], {id(schema)}
+    group = [schema]
+    seen = {id(schema)}
     for member in group:
         target = resolve_ref(root, member.get("$ref", ""))
         for other in (target, *(item for keyword in _COMBINATORS for item in member.get(keyword, ()))):

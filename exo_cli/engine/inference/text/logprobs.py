@@ -29,5 +29,6 @@ class LogprobBuffer:
         return tuple(ready)
 
     def flush(self) -> tuple[SampledTokenLogprob, ...]:
-        ready, self._pending = tuple(logprob for _, logprob in self._pending), deque()
+        ready = tuple(logprob for _, logprob in self._pending)
+        self._pending = deque()
         return ready

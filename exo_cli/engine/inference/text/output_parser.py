@@ -52,7 +52,8 @@ class StopFilter:
         matches = [(index + len(stop), index) for stop in self._stops if (index := pending.find(stop)) >= 0]
         if matches:
             end, start = min(matches)
-            self.stopped, self._buffer = True, ""
+            self.stopped = True
+            self._buffer = ""
             self.matched_stop = pending[start:end]
             return pending[:start]
         buffered = self._partial_match_length(pending)
@@ -61,7 +62,8 @@ class StopFilter:
 
     def flush(self) -> str:
         """Return and clear the buffer when the stream ends without a match."""
-        text, self._buffer = self._buffer, ""
+        text = self._buffer
+        self._buffer = ""
         return text
 
     def _partial_match_length(self, text: str) -> int:
@@ -202,7 +204,8 @@ class OutputParser:
         self._end_of_reasoning: Choice | None = None
         self._is_over_budget = False
         self._explain_missing_reasoning: Callable[[], str | None] = lambda: None
-        self._markers, self._tool_parser = reasoning_markers, tool_parser
+        self._markers = reasoning_markers
+        self._tool_parser = tool_parser
         self._parallel_tool_calls = parallel_tool_calls
         self._stop_filter = StopFilter(stops)
         self.is_finished = False
@@ -214,10 +217,8 @@ class OutputParser:
         self._content_constraint: Constraint | None = json_schema
         if tool_parser and json_schema is not None:
             self._content_constraint = Choice(tool_parser.start_markers, json_schema)
-        starts, closers = (
-            tool_parser.start_markers if tool_parser else (),
-            reasoning_markers.closers if reasoning_markers else (),
-        )
+        starts = tool_parser.start_markers if tool_parser else ()
+        closers = reasoning_markers.closers if reasoning_markers else ()
         self._finders = {
             "text": MarkerFinder([*starts, *closers]),
             "reasoning": MarkerFinder([*starts, reasoning_markers.end if reasoning_markers else ""]),
@@ -309,7 +310,8 @@ class OutputParser:
 
     def close(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
         """Flush buffered text. `is_complete` is false if generation was truncated."""
-        self._is_closing, self._is_complete = True, is_complete
+        self._is_closing = True
+        self._is_complete = is_complete
         yield from self._parse("")
         if not self.is_finished and self._state == "call":
             yield from self._finish_call(is_complete=is_complete)
@@ -326,7 +328,8 @@ class OutputParser:
         self._is_at_start = self._is_after_marker = True
 
     def _take(self, length: int) -> str:
-        text, self._pending = self._pending[:length], self._pending[length:]
+        text = self._pending[:length]
+        self._pending = self._pending[length:]
         return text
 
     def _advance(self) -> _Step:
@@ -367,7 +370,8 @@ class OutputParser:
         """Whether a quotation on this line closes right after `marker`. Any other end of reasoning is the real one."""
         if self._is_over_budget or (quote := self._quotes.inline_quote) is None:
             return False
-        rest, gap = self._pending[len(marker) :], rf"\S{{0,{_MAX_CHARACTERS_TO_QUOTE}}}"
+        rest = self._pending[len(marker) :]
+        gap = rf"\S{{0,{_MAX_CHARACTERS_TO_QUOTE}}}"
         # Before a letter, the mark belongs to the answer, as in "I'll".
         if re.match(gap + quote.delimiter[0] + (r"(?!\w)" if self._is_closing else r"\W"), rest):
             return True
@@ -410,7 +414,8 @@ class OutputParser:
                 return Partial.MATCH
         if self._json_schema is not None or (self._has_content and self._calls.start):
             return False
-        is_call, bare = self._calls.match_unmarked_call(text), self._calls.bare_opener.match(text)
+        is_call = self._calls.match_unmarked_call(text)
+        bare = self._calls.bare_opener.match(text)
         if is_call is True:
             self._pending = text
             self._open_call("")
@@ -425,7 +430,8 @@ class OutputParser:
 
     def _on_call_marker(self, index: int, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
         """Open a call at `index` of the pending text, if it has the start of one after `marker`."""
-        rest, quote = self._pending[index + len(marker) :], self._quotes.quote
+        rest = self._pending[index + len(marker) :]
+        quote = self._quotes.quote
         is_in_place = quote is None and self._state == "text"
         if quote and (quote.is_empty or self._state == "reasoning"):
             return False
@@ -461,7 +467,8 @@ class OutputParser:
     def _on_closer(self) -> Generator[ParsedOutput, None, bool | Partial]:
         """Drop the markers that close the content, if a message, a call or the end of the response follows."""
         assert self._markers is not None, "a closer was found"
-        closers, rest = self._markers.closers, self._pending
+        closers = self._markers.closers
+        rest = self._pending
         while closer := next(filter(rest.startswith, closers), None):
             rest = rest.removeprefix(closer).lstrip()
         followers = (self._markers.message_start, *(self._tool_parser.start_markers if self._tool_parser else ()))
@@ -475,7 +482,9 @@ class OutputParser:
         return True
 
     def _open_call(self, marker: str, tool: Tool | None = None, *, is_constrained: bool = True) -> None:
-        self._state, self._content_constraint, self._may_reason = "call", None, False
+        self._state = "call"
+        self._content_constraint = None
+        self._may_reason = False
         if is_constrained and self._calls.is_constrained:
             text_markers = (self._markers.start, self._markers.end) if self._markers else ()
             self._guide = GuidedCalls(self._calls, marker, tool, text_markers)
@@ -523,7 +532,8 @@ class OutputParser:
             yield TextDelta(buffered, 0)
 
     def _finish_call(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
-        text, self._call_text = self._call_text, ""
+        text = self._call_text
+        self._call_text = ""
         self._enter("text")
         if calls := self._calls.parse(text) if is_complete else []:
             yield from self._emit_calls(calls)
@@ -583,7 +593,9 @@ class HarmonyParser(OutputParser):
     ) -> None:
         """Continue the partial `header` that ends the prompt. None means that content comes next."""
         super().__init__(stops, None, tool_parser, **options)
-        self._is_in_header, self._pending, self._content_constraint = header is not None, header or "", None
+        self._is_in_header = header is not None
+        self._pending = header or ""
+        self._content_constraint = None
         self._finders = dict.fromkeys(self._finders, _MESSAGE_ENDS)
 
     @property
@@ -626,7 +638,8 @@ class HarmonyParser(OutputParser):
                 return False
             yield from self._finish_call(is_complete=True)
         yield from self._flush_stop_filter()
-        self._pending, self._is_in_header = rest, True
+        self._pending = rest
+        self._is_in_header = True
         return True
 
     def _start_message(self, header: str) -> None:
@@ -678,9 +691,11 @@ def create_output_parser(
         if prompt_end.rstrip().endswith(reasoning_markers.start):
             initial_state = "reasoning"
         if initial_state == "reasoning" and (params.must_call or resolve_enable_thinking(params) is False):
-            initial_state, prompt_suffix = "text", f"\n{reasoning_markers.end}\n\n{reasoning_markers.content_start}"
+            initial_state = "text"
+            prompt_suffix = f"\n{reasoning_markers.end}\n\n{reasoning_markers.content_start}"
     if tool_parser is not None and params.must_call:
-        initial_state, prompt_suffix = "call", prompt_suffix + tool_parser.call_prefix
+        initial_state = "call"
+        prompt_suffix = prompt_suffix + tool_parser.call_prefix
     markers = None if params.json_schema is not None else reasoning_markers
     has_reasoned = markers is not None and (prompt_end + prompt_suffix).rstrip().endswith(
         (markers.end, markers.content_start or markers.end)

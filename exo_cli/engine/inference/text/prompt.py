@@ -158,12 +158,14 @@ def _get_prefill(params: ChatParams) -> str:
 
 
 def _prepare_raw_prompt(params: ChatParams, infill_format: InfillFormat | None) -> tuple[Prompt, OutputParser]:
-    content, stops = params.prompt_token_ids or "".join(message.content for message in params.messages), params.stop
+    content = params.prompt_token_ids or "".join(message.content for message in params.messages)
+    stops = params.stop
     if params.suffix:
         if not isinstance(content, str):
             raise EngineError("a suffix cannot be combined with a prompt of token IDs", "bad_request")
         if infill_format is None:
             reason = "this model has no fill-in-the-middle tokens: remove the suffix, or use a code model"
             raise EngineError(reason, "bad_request")
-        content, stops = infill_format.render(content, params.suffix), stops + infill_format.stops
+        content = infill_format.render(content, params.suffix)
+        stops = stops + infill_format.stops
     return Prompt(content, continues_text=True), OutputParser(stops)

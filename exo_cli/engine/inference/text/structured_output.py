@@ -68,7 +68,8 @@ def _tighten_schema(schema: Any) -> Any:
     format_name = schema.get("format")
     if isinstance(format_name, str) and format_name not in _STANDARD_FORMATS:
         del tightened["format"]
-    pattern, all_of = _FORMAT_PATTERNS.get(str(format_name)), tightened.get("allOf", [])
+    pattern = _FORMAT_PATTERNS.get(str(format_name))
+    all_of = tightened.get("allOf", [])
     if pattern and isinstance(all_of, list):  # llguidance rejects an allOf that is not a list.
         tightened["allOf"] = [*all_of, {"pattern": pattern}]
     return tightened
@@ -163,7 +164,8 @@ class GrammarQueue:
     """Compiles grammars one at a time in the background, so that running requests keep decoding."""
 
     def __init__(self, compile_grammar: Callable[[ChatParams], object]) -> None:
-        self._compile_grammar, self._compile_lock = compile_grammar, threading.Lock()
+        self._compile_grammar = compile_grammar
+        self._compile_lock = threading.Lock()
         self._waiting: dict[str, PendingGrammar] = {}
 
     @property
@@ -258,7 +260,9 @@ class Grammar:
     ) -> None:
         """The special tokens in `spellings` are allowed wherever the ordinary tokens of their text are."""
         self._spellings = spellings or {}
-        self._matcher, self._output_tokens, self._num_consumed = matcher, output_tokens, len(output_tokens)
+        self._matcher = matcher
+        self._output_tokens = output_tokens
+        self._num_consumed = len(output_tokens)
 
     @property
     def is_finished(self) -> bool:
@@ -310,7 +314,8 @@ class GrammarCompiler:
     """Compiles and caches grammars for one vocabulary."""
 
     def __init__(self, get_vocabulary: Callable[[], ByteLevelVocabulary | str], eos_token_ids: Iterable[int]) -> None:
-        self._get_vocabulary, self._eos_token_ids = get_vocabulary, sorted(eos_token_ids)
+        self._get_vocabulary = get_vocabulary
+        self._eos_token_ids = sorted(eos_token_ids)
         self._compile_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_uncached)
         self._compile_choice_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_choice)
 
@@ -391,7 +396,8 @@ class TokenChecker:
     """Checks tokens that were sampled elsewhere against a grammar. Methods raise EngineError if the matcher fails."""
 
     def __init__(self, matcher: "LLMatcher", tokenizer: "LLTokenizer") -> None:
-        self._matcher, self._tokenizer = matcher, tokenizer
+        self._matcher = matcher
+        self._tokenizer = tokenizer
 
     @property
     def is_finished(self) -> bool:

@@ -122,7 +122,8 @@ class StreamingDetokenizer:
     def add_token(self, token: int) -> str:
         self._window.append(token)
         # A token's text can depend on the previous token, so decode both.
-        prefix_text, full_text = self._decode(self._window[: self._read_offset]), self._decode(self._window)
+        prefix_text = self._decode(self._window[: self._read_offset])
+        full_text = self._decode(self._window)
         unfinished = (
             full_text.endswith(_REPLACEMENT_CHARACTER)
             and len(self._window) - self._read_offset < _MAX_TOKENS_PER_CHARACTER
@@ -257,8 +258,10 @@ def _load_with_mlx_lm(
         defaults = {"enable_thinking": True} if tokenizer.has_thinking else {}
         template = ChatTemplate(source, tokenizer.special_tokens_map | defaults, tool_source)
 
-    has_token, all_eos_ids = tokenizer.get_vocab().__contains__, frozenset(tokenizer.eos_token_ids)
-    compiler, special_tokens = None, list(tokenizer.all_special_tokens)
+    has_token = tokenizer.get_vocab().__contains__
+    all_eos_ids = frozenset(tokenizer.eos_token_ids)
+    compiler = None
+    special_tokens = list(tokenizer.all_special_tokens)
     if (backend := getattr(tokenizer, "backend_tokenizer", None)) is not None:
         compiler = GrammarCompiler(lambda: export_vocabulary(backend, min(all_eos_ids)), all_eos_ids)
     elif (encoding := _find_tiktoken_encoding(tokenizer._tokenizer)) is not None:

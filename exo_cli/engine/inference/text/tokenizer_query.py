@@ -46,7 +46,8 @@ def answer_tokenizer_query(
         EngineError: The request is invalid.
     """
     assert params.tokenizer_query is not None
-    form, content = params.tokenizer_query.form, prepare_prompt("", params, formats)[0].content
+    form = params.tokenizer_query.form
+    content = prepare_prompt("", params, formats)[0].content
     if params.images:
         raise EngineError("cannot tokenize or render a prompt with images", "bad_request")
     if len(content) > MAX_QUERY_CHARACTERS:

@@ -20,7 +20,8 @@ class CallReader:
         """`header` is the template of a call's header, and `names` are the tools' names as they are written in it."""
         self._syntax = arguments = syntax.arguments
         self.is_tagged = bool(arguments.value_end)
-        opening, separator = re.escape(arguments.opening), re.escape(arguments.separator)
+        opening = re.escape(arguments.opening)
+        separator = re.escape(arguments.separator)
         closing = to_regex(arguments.closing or syntax.end)
         self._next_tag = rf"\s*(?:{to_regex(arguments.argument.partition(KEY)[0])}|{closing}|\Z)"
         # A name without a terminator ends where the arguments start.
@@ -74,7 +75,8 @@ class CallReader:
 
     def parse(self, text: str, schemas: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
         """Parse a sequence of calls. Raises ValueError unless all of the text belongs to them."""
-        calls, position = [], 0
+        calls = []
+        position = 0
         while (position := _skip_between_calls(text, position)) < len(text):
             if (header := self.header.match(text, position)) is None:
                 raise ValueError("expected a call")
@@ -87,12 +89,14 @@ class CallReader:
         return calls
 
     def _parse_arguments(self, text: str, position: int, schema: Mapping[str, Any]) -> tuple[Any, int]:
-        syntax, arguments = self._syntax, {}
+        syntax = self._syntax
+        arguments = {}
         if syntax.json_block and (block := re.compile(to_regex(syntax.json_block[0])).match(text, position)):
             value, end = DECODER.raw_decode(text, block.end())
             return value, len(text) - len(text[end:].lstrip().removeprefix(syntax.json_block[1]))
         while not self.closing.match(text, position) and (match := self.argument.match(text, position)):
-            key, label = match["key"].strip(), match.groupdict().get("type")
+            key = match["key"].strip()
+            label = match.groupdict().get("type")
             if (found := self.find_value(text, match.end(), key)) is None:
                 raise ValueError(f"the value of {key} does not end")
             value, position = found

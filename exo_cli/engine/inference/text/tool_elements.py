@@ -71,7 +71,8 @@ def _decode(element: _Element, schema: Any, root_schema: Any) -> Any:
 
 
 def _decode_object(element: _Element, schema: Any, root_schema: Any) -> dict[str, Any]:
-    properties, other_schema = schema.get("properties", {}), schema.get("additionalProperties")
+    properties = schema.get("properties", {})
+    other_schema = schema.get("additionalProperties")
     return {
         child.name: _decode(child, properties.get(child.name, other_schema), root_schema) for child in element.children
     }

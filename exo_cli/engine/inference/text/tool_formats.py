@@ -46,7 +46,9 @@ def _parse_keyed_calls(text: str, _schemas: Schemas) -> _ParsedCalls:
 
 def _parse_header_calls(header: str, text: str, _schemas: Schemas) -> _ParsedCalls:
     """Parse calls whose JSON arguments follow a match of `header`, which captures the tool name."""
-    calls, position, pattern = [], 0, re.compile(header + r"\s*", re.DOTALL)
+    calls = []
+    position = 0
+    pattern = re.compile(header + r"\s*", re.DOTALL)
     while match := pattern.match(text, position):
         arguments, position = DECODER.raw_decode(text, match.end())
         calls.append({"name": match[1], "arguments": arguments})

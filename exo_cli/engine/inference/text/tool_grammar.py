@@ -74,8 +74,11 @@ class GuidedCalls:
     def __init__(self, parser: ToolCallParser, marker: str, tool: Tool | None, text_markers: Sequence[str]) -> None:
         """Start after `marker`, at a header or at the arguments of `tool`. Strings may quote `text_markers`."""
         self._markers = tuple(filter(None, (parser.start, parser.end, *text_markers)))
-        self._parser, self._format, self._syntax = parser, parser.format, parser.format.arguments
-        self.marker, self.text = marker, ""
+        self._parser = parser
+        self._format = parser.format
+        self._syntax = parser.format.arguments
+        self.marker = marker
+        self.text = ""
         self.state: Literal["open", "between", "abandoned", "ended", "left"] = "open"
         self.constraint: Step | None = None
         self._checker: TextChecker | None = None
@@ -107,7 +110,9 @@ class GuidedCalls:
 
     def abandon(self) -> None:
         """Give up the constraint on the open call."""
-        self.state, self.constraint, self._checker = "abandoned", None, None
+        self.state = "abandoned"
+        self.constraint = None
+        self._checker = None
         self._parser.issues["unconstrained"] += 1
 
     def feed(self, text: str) -> Iterator[ToolCall]:
@@ -120,7 +125,8 @@ class GuidedCalls:
                 key, start = self._free_value
                 if not (found := self._parser.reader.find_value(self.text, start, key, is_streaming=True)):
                     return
-                self._position, self._free_value = found[1], None
+                self._position = found[1]
+                self._free_value = None
             elif self._checker is None:
                 self._start_step()
             elif not self._checker.is_accepting:
@@ -153,7 +159,8 @@ class GuidedCalls:
 
     def _finish_step(self) -> Iterator[ToolCall]:
         """Move past the part of the text that the step was for. The rest is the prefix of the next step."""
-        text, reader = self.text, self._parser.reader
+        text = self.text
+        reader = self._parser.reader
         if self._tool is None:
             header = reader.header.search(text)
             tools = {self._parser.escape(name): tool for name, tool in self._parser.tools.items()}
@@ -187,20 +194,25 @@ class GuidedCalls:
         self.abandon()
 
     def _finish_call(self, end: int) -> Iterator[ToolCall]:
-        call, wrapper_end = self.text[:end], "}" if self._format.header.startswith("{") else ""
+        call = self.text[:end]
+        wrapper_end = "}" if self._format.header.startswith("{") else ""
         if not (calls := self._parser.parse_guided(self.marker + call + wrapper_end)):
             self.abandon()
             return
         self.state = "between" if self._syntax.closing else "ended"
-        self.text, self._position, self._tool = self.text[end:], 0, None
-        self._seen_keys, self._members = frozenset(), []
+        self.text = self.text[end:]
+        self._position = 0
+        self._tool = None
+        self._seen_keys = frozenset()
+        self._members = []
         yield from calls
 
     def _skip_separator(self) -> bool:
         """Skip to the next call of the section. Return whether one is open."""
         while isinstance(filler := self._filler.match(self.text), re.Match):
             self.text = self.text[filler.end() :]
-        end, opener = self._end.match(self.text), self._parser.opener.match(self.text)
+        end = self._end.match(self.text)
+        opener = self._parser.opener.match(self.text)
         if isinstance(end, re.Match):
             self.state, self.text = "ended", self.text[end.end() :]
         elif isinstance(opener, re.Match):
@@ -284,7 +296,8 @@ class GuidedCalls:
             yield self._describe_literal(_Member(key, format_head()), schema, is_strict=is_strict)
 
     def _describe_tagged_string(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
-        types, closer = list_allowed_types(schema, schema), self._close_value(member.key)
+        types = list_allowed_types(schema, schema)
+        closer = self._close_value(member.key)
         strings = [subschema for json_type, subschema in types if json_type == "string"]
         if types and not strings:
             return None
@@ -304,7 +317,8 @@ class GuidedCalls:
         types = {json_type for json_type, _ in list_allowed_types(schema, schema)}
         if not types:  # Any value is allowed. It needs a member of its own only if the tag names its type.
             return member._replace(kind="free") if self._syntax.type_labels else None
-        allows_string, other_types = "string" in types, types - {"string"}
+        allows_string = "string" in types
+        other_types = types - {"string"}
         if not other_types:
             return None
         # Where the tag is the key, a container's items are elements too.

@@ -21,7 +21,8 @@ _WINDOWS_PATH = re.compile(r"(?<!\w)[A-Za-z]:\\[^\\]")
 @cache
 def _compile_tokens(quotes: tuple[str, ...]) -> re.Pattern[str]:
     """Match a string (the group `open` if it is unterminated), a bracket, a comma or a word."""
-    strings, all_quotes = [], dict.fromkeys((*quotes, *JSON_QUOTES))
+    strings = []
+    all_quotes = dict.fromkeys((*quotes, *JSON_QUOTES))
     for quote in map(re.escape, all_quotes):
         if quote not in PYTHON_QUOTES:
             strings.append(f"{quote}.*?{quote}")

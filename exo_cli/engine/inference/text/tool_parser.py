@@ -134,8 +134,11 @@ class ToolCallParser:
         `only_offered_tools` forbids the latter alone.
         """
         self._allows_unknown_tools = not (requires_grammar or only_offered_tools)
-        self.format, self.is_constrained, self.requires_grammar = tool_format, is_constrained, requires_grammar
-        self.start, self.end = tool_format.start, tool_format.end
+        self.format = tool_format
+        self.is_constrained = is_constrained
+        self.requires_grammar = requires_grammar
+        self.start = tool_format.start
+        self.end = tool_format.end
         self.call_prefix = self.start or ("" if is_constrained else "{")
         self.tools = {tool.name: tool for tool in tools}
         self.schemas: Schemas = {tool.name: tool.parameters for tool in tools}
@@ -143,7 +146,8 @@ class ToolCallParser:
         self.start_markers = tuple(sorted(recipient + (self.start or PYTHON_TAG) for recipient in recipients))
         self.task_id = task_id
         self.issues = Counter[CallIssue]()
-        self.n_calls, self.n_earlier_calls = 0, n_earlier_calls
+        self.n_calls = 0
+        self.n_earlier_calls = n_earlier_calls
 
     @cached_property
     def reader(self) -> CallReader:
@@ -156,7 +160,8 @@ class ToolCallParser:
     @cached_property
     def _headers(self) -> list[str]:
         """The templates of a call's start, up to a point that prose does not reach by chance."""
-        header, syntax = self.format.header_template, self.format.arguments
+        header = self.format.header_template
+        syntax = self.format.arguments
         header = ("\n$([\n$)" if self.format.allows_list else "\n") + header
         if not strip_optional(header).endswith(NAME):
             return [header]
@@ -228,7 +233,8 @@ class ToolCallParser:
 
     def parse_guided(self, body: str) -> list[ToolCall]:
         """Parse a call that followed its grammar throughout."""
-        calls, is_exact = self._read(body)[0], self.format.arguments == JSON_ARGUMENTS
+        calls = self._read(body)[0]
+        is_exact = self.format.arguments == JSON_ARGUMENTS
         with suppress(ValueError, RecursionError):
             return [self.create_call(*call) for call in calls if is_exact or self._is_allowed(call)]
         return []
@@ -293,7 +299,8 @@ class ToolCallParser:
         self, body: str, *, is_terminated: bool
     ) -> Iterator[tuple[Callable[[str, Schemas], list[dict[str, Any]]], str]]:
         """Yield a parser and a text for the call as it is written, and then for each repair."""
-        parse, syntax = self.format.parse or self.reader.parse, self.format.arguments
+        parse = self.format.parse or self.reader.parse
+        syntax = self.format.arguments
         yield parse, body
         if syntax == JSON_ARGUMENTS or body.lstrip("[ \n").startswith("{"):
             for repaired in list_json_repairs(body, is_terminated=is_terminated):

@@ -48,7 +48,8 @@ def inline_tools(
     has_tools = params.enabled_tools or any(message.calls or message.role == "tool" for message in params.messages)
     if not has_tools:
         return params
-    tool_format, tools = select_tool_format(params, get_tool_format()), params.listed_tools
+    tool_format = select_tool_format(params, get_tool_format())
+    tools = params.listed_tools
     messages = list(_renumber_calls(params.messages, tool_format) if tool_format.call_id else params.messages)
     if tool_format.is_generic:
         messages = [_inline_message(message) for message in messages]
@@ -56,7 +57,8 @@ def inline_tools(
         return params.model_copy(update={"messages": tuple(messages)})
     if tools:
         turns = (index for index, message in enumerate(messages) if message.role not in {"system", "developer"})
-        position, description = next(turns, len(messages)), _describe_tools(tools, tool_format)
+        position = next(turns, len(messages))
+        description = _describe_tools(tools, tool_format)
         if position == 0:  # Our system message would replace the template's own.
             description = f"{get_default_system_prompt()}\n\n{description}".lstrip()
         messages.insert(position, ChatMessage(role="system", content=description))
@@ -65,7 +67,8 @@ def inline_tools(
 
 def _renumber_calls(messages: Sequence[ChatMessage], tool_format: ToolCallFormat) -> Iterator[ChatMessage]:
     """Give calls and their results the IDs that the model would have written, whatever IDs the client has for them."""
-    new_ids, indexes = dict[str | None, str](), count()
+    new_ids = dict[str | None, str]()
+    indexes = count()
     for message in messages:
         calls = []
         for call in message.calls:

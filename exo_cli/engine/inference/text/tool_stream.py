@@ -61,18 +61,25 @@ class CallStreamer:
                 call_id = last.call_id or derive_call_id(f"{self._parser.task_id} header {self._n_headers}")
                 self._header = ToolCall(id=call_id, name=last.name, arguments="")
                 yield self._header
-            delta, self._sent = prefix[len(self._sent) :], prefix
+            delta = prefix[len(self._sent) :]
+            self._sent = prefix
             yield TextDelta(delta, 0, "arguments")
 
     def finish(self, calls: Sequence[ToolCall]) -> list[ToolCall]:
         """End a section that has `calls`, and return those that remain to be emitted."""
         remaining = list(map(self._complete, calls[self._n_completed :]))
-        self._header, self._sent, self._n_completed, self._next_length = None, "", 0, 0
+        self._header = None
+        self._sent = ""
+        self._n_completed = 0
+        self._next_length = 0
         return remaining
 
     def _complete(self, call: ToolCall) -> ToolCall:
         """Give a call its header's ID, unless it contradicts the deltas, as it can by repeating a key."""
-        header, sent, self._header, self._sent = self._header, self._sent, None, ""
+        header = self._header
+        sent = self._sent
+        self._header = None
+        self._sent = ""
         if header is None:
             return call
         is_continued = header.name == call.name and call.arguments.startswith(sent)

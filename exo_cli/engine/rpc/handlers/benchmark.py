@@ -74,7 +74,8 @@ class BenchmarkHandlers:
     """The handler that benchmarks an instance."""
 
     def __init__(self, node: RpcContext, generation: GenerationHandlers) -> None:
-        self._node, self._generation = node, generation
+        self._node = node
+        self._generation = generation
 
     async def bench(self, params: rpc.BenchParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ListResult[rpc.Benchmark]:
         """Benchmark `instance` (default: the only one) with the fields of `Workload`. Emits `progress`."""
@@ -123,8 +124,11 @@ class BenchmarkSession:
         workload: Workload,
         emit: rpc.Emit[rpc.ProgressEvent],
     ) -> None:
-        self._node, self._generation, self._instance = node, generation, instance
-        self._workload, self._emit = workload, emit
+        self._node = node
+        self._generation = generation
+        self._instance = instance
+        self._workload = workload
+        self._emit = emit
         self._always_speculates = instance.engine != "mlx"  # Other engines cannot switch drafts off for a request.
         self.was_shared = False
         nodes = node.state.nodes
@@ -132,7 +136,8 @@ class BenchmarkSession:
 
     async def _prepare(self) -> tuple[_Test, int]:
         """Return the prefill test and the length of outputs."""
-        workload, context_tokens = self._workload, self._instance.context_tokens
+        workload = self._workload
+        context_tokens = self._instance.context_tokens
         prompt_tokens = workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
         output_tokens = workload.output_tokens or min(DEFAULT_OUTPUT_TOKENS, context_tokens // 2)
         self._check_length("--prompt-tokens", prompt_tokens, context_tokens - 1)
@@ -149,7 +154,8 @@ class BenchmarkSession:
     async def measure_profile(self) -> Profile:
         """Time one stream with the speculation that the instance would give a real request."""
         prefill, output_tokens = await self._prepare()
-        max_tokens, instance = min(output_tokens, _MAX_TEXT_TOKENS), self._instance
+        max_tokens = min(output_tokens, _MAX_TEXT_TOKENS)
+        instance = self._instance
         decode = _Test("prose", _create_short_prompt, max_tokens)
         if drafts_new_text(instance):
             decode = _Test("prose", lambda: _PROSE_PROMPT, max_tokens, allows_drafts=True)
@@ -161,7 +167,8 @@ class BenchmarkSession:
 
     async def run(self) -> list[rpc.Benchmark]:
         """Run the prefill test, a decode test for each concurrency, and those of speculation."""
-        workload, context_tokens = self._workload, self._instance.context_tokens
+        workload = self._workload
+        context_tokens = self._instance.context_tokens
         prefill, output_tokens = await self._prepare()
         tests = [prefill]
         tests += (_Test("decode", _create_short_prompt, output_tokens, streams) for streams in workload.concurrency)
@@ -203,12 +210,14 @@ class BenchmarkSession:
 
     async def _run_test(self, test: _Test) -> rpc.Benchmark:
         label = f"{test.phase}, {'with drafts' if test.allows_drafts else format_count(test.streams, 'stream')}"
-        n_runs, max_tokens = self._workload.runs, test.max_tokens
+        n_runs = self._workload.runs
+        max_tokens = test.max_tokens
         # Engines compile kernels for each new input shape.
         await self._emit({"type": "progress", "text": f"{label}: warming up"})
         await self._time_run(test if test.allows_drafts else replace(test, max_tokens=min(max_tokens, _WARMUP_TOKENS)))
         is_shared = await has_requests(self._node, self._instance)
-        runs, warnings = list[Run](), list[str]()
+        runs = list[Run]()
+        warnings = list[str]()
         for index in range(n_runs):
             await self._emit({"type": "progress", "text": f"{label}: run {index + 1} of {n_runs}"})
             runs.append(await self._time_run(test))

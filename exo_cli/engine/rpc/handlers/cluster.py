@@ -34,7 +34,8 @@ class DrainHandlers:
     """
 
     def __init__(self, node: RpcContext, commands: InstanceHandlers) -> None:
-        self._node, self._commands = node, commands
+        self._node = node
+        self._commands = commands
 
     async def uncordon(self, params: rpc.NodeParams, _emit: object) -> rpc.ItemResult[rpc.Node]:
         """Uncordon `node_id` (ID or name) and return the node; `changed` reports whether it had any effect."""
@@ -54,11 +55,9 @@ class DrainHandlers:
             WaitTimeoutError: instances remain after the timeout.
             InfeasibleError: no remaining instance can migrate.
         """
-        node_id, timeout, force = (
-            self._resolve_node_id(params),
-            params.get("timeout_seconds", 600.0),
-            bool(params.get("force")),
-        )
+        node_id = self._resolve_node_id(params)
+        timeout = params.get("timeout_seconds", 600.0)
+        force = bool(params.get("force"))
         command = CordonNode(node_id=node_id, ends_after_seconds=timeout if force else None)
         result = await self._commands.submit(command, params)
         await self._commands.wait_applied(result)
@@ -76,11 +75,13 @@ class DrainHandlers:
 
     async def _wait_drained(self, node_id: str, emit: rpc.Emit[rpc.ProgressEvent], *, force: bool) -> None:
         """Emit progress until the node has no runners. Without `force`, fail if none can migrate."""
-        index, last_progress = -1, list[rpc.ProgressItem]()
+        index = -1
+        last_progress = list[rpc.ProgressItem]()
         while True:
             state = self._node.state
             if index != state.index:
-                index, blockers = state.index, find_drain_blockers(state, node_id)
+                index = state.index
+                blockers = find_drain_blockers(state, node_id)
                 if not blockers and node_id not in map(state.node_of_runner, state.runners):
                     return
                 if blockers and all(blocker.is_permanent for blocker in blockers) and not force:
@@ -143,12 +144,16 @@ class MembershipHandlers:
 
     def __init__(self, node: RpcContext, nursery: trio.Nursery, commands: InstanceHandlers) -> None:
         """The pairing listener starts in `nursery` with the first invitation."""
-        self._node, self._nursery, self._commands = node, nursery, commands
+        self._node = node
+        self._nursery = nursery
+        self._commands = commands
         self._pairing_listener: PairingServer | None = None
 
     async def cluster(self, _params: rpc.Empty, _emit: object) -> rpc.ItemResult[rpc.Cluster]:
         """Return the cluster's nodes, secret fingerprint and open invitation."""
-        secret, state, link = self._node.secret, self._node.state, master_link_item(self._node)
+        secret = self._node.secret
+        state = self._node.state
+        link = master_link_item(self._node)
         item: rpc.Cluster = {
             "cluster_id": state.cluster_id or None,
             "fingerprint": secret.fingerprint if secret else None,
@@ -224,7 +229,8 @@ class MembershipHandlers:
         }
 
     def _build_handover(self) -> ClusterCredentials:
-        secret, state = self._node.secret, self._node.state
+        secret = self._node.secret
+        state = self._node.state
         assert secret is not None, "an invitation requires a secret"
         peer_addresses = (
             node.facts.addresses[:1] for node_id, node in state.nodes.items() if node_id != self._node.node_id
@@ -241,13 +247,16 @@ class LeadershipHandlers:
     """The handler for leadership transfer."""
 
     def __init__(self, node: RpcContext, commands: InstanceHandlers) -> None:
-        self._node, self._commands = node, commands
+        self._node = node
+        self._commands = commands
 
     async def promote(self, params: rpc.NodeParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.Node]:
         """Make `node_id` (ID or name) the master within `timeout_seconds` and return it. Emits `progress`."""
-        query, timeout = params.get("node_id") or "", params.get("timeout_seconds", 15.0)
+        query = params.get("node_id") or ""
+        timeout = params.get("timeout_seconds", 15.0)
         item = resolve_node(query, node_items(self._node))
-        node_id, changed = item["node_id"], "unchanged" if item["master"] else "changed"
+        node_id = item["node_id"]
+        changed = "unchanged" if item["master"] else "changed"
         result = await self._commands.submit(PromoteNode(node_id=node_id), params)
         await emit({"type": "progress", "item": {"model": item["name"], "status": "takes over"}})
         with trio.move_on_after(timeout):

@@ -31,7 +31,8 @@ class ClusterModelHandlers:
         items_by_node = await gather_items(
             self._node, nodes, rpc.models(presets=False), LocalModelHandlers(self._node).models, rpc.ModelCopy
         )
-        state, items = self._node.state, list[rpc.NodeModel]()
+        state = self._node.state
+        items = list[rpc.NodeModel]()
         for node in nodes:
             node_id = node["node_id"]
             node_models = merge_downloads(

@@ -22,13 +22,15 @@ async def fit_conversation(
     # A token has at least one byte.
     if not request.images and len(request.model_dump_json().encode()) + _TEMPLATE_TOKENS + room <= context_tokens:
         return request
-    cuts, counts = find_cut_points(request.messages, step_bytes=context_tokens), dict[int, float]()
+    cuts = find_cut_points(request.messages, step_bytes=context_tokens)
+    counts = dict[int, float]()
 
     def shorten(position: int) -> ChatParams:
         return request.model_copy(update={"messages": drop_messages(request.messages, cuts[position])})
 
     for limit in (context_tokens - room, context_tokens - 1) if len(cuts) > 1 else ():
-        low, high = 0, len(cuts)
+        low = 0
+        high = len(cuts)
         while low < high:
             middle = (low + high) // 2 if counts else 0  # Most conversations fit whole.
             if middle not in counts:

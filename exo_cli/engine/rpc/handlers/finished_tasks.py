@@ -21,10 +21,12 @@ class FinishedTaskHandlers:
 
     async def list_finished(self, params: rpc.FinishedTasksParams, _emit: object) -> rpc.ListResult[rpc.FinishedTask]:
         """List the `last` finished requests, oldest first. A `note` says if older records are compressed or gone."""
-        limit, state = params.get("last", rpc.DEFAULT_FINISHED_TASKS), self._node.state.copy()
+        limit = params.get("last", rpc.DEFAULT_FINISHED_TASKS)
+        state = self._node.state.copy()
         if not 1 <= limit <= rpc.MAX_FINISHED_TASKS:
             raise UsageError(f"last must be between 1 and {rpc.MAX_FINISHED_TASKS}", "exo tasks --help")
-        ends, tasks = dict[str, tuple[TaskStatusUpdated, Record]](), dict[str, GenerationTask]()
+        ends = dict[str, tuple[TaskStatusUpdated, Record]]()
+        tasks = dict[str, GenerationTask]()
         forgotten_ids = set[str]()
         async with aclosing(self._read_backwards(state.index)) as records:
             async for record in records:

@@ -53,7 +53,8 @@ class GenerationHandlers:
     """Handlers that route a generation request to an instance and stream its output."""
 
     def __init__(self, node: RpcContext) -> None:
-        self._node, self._router = node, RequestRouter(node)
+        self._node = node
+        self._router = RequestRouter(node)
         self._client_salt = os.urandom(32)
 
     async def chat(
@@ -143,11 +144,17 @@ class _Generation:
         preset: Preset | None,
         progress: RequestProgress,
     ) -> None:
-        self._node, self._router, self._request, self._preset = node, router, request, preset
-        self._progress, self._emit = progress, progress.emit
-        self._model, self._client = params.get("model"), _client_name(params)
+        self._node = node
+        self._router = router
+        self._request = request
+        self._preset = preset
+        self._progress = progress
+        self._emit = progress.emit
+        self._model = params.get("model")
+        self._client = _client_name(params)
         self._reports_progress = bool(params.get("report_progress"))
-        options, known = (params.get("placement") or {}).items(), {*options_of(PlacementOptions), "context_is_minimum"}
+        options = (params.get("placement") or {}).items()
+        known = {*options_of(PlacementOptions), "context_is_minimum"}
         placement = cast("rpc.PlaceParams", {key: value for key, value in options if key in known})
         self._auto_place: rpc.PlaceParams | None = (
             {**placement, "client": self._client} if params.get("place") else None
@@ -165,7 +172,8 @@ class _Generation:
     async def run(self) -> rpc.ItemResult[rpc.Generation]:
         """Stream the response and return its result."""
         started_at = trio.current_time()
-        route, request = await self._route(), self._request
+        route = await self._route()
+        request = self._request
         self._load_seconds = trio.current_time() - started_at
         if not (self._truncates and isinstance(request, ChatParams)):
             return await self._run_attempts(route)
@@ -277,7 +285,8 @@ class _Generation:
     async def _admit(
         self, task_id: str, route: Route, request: GenerationParams, previous_turn: PreviousTurn | None
     ) -> None:
-        requests, instance_id = self._node.requests, route.instance.instance_id
+        requests = self._node.requests
+        instance_id = route.instance.instance_id
         if route.address is None:
             await requests.admit(
                 task_id,
@@ -307,10 +316,12 @@ class _Generation:
         self, task_id: str, route: Route, response: ResponseTracker
     ) -> rpc.ItemResult[rpc.Generation]:
         """Run one attempt and return its result."""
-        requests, instance = self._node.requests, route.instance
+        requests = self._node.requests
+        instance = route.instance
         self._progress.start_task(task_id, instance)
         warning = await warning_field(self._node, instance.model_card)
-        request, is_finished = self._omit_unreadable_images(response.start_attempt(instance.engine), instance), False
+        request = self._omit_unreadable_images(response.start_attempt(instance.engine), instance)
+        is_finished = False
         turn = self._start_turn(request, instance)
         try:
             await self._admit(task_id, route, request, turn.previous if turn and not response.n_tokens else None)
@@ -438,11 +449,13 @@ def _generation_item(frame: Finish, task_id: str, instance: Instance) -> rpc.Gen
 async def _result_or_raise(
     node: RpcContext, frame: Finish, task_id: str, instance: Instance
 ) -> rpc.ItemResult[rpc.Generation]:
-    model, instance_id = instance.served_card.model_id, instance.instance_id
+    model = instance.served_card.model_id
+    instance_id = instance.instance_id
     item = _generation_item(frame, task_id, instance)
     if frame.reason in {"stop", "length"}:
         return {"item": item}
-    details, message = dict(item), frame.error or frame.reason
+    details = dict(item)
+    message = frame.error or frame.reason
     is_pooled = instance.model_card.supports("embedding") or instance.model_card.supports("rerank")
     if is_pooled and frame.code in {"context_overflow", "bad_request"}:
         raise UsageError(message, "exo embed --help", code=frame.code, details=details)

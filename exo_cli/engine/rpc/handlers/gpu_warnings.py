@@ -38,7 +38,8 @@ def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarni
 
 def _explain_cpu_shard(state: State, instance: Instance, node_id: str) -> Iterator[tuple[str, Hint]]:
     """Yield why llama.cpp uses none of a node's GPUs, each with a hint."""
-    model_id, speed = instance.served_card.model_id, create_speed_model(state, instance)
+    model_id = instance.served_card.model_id
+    speed = create_speed_model(state, instance)
     unwanted = speed.list_unwanted_gpus(node_id)
     for device in unwanted:
         message = f"{model_id} runs on the CPU: {device.device_id} is slower ({speed.gpu_rate(node_id, device).source})"

@@ -139,12 +139,14 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
     """
     evicted: tuple[Instance, ...] = ()
     if existing := find_existing_instance(state, command):
-        instance, fit = existing, explain_instance(state, existing)
+        instance = existing
+        fit = explain_instance(state, existing)
     else:
         evicted, plan = plan_with_evictions(state, command)
         if isinstance(plan, Rejection):
             raise _explain_refusal(state, resolved.request, rejection_to_error(plan))
-        instance, fit = plan.to_instance("dry-run"), explain_plan(plan)
+        instance = plan.to_instance("dry-run")
+        fit = explain_plan(plan)
     variants = list_variants(state, resolved.request)
     item: rpc.Instance = {
         **_describe_instance(state, instance, has_secret=resolved.request.has_secret),
@@ -286,10 +288,8 @@ class InstanceHandlers:
         return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
 
     async def _list_candidates(self, resolved: ResolvedPlacement) -> rpc.Placement:
-        revision, options = (
-            self._node.state.index,
-            await plan_in_thread(self._node, list_plan_options, resolved.request),
-        )
+        revision = self._node.state.index
+        options = await plan_in_thread(self._node, list_plan_options, resolved.request)
         items = [cast("rpc.PlanOption", option.model_dump(mode="json")) for option in options]
         if unmeasured := resolved.notes.get("unmeasured_nodes"):
             return {"revision": revision, "items": items, "unmeasured_nodes": unmeasured}
@@ -297,11 +297,15 @@ class InstanceHandlers:
 
     async def _create(self, resolved: ResolvedPlacement) -> rpc.Instance:
         """Submit a placement, and describe the instance that it creates or reuses."""
-        node, requested, params, preset = self._node, resolved.command, resolved.params, resolved.preset
+        node = self._node
+        requested = resolved.command
+        params = resolved.params
+        preset = resolved.preset
         if _unpinned_cards(requested) and self._may_have_peers() and not find_existing_instance(node.state, requested):
             requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
         command = await plan_in_thread(node, select_context, requested)
-        shortfall, former_ids = await plan_in_thread(node, _predict_shortfall, command), list(node.state.instances)
+        shortfall = await plan_in_thread(node, _predict_shortfall, command)
+        former_ids = list(node.state.instances)
         storage_warning = await trio.to_thread.run_sync(node.store.describe_download_fallback, command.model_card)
         result = await self._submit_placement(requested, command, params)
         instance = self._get_placed_instance(result)
@@ -369,7 +373,8 @@ class InstanceHandlers:
                 await self._node.wait_changed(0.5)
 
     def _get_placed_instance(self, result: CommandResult) -> Instance:
-        state, instance_id = self._node.state, result.subject or ""
+        state = self._node.state
+        instance_id = result.subject or ""
         if (instance := placement_status(state, instance_id).latest_instance) is not None:
             return instance
         if state.index < (result.index or 0):
@@ -409,7 +414,8 @@ class InstanceHandlers:
 
     async def set_keep_alive(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance]:
         """Set the idle timeout of `instance_id` to `keep_alive_seconds` (0: none) and return the instance."""
-        query, seconds = params.get("instance_id") or "", params.get("keep_alive_seconds")
+        query = params.get("instance_id") or ""
+        seconds = params.get("keep_alive_seconds")
         item = resolve_item(query, instance_items(self._node.state), ("instance_id",), "instance", "exo runners")
         command = SetKeepAlive.model_validate(
             {"instance_id": item["instance_id"], "keep_alive_seconds": seconds or None}

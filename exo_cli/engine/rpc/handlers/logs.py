@@ -72,7 +72,8 @@ class LogFileHandlers:
     async def _stream_lines(
         self, subject: str, node_id: str, params: rpc.LogParams, emit: rpc.Emit[rpc.LogEvent]
     ) -> rpc.Empty:
-        count, follow = params.get("lines", 50), params.get("follow")
+        count = params.get("lines", 50)
+        follow = params.get("follow")
         request: rpc.LogPageParams = {"of": subject, "whole": not follow}
         response = await self._fetch_lines(node_id, request)
         for line in _extract_lines(response)[-count:] if count > 0 else ():

@@ -104,7 +104,8 @@ def describe_residency(state: State, instance: Instance) -> rpc.Residency:
             return sum(reservation.memory_bytes for reservation in shard.devices)
         return shard.memory_bytes or 0 if shard.node_id in on_gpu else 0
 
-    since, seconds = idle_since(state, instance), instance.keep_alive_seconds
+    since = idle_since(state, instance)
+    seconds = instance.keep_alive_seconds
     return {
         "reserved_bytes": sum(shard.memory_bytes or 0 for shard in instance.shards),
         "gpu_bytes": sum(map(count_gpu_bytes, instance.shards)),

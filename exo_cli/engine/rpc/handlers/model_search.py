@@ -68,7 +68,8 @@ class ModelSearchHandlers:
         query = params.get("words") or ""
         matches = (entry for entry in load_catalog().values() if _matches_query(entry, query))
         entries = sorted(matches, key=lambda entry: -entry.card.storage_bytes)
-        state, engine = self._copy_state(), self._node.engine_name(None)
+        state = self._copy_state()
+        engine = self._node.engine_name(None)
         stored_ids = await self._list_stored() | list_placed_ids(state)
         items = await trio.to_thread.run_sync(_fit_items, state, entries, engine, stored_ids)
         items = [item for item in items if query or not item["why_not"]]
@@ -79,7 +80,8 @@ class ModelSearchHandlers:
 
     async def recommend_models(self, params: rpc.RecommendParams, _emit: object) -> rpc.ListResult[rpc.Recommendation]:
         """List the best model for each purpose and what another machine would add, or the choices for `purpose`."""
-        state, purpose = self._copy_state(), params.get("purpose")
+        state = self._copy_state()
+        purpose = params.get("purpose")
         if purpose is not None and purpose not in PURPOSES:
             raise UsageError(f"unknown purpose {purpose!a}: expected one of {', '.join(PURPOSES)}")
         recommender = Recommender.for_idle_cluster(state, self._node.engine_name(None), await self._list_stored())
@@ -123,7 +125,8 @@ def _fit_item(entry: CatalogEntry, outcome: Outcome) -> rpc.ModelFit:
         return {**item, "why_not": error.message}
     assert outcome.candidate is not None, "an outcome has a plan or an error"
     plan = default_context_plan(outcome.candidate.plan)
-    problem, shortfall = plan.problem, plan.missing_bytes
+    problem = plan.problem
+    shortfall = plan.missing_bytes
     return {
         **item,
         "model": problem.card.model_id,

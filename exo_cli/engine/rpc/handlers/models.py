@@ -77,7 +77,8 @@ class LocalModelHandlers:
         Presets precede them unless `presets` is false. Cached GGUF conversions come last. With `details`, the copies
         of `model` also have its size and precision.
         """
-        name, store = params.get("model"), self._node.store
+        name = params.get("model")
+        store = self._node.store
         name = name and await resolve_stored_name(self._node, await resolve_model_source(self._node, name))
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
         cached = await trio.to_thread.run_sync(store.conversions.entries, name)
@@ -184,7 +185,8 @@ class LocalModelHandlers:
 
     async def remove_download(self, params: rpc.ModelParams, emit: object) -> rpc.ItemResult[rpc.Model]:
         """Like `remove_model`, but refuse whatever the hub cannot supply again, such as an import or a preset."""
-        name, store = await self._require_full_name(params), self._node.store
+        name = await self._require_full_name(params)
+        store = self._node.store
         is_preset = await find_preset(self._node, name) is not None
         if not is_preset and await trio.to_thread.run_sync(store.is_download, name):
             return await self.remove_model({"model": name}, emit)
@@ -300,11 +302,15 @@ class _DownloadMeter:
     def __init__(self, name: str) -> None:
         self._name = name
         self._first_sample: tuple[float, int] | None = None
-        self._downloaded, self._total, self._last_permille = 0, 0, -1
-        self._last_downloaded, self._detail = -1, ""
+        self._downloaded = 0
+        self._total = 0
+        self._last_permille = -1
+        self._last_downloaded = -1
+        self._detail = ""
 
     def update(self, downloaded_bytes: int, total_bytes: int) -> None:
-        self._downloaded, self._total = downloaded_bytes, total_bytes
+        self._downloaded = downloaded_bytes
+        self._total = total_bytes
 
     def poll_event(self, now: float) -> rpc.ProgressEvent | None:
         """Return a progress event, or None if no bytes arrived. Its text changes only with the percentage."""
@@ -318,7 +324,8 @@ class _DownloadMeter:
     def _update_detail(self, now: float, permille: int) -> None:
         self._last_permille, self._first_sample = permille, self._first_sample or (now, self._downloaded)
         detail = f"{permille / 10:.1f} % of {format_bytes(self._total)}"
-        seconds, received_bytes = now - self._first_sample[0], self._downloaded - self._first_sample[1]
+        seconds = now - self._first_sample[0]
+        received_bytes = self._downloaded - self._first_sample[1]
         if seconds > 0 and received_bytes > 0:
             eta_seconds = (self._total - self._downloaded) * seconds / received_bytes
             detail += f", {format_bytes(received_bytes / seconds)}/s, {_format_eta(eta_seconds)} left"
@@ -339,7 +346,8 @@ class ModelImportHandlers:
     """Handlers that create local models by importing or quantizing existing files."""
 
     def __init__(self, node: ModelHost) -> None:
-        self._node, self._local_models = node, LocalModelHandlers(node)
+        self._node = node
+        self._local_models = LocalModelHandlers(node)
 
     async def _choose_folder(self, name: str, needed_bytes: int, emit: rpc.Emit[rpc.ProgressEvent]) -> Path:
         """Return a new model's directory, and emit a `warning` if EXO_MODELS_DIRS cannot take it."""
@@ -372,7 +380,8 @@ class ModelImportHandlers:
 
         Without `bits`, the widths are mixed. `name` defaults to the source name with `-4bit`, or `-8bit` for 8 bits.
         """
-        source_name, bits = params.get("model") or "", params.get("bits")
+        source_name = params.get("model") or ""
+        bits = params.get("bits")
         if bits not in (None, 4, 8):
             raise UsageError(f"cannot quantize to {bits} bits: expected 4 or 8", "exo models convert --help")
         source_name = await resolve_model_source(self._node, source_name)
@@ -421,7 +430,9 @@ async def _run_conversion(
 
 def model_methods(node: ModelHost) -> dict[str, RpcMethod]:
     """Map the model and preset RPC method names to their handlers."""
-    local, search, imports = LocalModelHandlers(node), ModelSearchHandlers(node), ModelImportHandlers(node)
+    local = LocalModelHandlers(node)
+    search = ModelSearchHandlers(node)
+    imports = ModelImportHandlers(node)
     return {
         **bind(rpc.models, local.models),
         **bind(rpc.pull_model, local.pull_model),

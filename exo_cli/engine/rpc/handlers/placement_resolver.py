@@ -198,7 +198,8 @@ def _find_better_format(state: State, resolved: ResolvedPlacement) -> str | None
 
 def _describe_conversion(state: State, resolved: ResolvedPlacement) -> str | None:
     """Return a warning if the mlx engine would requantize much of a GGUF file."""
-    command, model = resolved.command, resolved.request.formats[0]
+    command = resolved.command
+    model = resolved.request.formats[0]
     if command.engine != "mlx" or not model.headers:
         return None
     plan = choose_plan_with_evictions(state, command)[1]
@@ -258,7 +259,8 @@ class PlacementResolver:
         for other in desired_instances(self._node.state):
             if adapter and other.served_card.model_id == adapter.model_id:
                 await trio.to_thread.run_sync(check_same_files, adapter, other)
-        model, warning = await self._read_format(card, engine), await warning_field(self._node, card)
+        model = await self._read_format(card, engine)
+        warning = await warning_field(self._node, card)
         keep_alive_seconds = self._find_default_keep_alive((adapter or card).model_id, params)
         command = build_place_command(params, card, engine, await self._known_nodes(params), keep_alive_seconds)
         draft = await self._resolve_draft(params.get("draft"), engine, card)
@@ -342,7 +344,9 @@ class PlacementResolver:
 
     async def _known_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
         """List the members and the lost nodes that `nodes` names, since an existing placement may refer to those."""
-        state, items, requested = self._node.state, node_items(self._node), params.get("nodes")
+        state = self._node.state
+        items = node_items(self._node)
+        requested = params.get("nodes")
         if not isinstance(requested, list) or params.get("planned_at") is not None:
             return items
         missing = {str(name) for name in cast("list[object]", requested)} - {item["name"] for item in items}

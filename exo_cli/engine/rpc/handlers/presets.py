@@ -43,7 +43,8 @@ class PresetHandlers:
 
         `from` is a model, or a preset whose settings are inherited. `replace` allows overwriting an existing preset.
         """
-        name, store = (params.get("name") or "").removesuffix(":latest"), self._node.store
+        name = (params.get("name") or "").removesuffix(":latest")
+        store = self._node.store
         await self._check_name(name, params)
         settings = _preset_settings(params)
         with _blame_field("from"):

@@ -30,7 +30,8 @@ class RequestProgress:
     async def emit(self, event: rpc.GenerationEvent) -> None:
         kind = event["type"]
         if kind == "waiting":
-            self._status, self._task_id = event["text"], None
+            self._status = event["text"]
+            self._task_id = None
             self._instance = self._find_instance(event.get("instance_id", "")) or self._instance
         # Clients show no prefill in the middle of a response.
         if kind not in _INVISIBLE_EVENTS and not (kind == "prefill" and self._has_output):
@@ -40,11 +41,14 @@ class RequestProgress:
         await self.notifier.send(event)
 
     def start_task(self, task_id: str, instance: Instance) -> None:
-        self._task_id, self._instance, self._frame = task_id, instance, None
+        self._task_id = task_id
+        self._instance = instance
+        self._frame = None
 
     def add_frame(self, frame: Frame) -> None:
         if not isinstance(frame, PromptChunk):
-            self._frame, self._has_new_frame = frame, True
+            self._frame = frame
+            self._has_new_frame = True
 
     def _find_instance(self, instance_id: str) -> Instance | None:
         state = self._node.state

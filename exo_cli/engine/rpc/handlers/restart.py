@@ -21,7 +21,8 @@ class RestartHandlers:
 
     async def restart(self, params: rpc.NodeParams, _emit: object) -> rpc.Restarting:
         """Begin to restart `node_id` (ID or name; default: this node) with the same options."""
-        node, query = self._node, params.get("node_id")
+        node = self._node
+        query = params.get("node_id")
         if query is None or (item := resolve_node(query, node_items(node)))["node_id"] == node.node_id:
             return await self._restart_with(node.given_options)
         seconds = rpc.RESTART_CHECK_SECONDS + PEER_TIMEOUT_SECONDS

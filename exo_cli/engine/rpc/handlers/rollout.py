@@ -23,7 +23,8 @@ class RolloutHandlers:
     """Resolves placement requests as `place` does, and simulates them in order."""
 
     def __init__(self, node: RpcContext) -> None:
-        self._node, self._resolver = node, PlacementResolver(node)
+        self._node = node
+        self._resolver = PlacementResolver(node)
 
     async def plan(self, params: rpc.RolloutParams, _emit: object) -> rpc.ListResult[rpc.RolloutStep]:
         """Return a step for each of `create`, with those of `delete` that cannot wait until it is ready.
@@ -53,7 +54,8 @@ class RolloutHandlers:
         for step in steps:
             evicted = list(dict.fromkeys(requested[instance.placement_id] for instance in step.evicted))
             if evicted:
-                evicted, pending = [*pending, *evicted], []
+                evicted = [*pending, *evicted]
+                pending = []
             items.append({"delete_first": evicted})
         return {"revision": state.index, "items": items}
 
@@ -74,7 +76,8 @@ class RolloutHandlers:
         copies = (await ClusterModelHandlers(self._node).cluster_models({}, None))["items"]
         for position, shard in doubtful:
             problem = steps[position].plan.problem
-            card, facts = problem.card, problem.state.nodes[shard.node_id].facts
+            card = problem.card
+            facts = problem.state.nodes[shard.node_id].facts
             own = (each for each in copies if (each.get("node_id"), each["model"]) == (shard.node_id, card.model_id))
             stored_bytes = max((each.get("on_disk_bytes") or 0 for each in own), default=0)
             missing_bytes = card.storage_bytes * len(shard.layers) // card.n_layers - stored_bytes

@@ -75,7 +75,8 @@ class RequestRouter:
     """Finds the instance that will serve a generation request."""
 
     def __init__(self, node: RpcContext) -> None:
-        self._node, self._commands = node, InstanceHandlers(node)
+        self._node = node
+        self._commands = InstanceHandlers(node)
         self.conversations = ConversationHistory()
         self._fallback_key = os.urandom(32)
         """Without a key, a reader of the log could confirm a guessed prompt from its digest."""
@@ -118,17 +119,20 @@ class RequestRouter:
             if deadline is not None:
                 deadline.observe(state, starting)
             if starting:
-                awaited_id, placement_id = starting[0].instance_id, starting[0].placement_id
+                awaited_id = starting[0].instance_id
+                placement_id = starting[0].placement_id
                 text = f"waiting for {awaited_id}: {instance_status(state, starting[0])[1]}"
             elif pending:
                 awaited = _require_expected(state, pending)
-                awaited_id, placement_id = awaited.instance.instance_id, awaited.instance.placement_id
+                awaited_id = awaited.instance.instance_id
+                placement_id = awaited.instance.placement_id
                 text = f"waiting for {awaited_id}: {describe_pending(state, awaited)}"
             else:
                 error = self._no_instance_error(model, instances, request)
                 placement = await self._place_on_demand(error, model, request.capability, auto_place, deadline)
                 if isinstance(placement, dict):
-                    awaited_id, placement_id = placement["instance_id"], ""
+                    awaited_id = placement["instance_id"]
+                    placement_id = ""
                     self._require_capability(awaited_id, request.capability)
                     requirements = _match_placement(requirements, placement, auto_place, preset)
                     continue
@@ -223,7 +227,8 @@ class RequestRouter:
             raise missing_capability_error(instance.model_card, instance.engine, served, capability)
 
     def _no_instance_error(self, model: str | None, instances: list[Instance], request: GenerationParams) -> ExoError:
-        state, capability = self._node.state, request.capability
+        state = self._node.state
+        capability = request.capability
         name = model or EXAMPLE_MODELS[capability]
         if not instances:
             if (error := no_master_error(self._node)) is not None:
@@ -252,7 +257,8 @@ class RequestRouter:
         )
 
     def _no_image_instance_error(self, model: str | None, capability: Capability) -> NotFoundError:
-        state, hint = self._node.state, f"exo place {EXAMPLE_MODELS['image']}"
+        state = self._node.state
+        hint = f"exo place {EXAMPLE_MODELS['image']}"
         if any("image" in instance_capabilities(state, instance) for instance in state.instances.values()):
             subject = f"no instance of {model!a}" if model else "no instance"
             return NotFoundError(
@@ -261,17 +267,22 @@ class RequestRouter:
         return NotFoundError("no image engine on this cluster", hint, code="no_image_engine")
 
     def _suspects(self) -> set[str]:
-        node, now = self._node, trio.current_time()
+        node = self._node
+        now = trio.current_time()
         return {key for key in node.state.nodes if key != node.node_id and node.replica.membership.is_suspect(key, now)}
 
     def _choose(self, ready: Sequence[Instance], request: GenerationParams) -> Route:
-        node, state, suspects, n_ready = self._node, self._node.state, self._suspects(), len(ready)
+        node = self._node
+        state = self._node.state
+        suspects = self._suspects()
+        n_ready = len(ready)
         if isinstance(request, ChatParams) and request.images:
             ready = [instance for instance in ready if "vision" in instance_capabilities(state, instance)] or ready
         ready = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)] or ready
         if len(ready) > 1:
             ready = prefer_unimpaired(state, ready, node.list_conditions(), request)
-        ready, key = prefer_not_draining(state, ready), node.secret.key if node.secret else self._fallback_key
+        ready = prefer_not_draining(state, ready)
+        key = node.secret.key if node.secret else self._fallback_key
         instance, routing = node.routing_table.choose(state, ready, request, node.now().at, key)
         return self.route_to(instance, copy_with(routing, {"n_excluded": n_ready - len(ready)}))
 

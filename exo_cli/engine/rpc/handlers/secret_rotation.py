@@ -38,7 +38,8 @@ class SecretRotationHandlers:
 
     def __init__(self, node: RpcContext, nursery: trio.Nursery) -> None:
         """Start the recovery task in `nursery` if the node has a secret."""
-        self._node, self._nursery = node, nursery
+        self._node = node
+        self._nursery = nursery
         self._lease_holder: tuple[str, int | None] = ("", None)
         self._prepared_at = float("-inf")
         if node.secret is not None:
@@ -46,7 +47,8 @@ class SecretRotationHandlers:
 
     async def rotate(self, params: rpc.RotateParams, _emit: object) -> rpc.ItemResult[rpc.Rotation]:
         """Rotate the cluster secret. `yes` allows locking out unreachable nodes."""
-        node, secret = self._node, generate_secret()
+        node = self._node
+        secret = generate_secret()
         alive, excluded = await self._partition_peers()
         self._check_preconditions(alive, [] if params.get("yes") else excluded)
         await self._prepare_all(alive, secret)
@@ -94,13 +96,12 @@ class SecretRotationHandlers:
 
     async def _partition_peers(self) -> tuple[list[rpc.Node], list[rpc.Node]]:
         """Split the peers into alive and unreachable, with a grace period for late heartbeats, e.g. after sleep."""
-        node, membership, deadline = (
-            self._node,
-            self._node.replica.membership,
-            trio.current_time() + HEARTBEAT_GRACE_SECONDS,
-        )
+        node = self._node
+        membership = self._node.replica.membership
+        deadline = trio.current_time() + HEARTBEAT_GRACE_SECONDS
         while True:
-            now, peers = trio.current_time(), [peer for peer in node_items(node) if peer["node_id"] != node.node_id]
+            now = trio.current_time()
+            peers = [peer for peer in node_items(node) if peer["node_id"] != node.node_id]
             alive = [peer for peer in peers if membership.is_alive(peer["node_id"], now)]
             if len(alive) == len(peers) or now >= deadline:
                 break
@@ -181,11 +182,9 @@ class SecretRotationHandlers:
 
     async def prepare(self, params: rpc.SecretParams, _emit: object) -> rpc.Empty:
         """Stage `secret` for the coordinator node `by`, or discard the staged secret if none is given."""
-        coordinator, secret, file = (
-            params.get("by") or "",
-            params.get("secret"),
-            self._node.paths.next_secret,
-        )
+        coordinator = params.get("by") or ""
+        secret = params.get("secret")
+        file = self._node.paths.next_secret
         if coordinator != self._lease_holder[0] and self._is_lease_held:
             raise ConflictError("another node is already rotating the cluster secret", "exo cluster show")
         if secret is None:
@@ -213,7 +212,8 @@ class SecretRotationHandlers:
 
     async def commit(self, params: rpc.SecretParams, _emit: object) -> rpc.Empty:
         """Activate the staged secret that matches `fingerprint`, unless it is already active."""
-        fingerprint, node = params.get("fingerprint"), self._node
+        fingerprint = params.get("fingerprint")
+        node = self._node
         if node.secret is None or node.secret.fingerprint != fingerprint:
             staged = read_secret(node.paths.next_secret)
             if staged is None or staged.fingerprint != fingerprint:
@@ -251,7 +251,9 @@ class SecretRotationHandlers:
 
     async def _is_active_on_peer(self, secret: Secret) -> bool:
         """Return whether any unreachable peer accepts a connection with `secret`."""
-        node, now, accepting = self._node, trio.current_time(), list[str]()
+        node = self._node
+        now = trio.current_time()
+        accepting = list[str]()
         membership = node.replica.membership
         addresses = read_peers(peers_file(node.paths)).addresses | membership.peer_addresses(node.state, node.node_id)
 

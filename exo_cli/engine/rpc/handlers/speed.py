@@ -43,7 +43,8 @@ def _list_split_nodes(state: State, command: PlaceInstance) -> tuple[str, ...]:
 
 
 def _can_measure(state: State, command: PlaceInstance, node_id: str) -> bool:
-    facts, is_allowed = state.nodes[node_id].facts, not command.nodes or node_id in command.nodes
+    facts = state.nodes[node_id].facts
+    is_allowed = not command.nodes or node_id in command.nodes
     return facts.speed is None and runs_on("mlx", facts) and is_allowed and node_id not in state.cordons
 
 

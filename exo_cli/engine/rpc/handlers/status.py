@@ -44,7 +44,8 @@ class EventLogHandlers:
 
     async def events(self, params: rpc.EventsParams, emit: rpc.Emit[rpc.RecordEvent]) -> rpc.Revision:
         """Emit `begun` with the starting index, then a `record` event for each later committed record."""
-        newest, oldest = self._node.state.index, self._node.event_log.first_index - 1
+        newest = self._node.state.index
+        oldest = self._node.event_log.first_index - 1
         after = params.get("after", oldest if params.get("whole") else newest)
         if after is None or after < -1:
             raise UsageError("after must be a record index or -1")
@@ -79,7 +80,8 @@ def _record_item(record: Record) -> JsonObject:
 def runner_items_with_logs(node: RpcContext, state: State | None = None) -> list[rpc.Runner]:
     """List the runners and pending placements in `state` (default: the current one). Local runners have `log_path`."""
     conditions = node.list_conditions() if state is None else state.conditions
-    directory, state = node.runner_log_dir, state or node.state
+    directory = node.runner_log_dir
+    state = state or node.state
     items = [*runner_items(state), *pending_runner_items(state), *paused_runner_items(state)]
     add_process_findings(items, conditions)
     return [
@@ -138,7 +140,8 @@ class StatusHandlers:
             item["memory"] = cast("rpc.Memory", memory.model_dump(exclude={"type"})) if memory else None
             if item.get("process") != "untracked" and (pid := self._node.runner_pids.get(item["runner_id"])):
                 item["pid"] = pid
-        revision, answered = self._node.state.index, {self._node.node_id}
+        revision = self._node.state.index
+        answered = {self._node.node_id}
         if not params.get("local"):
             wanted = [item for item in items if params.get("remote_memory") or item.get("process") == "paused"]
             answered |= await self._add_remote_processes(wanted)
@@ -166,7 +169,8 @@ class StatusHandlers:
         """List the instances. `presets` holds each one's aliases: matching presets and catalog short names."""
         name = params.get("model")
         target = name and await resolve_request_target(self._node, name)
-        presets, state = await trio.to_thread.run_sync(self._node.store.presets.all), self._node.state
+        presets = await trio.to_thread.run_sync(self._node.store.presets.all)
+        state = self._node.state
         response: rpc.InstanceList = {"revision": state.index, "items": instance_items(state)}
         for item, instance in zip(response["items"], desired_instances(state), strict=True):
             names = [
@@ -186,7 +190,8 @@ class StatusHandlers:
     async def explain(self, params: rpc.WhyParams, _emit: object) -> rpc.ListResult[rpc.Reason]:
         """List each planner rule's verdict for the runner, instance or node `id` (default: all)."""
         query = await resolve_model_name(self._node, params.get("id") or "")
-        state, now = self._node.state, self._node.now().at
+        state = self._node.state
+        now = self._node.now().at
         paths = {each.served_card.path: each.served_card.model_id for each in desired_instances(state)}
         hosts = {member.facts.name.lower(): member.facts.name for member in state.nodes.values()}
         query = paths.get(query) or hosts.get(query.lower(), query)

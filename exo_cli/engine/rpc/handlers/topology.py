@@ -21,7 +21,8 @@ class TopologyHandlers:
 
     async def topology(self, params: rpc.TopologyParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ListResult[rpc.Link]:
         """List the links, after a new measurement if `measure` is set. `silent` names the nodes that did not finish."""
-        node, silent = self._node, list[str]()
+        node = self._node
+        silent = list[str]()
         # One node at a time, so that they do not compete for a shared medium.
         for node_id, member in list(node.state.nodes.items()) if params.get("measure") else ():
             await emit({"type": "measuring", "name": member.facts.name})
@@ -37,7 +38,8 @@ class TopologyHandlers:
         return {"revision": None}
 
     async def _measure_from(self, node_id: str) -> bool:
-        node, seconds = self._node, MEASURE_SECONDS + PEER_TIMEOUT_SECONDS
+        node = self._node
+        seconds = MEASURE_SECONDS + PEER_TIMEOUT_SECONDS
         with suppress(ExoError), trio.move_on_after(seconds):
             if node_id == node.node_id:
                 reply = await self.measure_links({}, None)

@@ -27,7 +27,8 @@ class TuneHandlers:
     """The handler that tunes an instance."""
 
     def __init__(self, node: RpcContext, generation: GenerationHandlers) -> None:
-        self._node, self._generation = node, generation
+        self._node = node
+        self._generation = generation
 
     async def tune(self, params: rpc.TuneParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ListResult[rpc.TuningTrial]:
         """Time `instance` with each option that depends on hardware, and keep clear winners. Emits `progress`.
@@ -72,9 +73,12 @@ class _TuningSession:
         params: rpc.TuneParams,
         emit: rpc.Emit[rpc.ProgressEvent],
     ) -> None:
-        self._node, self._generation, self._emit = node, generation, emit
+        self._node = node
+        self._generation = generation
+        self._emit = emit
         self._origin: rpc.CommandMetadata = {"client": params.get("client"), "user": params.get("user")}
-        self._original, self._best = instance, instance
+        self._original = instance
+        self._best = instance
         self._workload = copy_with(workload, {"prompt_tokens": workload.prompt_tokens or self._size_prompt()})
         self._rows = list[rpc.TuningTrial]()
         self._baseline: Profile | None = None
@@ -100,7 +104,8 @@ class _TuningSession:
 
     async def _tune_option(self, key: str, leader: _Trial) -> _Trial:
         """Try the values of one option against `leader`, the trial of the best options. Return the next leader."""
-        best, challengers = TunableOptions.of(self._best), list[tuple[Profile, TunableOptions]]()
+        best = TunableOptions.of(self._best)
+        challengers = list[tuple[Profile, TunableOptions]]()
         for value in list_trial_values(self._node.state, self._best, key):
             options = copy_with(best, {key: value})
             if (trial := await self._try(options, leader.profile)) and trial.profile.has_better_median(leader.profile):
@@ -193,7 +198,8 @@ class _TuningSession:
         await self._submit(ReconfigureInstance(instance_id=instance_id, options=options, is_trial=is_trial))
         with trio.move_on_after(_LOAD_SECONDS):
             while True:
-                instance, state = self._find_instance(), self._node.state
+                instance = self._find_instance()
+                state = self._node.state
                 status, progress = instance_status(state, instance)
                 if status == "ready" and TunableOptions.of(instance) == options:
                     return instance

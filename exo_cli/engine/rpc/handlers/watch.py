@@ -200,7 +200,8 @@ class StateCursor:
 
     def _reset(self, live_state: State, state: State) -> None:
         # The node replaces its state object when it installs a snapshot; `advance` detects that by identity.
-        self._live_state, self.state = live_state, state
+        self._live_state = live_state
+        self.state = state
         self._pending_records.clear()
 
     def _skip_to_latest(self) -> None:
@@ -225,7 +226,8 @@ class StateCursor:
 
     async def seek(self, index: int, term: int) -> None:
         """Move to the state after record (`index`, `term`), or to the latest with a gap if it cannot be rebuilt."""
-        live_state, header = self._node.state, self._node.event_log.header
+        live_state = self._node.state
+        header = self._node.event_log.header
         if header.base_index <= index <= live_state.index:
             self._reset(live_state, load(header.state))
             while self.state.index < index and not self.has_gap:
@@ -263,7 +265,8 @@ class WaitTarget:
         """
         kind, slash, name = target.partition("/") if "/" in target else ("", "", target)
         if slash and kind not in RESOURCE_KINDS and _is_model_reference(kind, target):
-            kind, name = "instance", target
+            kind = "instance"
+            name = target
         if (slash and kind not in RESOURCE_KINDS) or not name:
             valid_forms = ", ".join(f"{prefix}/ID" for prefix in RESOURCE_KINDS)
             raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
@@ -273,9 +276,12 @@ class WaitTarget:
                 f"invalid condition {condition!a}: expected {', '.join(WAIT_CONDITIONS)} or PATH=VALUE",
                 "exo wait --help",
             )
-        self.condition, self._path = condition, path
+        self.condition = condition
+        self._path = path
         self.item: JsonObject = {"status": "absent"}
-        self._node, self._target, self._name = node, target, name
+        self._node = node
+        self._target = target
+        self._name = name
         self._kinds = (kind,) if slash else tuple(RESOURCE_KINDS)
         self._id = name if existed else None
 
@@ -389,7 +395,8 @@ class WatchHandlers:
         self, node: RpcContext, list_tasks: Callable[[rpc.Empty, object], Awaitable[rpc.ListResult[rpc.Task]]]
     ) -> None:
         """`list_tasks` queries all nodes for live task progress, which the log does not contain."""
-        self._node, self._list_tasks = node, list_tasks
+        self._node = node
+        self._list_tasks = list_tasks
 
     async def watch(self, params: rpc.WatchParams, emit: rpc.Emit[rpc.ListChanged]) -> NoReturn:
         """Emit `changed` with the full list of `what` (runners, instances, nodes, tasks), now and on every change.
@@ -406,11 +413,14 @@ class WatchHandlers:
             await self._watch_tasks(emit)
         if resource not in sources:
             raise UsageError(f"cannot watch {resource!a}", "exo runners --watch")
-        cursor, last_items = await self._open_cursor(params), None
+        cursor = await self._open_cursor(params)
+        last_items = None
         while True:
             items = sources[resource](cursor.state)
             if items != last_items or cursor.has_gap:
-                last_items, gap, cursor.has_gap = items, cursor.has_gap, False
+                last_items = items
+                gap = cursor.has_gap
+                cursor.has_gap = False
                 await emit(_changed_event(cursor.state, items, gap=gap))
             if not await cursor.advance():
                 await self._node.wait_changed(_POLL_SECONDS)
@@ -450,7 +460,8 @@ class WatchHandlers:
         return await notifier.run(partial(self._await_targets, params, targets, cursor, deadline, emit_progress))
 
     def _build_notice(self, targets: list[WaitTarget], seconds: float) -> rpc.ProgressEvent:
-        state, unsatisfied = self._node.state, [target for target in targets if not target.is_done]
+        state = self._node.state
+        unsatisfied = [target for target in targets if not target.is_done]
         placements = (placement_status(state, str(target.item.get("instance_id"))) for target in unsatisfied)
         instances = [placement.latest_instance for placement in placements if placement.latest_instance]
         status = ", ".join(target.status_line for target in unsatisfied)
@@ -523,10 +534,8 @@ def _satisfied_targets(targets: list[WaitTarget], *, is_any: bool) -> list[WaitT
 def _timeout_error(targets: list[WaitTarget], timeout_seconds: float, *, is_total: bool) -> ExoError:
     """Build the timeout error, listing the status of each unsatisfied target."""
     unsatisfied = [target for target in targets if not target.is_done]
-    lines, hints = (
-        "".join(f"\n  {target.status_line}" for target in unsatisfied),
-        dict.fromkeys(target.hint for target in unsatisfied),
-    )
+    lines = "".join(f"\n  {target.status_line}" for target in unsatisfied)
+    hints = dict.fromkeys(target.hint for target in unsatisfied)
     details: dict[str, object] = {"items": [target.progress_item for target in unsatisfied]}
     if timeout_seconds == 0:
         message = f"not {unsatisfied[0].condition} yet{lines}"

@@ -71,7 +71,8 @@ def monotonic_progress(on_progress: Callable[[int, int], None]) -> Callable[[int
 async def _read_response(process: trio.Process, on_progress: Callable[[int, int], None]) -> object:
     """Forward progress and log messages until EOF, then return the final response. Skip non-JSON library output."""
     assert process.stdout is not None, "started with a pipe"
-    buffer, response = bytearray(), cast("object", None)
+    buffer = bytearray()
+    response = cast("object", None)
     async for chunk in process.stdout:
         buffer += chunk
         if b"\n" not in chunk:  # GGUF headers make lines of several megabytes

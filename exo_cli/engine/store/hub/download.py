@@ -48,8 +48,11 @@ class ProgressTracker:
         self, total_bytes: int, downloaded: Mapping[str, int], on_progress: Callable[[int, int], None]
     ) -> None:
         """Report the initial progress. `on_progress(downloaded, total)` may later be called from any thread."""
-        self._total, self._downloaded, self._on_progress = total_bytes, dict(downloaded), on_progress
-        self._lock, self._reported_at = threading.Lock(), 0.0
+        self._total = total_bytes
+        self._downloaded = dict(downloaded)
+        self._on_progress = on_progress
+        self._lock = threading.Lock()
+        self._reported_at = 0.0
         self.peak_bytes = min(sum(self._downloaded.values()), total_bytes)
         on_progress(self.peak_bytes, total_bytes)
 
@@ -75,9 +78,14 @@ class FileDownload:
         self, hub: HubEndpoint, manifest: Manifest, file: str, url: str, folder: Path, progress: ProgressTracker
     ) -> None:
         """Prepare the download without doing any I/O. `manifest` must be the full one, since it may be rewritten."""
-        self._hub, self._manifest, self._file, self._folder, self._progress = hub, manifest, file, folder, progress
+        self._hub = hub
+        self._manifest = manifest
+        self._file = file
+        self._folder = folder
+        self._progress = progress
         self._hash = manifest.hashes.get(file, "")
-        self._url, self._tries_xet = url, is_weight_file(file)
+        self._url = url
+        self._tries_xet = is_weight_file(file)
 
     def run(self, copy: Path | None) -> None:
         """Download and verify the file, first trying the local `copy`, which may have different content.
@@ -114,7 +122,8 @@ class FileDownload:
             with copy.open("rb") as source:
                 for chunk in iter(lambda: source.read(_CHUNK_BYTES), b""):
                     self._write(target, chunk)
-        retrier, peak_bytes = self._hub.new_retrier(self._manifest.repository), self._progress.peak_bytes
+        retrier = self._hub.new_retrier(self._manifest.repository)
+        peak_bytes = self._progress.peak_bytes
         while target.offset < target.size:
             try:
                 if reason := self._download_once(target):
@@ -129,7 +138,8 @@ class FileDownload:
     def _download_once(self, target: PartialFile) -> str | None:
         """Append the data of one request to `target`. Return the reason if the response does not match, else None."""
         # Firewalls may block the Xet hosts, so any retry uses HTTP, unless the file is too large for that.
-        tries_xet, self._tries_xet = self._tries_xet, target.size > MAX_HTTP_DOWNLOAD_SIZE
+        tries_xet = self._tries_xet
+        self._tries_xet = target.size > MAX_HTTP_DOWNLOAD_SIZE
         if tries_xet and (xet_file := self._hub.find_xet_file(self._manifest.repository, self._url)):
             with closing(stream_xet_file(self._hub, *xet_file, target.offset, target.size)) as chunks:
                 for chunk in chunks:
@@ -158,7 +168,9 @@ class FileDownload:
 
     def _iter_chunks(self, response: httpx2.Response, target: PartialFile) -> Iterator[bytes]:
         """Yield chunks until the body ends or exceeds the file. Raises TransientError if the connection is too slow."""
-        policy, window_start, window_offset = self._hub.retry_policy, time.monotonic(), target.offset
+        policy = self._hub.retry_policy
+        window_start = time.monotonic()
+        window_offset = target.offset
         for chunk in response.iter_bytes():
             if target.offset > target.size:
                 return
@@ -168,7 +180,8 @@ class FileDownload:
                     raise TransientError(
                         f"{self._file}: download too slow ({received} bytes in {now - window_start:.0f} s)"
                     )
-                window_start, window_offset = now, target.offset
+                window_start = now
+                window_offset = target.offset
 
     def _write(self, target: PartialFile, chunk: bytes) -> None:
         target.write(chunk)
@@ -207,7 +220,8 @@ def download_model(
         downloaded = {
             file: file_size(partial_path(folder, file) if file in missing else folder / file) for file in manifest.files
         }
-        needed, free = manifest.total_bytes - sum(downloaded.values()), shutil.disk_usage(folder).free
+        needed = manifest.total_bytes - sum(downloaded.values())
+        free = shutil.disk_usage(folder).free
         if needed > free:
             raise no_space_error(
                 name, folder, f"needs {format_bytes(needed)}, {format_bytes(free)} available", needed - free
@@ -272,5 +286,6 @@ def _wait_for_lock(folder: Path, selection: FileSelection, on_progress: Progress
 
 def _resumable_manifest(folder: Path, name: str) -> Manifest | None:
     """Return the manifest of an earlier download, unless `name` requests a different revision."""
-    manifest, revision = read_manifest(folder), name.partition("@")[2]
+    manifest = read_manifest(folder)
+    revision = name.partition("@")[2]
     return manifest if manifest and revision in {"", manifest.commit} else None

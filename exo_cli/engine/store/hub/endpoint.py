@@ -44,7 +44,10 @@ class HubEndpoint:
             error = "the hub token contains invalid characters"
         if error:
             raise UsageError(error, Hint("env | grep '^HF_'", "on the downloading node"), details=PERMANENT)
-        self.address, self._token, self.retry_policy, self.log = address, token, retry_policy, log
+        self.address = address
+        self._token = token
+        self.retry_policy = retry_policy
+        self.log = log
         self._host = urlsplit(address).netloc
         self.headers = {"user-agent": f"exo-cli/{__version__}; hf_hub/{huggingface_hub.__version__}"}
         if token:

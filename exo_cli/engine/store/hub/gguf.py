@@ -23,7 +23,8 @@ def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
     Raises:
         ExoError: the tag matches no model or several, or a part is missing.
     """
-    parsed, variants = parse_hub_name(name), gguf_variants(paths)
+    parsed = parse_hub_name(name)
+    variants = gguf_variants(paths)
     if not variants:
         hint = Hint(f"exo place {quote(parsed._replace(tag=''))}", "omit the tag")
         raise NotFoundError(f"{parsed.repository} has no GGUF files", hint, details=PERMANENT)
@@ -51,7 +52,9 @@ def fetch_gguf_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes
     def read_header() -> bytes:
         if not size:
             raise ValueError("the file is empty")
-        head, limit, parse_at = bytearray(), min(size, MAX_HEADER_BYTES), 1 << 16
+        head = bytearray()
+        limit = min(size, MAX_HEADER_BYTES)
+        parse_at = 1 << 16
         with hub.get(name, url, f"0-{limit - 1}") as response:
             for chunk in response.iter_bytes():
                 head += chunk

@@ -67,7 +67,8 @@ def fetch_manifest(hub: HubEndpoint, name: str, *, projector: bool = False) -> M
         ExoError: the hub rejects the request, or the repository has no runnable model.
     """
     listing = list_files(hub, name, projector=projector)
-    manifest, weight_map = listing.manifest, listing.weight_map
+    manifest = listing.manifest
+    weight_map = listing.weight_map
     if len(set(weight_map.values())) < 2:
         return manifest
     model_config = _fetch_json(hub, name, listing.urls[CONFIG], _MAX_CONFIG_BYTES)
@@ -94,7 +95,9 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projec
     else:
         paths, weight_map = _select_safetensors_paths(hub, name, commit, top_level)
         paths += sorted(filter(is_module_file, entries))
-    files, hashes, urls = dict[str, int](), dict[str, str](), dict[str, str]()
+    files = dict[str, int]()
+    hashes = dict[str, str]()
+    urls = dict[str, str]()
     for path in paths:
         file = path.rpartition("/")[2] if path.endswith(".gguf") else path
         urls[file] = hub.file_url(name, commit, path)
@@ -194,7 +197,8 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
         return metadata | {"pipeline": diffusers_layout.read_pipeline_config(manifest.files, fetch_json_file)}
     if is_adapter(manifest.files):
         return metadata | {"adapter": fetch_json_file(ADAPTER_CONFIG)}
-    model_config, has_code = fetch_json_file(CONFIG), any(map(is_code_file, manifest.files))
+    model_config = fetch_json_file(CONFIG)
+    has_code = any(map(is_code_file, manifest.files))
     model_config |= read_pooling_settings(manifest.files.__contains__, fetch_json_file)
     remote_code = requires_remote_code(
         model_config, fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
@@ -231,7 +235,9 @@ def _summarize_hit(hit: "ModelInfo") -> dict[str, object]:
 
     For quantized weights, the hub counts the parameters packed in each U32, and leaves out their scales.
     """
-    counts, bits, size = hit.safetensors.parameters if hit.safetensors else {}, _read_bits(hit), None
+    counts = hit.safetensors.parameters if hit.safetensors else {}
+    bits = _read_bits(hit)
+    size = None
     if counts and all(isinstance(count, int) for count in counts.values()) and (bits or "U32" not in counts):
         dtype_bytes = {**_DTYPE_BYTES, "U32": ((bits or 0) + _SCALE_BITS) / 8}
         size = int(sum(count * dtype_bytes.get(dtype, 1) for dtype, count in counts.items()))
@@ -276,7 +282,8 @@ def _fetch_size_and_hash(hub: HubEndpoint, name: str, url: str) -> tuple[int, st
 
     def measure() -> tuple[int, str]:
         with hub.get(name, url) as response:
-            etag, (_, size) = hub.etag(response), content_range(response)
+            etag = hub.etag(response)
+            (_, size) = content_range(response)
             if size is None:
                 size = 0
                 for chunk in response.iter_bytes():

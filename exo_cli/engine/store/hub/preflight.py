@@ -31,7 +31,8 @@ def check_config_and_tokenizer(name: str, folder: Path, *, trusts_code: bool) ->
     try:
         if is_diffusion_folder(folder):
             read_diffusion_config(folder)
-            folder, trusts_code = folder / TOKENIZER_FOLDER, False
+            folder = folder / TOKENIZER_FOLDER
+            trusts_code = False
         else:
             read_json(folder / CONFIG)
         has_code = (folder / TOKENIZER).is_file() and "auto_map" in read_json(folder / TOKENIZER)

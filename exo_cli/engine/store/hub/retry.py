@@ -36,14 +36,19 @@ class TransientError(Exception):
 
     def __init__(self, reason: str, *, status: int = 0, retry_after_seconds: float = 0.0) -> None:
         super().__init__(reason)
-        self.reason, self.status, self.retry_after_seconds = reason, status, retry_after_seconds
+        self.reason = reason
+        self.status = status
+        self.retry_after_seconds = retry_after_seconds
 
 
 class Retrier:
     """Retry state of one operation. Only consecutive failures without progress count toward the limit."""
 
     def __init__(self, subject: str, retry_policy: RetryPolicy, log: Callable[[str], None], hint: str) -> None:
-        self._subject, self._retry_policy, self._log, self._hint = subject, retry_policy, log, hint
+        self._subject = subject
+        self._retry_policy = retry_policy
+        self._log = log
+        self._hint = hint
         self._failures = 0
 
     def back_off(self, error: TransientError, *, made_progress: bool = False) -> None:

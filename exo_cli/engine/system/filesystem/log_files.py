@@ -72,7 +72,8 @@ _STDIO_FDS = (1, 2)
 
 
 def _create_handler(stream: TextIO) -> "logging.StreamHandler[TextIO]":
-    handler, formatter = logging.StreamHandler(stream), logging.Formatter(_FORMAT, "%Y-%m-%dT%H:%M:%SZ")
+    handler = logging.StreamHandler(stream)
+    formatter = logging.Formatter(_FORMAT, "%Y-%m-%dT%H:%M:%SZ")
     formatter.converter = time.gmtime
     handler.setFormatter(formatter)
     return handler
@@ -88,7 +89,8 @@ class NodeLogFile:
     def __init__(self, path: Path, limit_bytes: int = MAX_NODE_LOG_BYTES) -> None:
         """Log to stderr, and also to `path` unless stdout or stderr is already redirected there."""
         logging.basicConfig(level=logging.INFO, handlers=[_create_handler(sys.stderr)])
-        self.path, self._limit_bytes = path, limit_bytes
+        self.path = path
+        self._limit_bytes = limit_bytes
         self._handler: logging.StreamHandler[TextIO] | None = None
         self._descriptors = tuple(fd for fd in _STDIO_FDS if _is_same_file(fd, path))
         if not self._descriptors:
@@ -115,7 +117,8 @@ class NodeLogFile:
             logging.getLogger().removeHandler(self._handler)
             with suppress(OSError):
                 self._handler.stream.close()
-            self._handler, self._descriptors = None, ()
+            self._handler = None
+            self._descriptors = ()
 
 
 class RotatingFile:
@@ -123,8 +126,10 @@ class RotatingFile:
 
     def __init__(self, path: Path, limit_bytes: int, *, backup: Path | None = None, whole_lines: bool = False) -> None:
         """The first write opens the file. With `whole_lines`, it first terminates a line that a crash truncated."""
-        self._path, self._backup = path, backup or rotated_path(path)
-        self._limit_bytes, self._whole_lines = limit_bytes, whole_lines
+        self._path = path
+        self._backup = backup or rotated_path(path)
+        self._limit_bytes = limit_bytes
+        self._whole_lines = whole_lines
         self._fd: int | None = None
         self._size_bytes = 0
 
@@ -146,7 +151,8 @@ class RotatingFile:
 
     def close(self) -> None:
         if self._fd is not None:
-            fd, self._fd = self._fd, None
+            fd = self._fd
+            self._fd = None
             with suppress(OSError):
                 os.close(fd)
 

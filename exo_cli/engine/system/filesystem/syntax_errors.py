@@ -24,7 +24,8 @@ _JSON_MISTAKES = (
 
 def explain_json_error(error: json.JSONDecodeError) -> TextError:
     """Locate a JSON syntax error and name the mistake."""
-    before, rest = error.doc[: error.pos], error.doc[error.pos :]
+    before = error.doc[: error.pos]
+    rest = error.doc[error.pos :]
     if "trailing comma" in error.msg:  # Python 3.13 and later
         return TextError("trailing comma", before)
     if rest.startswith(("]", "}")) and before.rstrip().endswith(","):

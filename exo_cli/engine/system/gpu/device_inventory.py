@@ -101,7 +101,8 @@ def find_mlx_gpu(gpus: Iterable[Gpu]) -> Gpu | None:
 
 def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[Gpu]:
     """Give each card its names in llama.cpp. A device that matches no card is added under its own name."""
-    gpus, order = list(cards), [*_BACKENDS.values(), "other"]
+    gpus = list(cards)
+    order = [*_BACKENDS.values(), "other"]
     for device in sorted(listed, key=lambda device: order.index(_backend_of(device.name))):
         backend = _backend_of(device.name)
         if (gpu := _match_card(gpus, device)) is None:
@@ -124,7 +125,9 @@ def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[G
 
 def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
     """Return the card that a device is: by PCI address or CUDA index if known, else the most similar of its vendor."""
-    backend, vendor, cuda_index = _backend_of(device.name), _vendor_of(device), _cuda_index(device)
+    backend = _backend_of(device.name)
+    vendor = _vendor_of(device)
+    cuda_index = _cuda_index(device)
     candidates = [gpu for gpu in gpus if backend not in map(_backend_of, gpu.aliases)]
     for gpu in candidates:
         is_same_index = cuda_index is not None and gpu.cuda_index == cuda_index

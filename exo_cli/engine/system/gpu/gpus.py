@@ -81,7 +81,8 @@ def count_pci_cards(root: Path = ROOT) -> int:
 def read_free_vram_bytes(pci_address: str, root: Path = ROOT) -> int | None:
     """Return the free memory of an amdgpu card, without waking it. Other drivers do not report it in sysfs."""
     folder = root / _PCI_DEVICES / pci_address
-    total, used = read_text(folder / "mem_info_vram_total"), read_text(folder / "mem_info_vram_used")
+    total = read_text(folder / "mem_info_vram_total")
+    used = read_text(folder / "mem_info_vram_used")
     return max(0, int(total) - int(used)) if total.isdecimal() and used.isdecimal() else None
 
 

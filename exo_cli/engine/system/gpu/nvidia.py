@@ -106,11 +106,13 @@ def _parse_mib(cell: str) -> int | None:
 
 
 def _print_cuda_order() -> None:
-    driver, count = ctypes.CDLL("libcuda.so.1"), ctypes.c_int()
+    driver = ctypes.CDLL("libcuda.so.1")
+    count = ctypes.c_int()
     if driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count)):
         return
     for index in range(count.value):
-        device, uuid = ctypes.c_int(), ctypes.create_string_buffer(16)
+        device = ctypes.c_int()
+        uuid = ctypes.create_string_buffer(16)
         if driver.cuDeviceGet(ctypes.byref(device), index) or driver.cuDeviceGetUuid(uuid, device):
             return
         sys.stdout.write(f"GPU-{UUID(bytes=uuid.raw)}\n")

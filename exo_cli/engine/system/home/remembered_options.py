@@ -34,7 +34,8 @@ def read_options(paths: Paths) -> JsonObject:
     """Return the remembered options, if any. Raises ExoError."""
     from exo_cli.engine.system.filesystem.files import read_json
 
-    file, hint = options_file(paths), "exo node start --reset"
+    file = options_file(paths)
+    hint = "exo node start --reset"
     try:
         options = read_json(file)
     except (FileNotFoundError, NotADirectoryError):
@@ -54,7 +55,8 @@ def write_options(paths: Paths, options: JsonObject) -> None:
     """Replace the remembered options, leaving out one-off ones. Raises OSError."""
     from exo_cli.engine.system.filesystem.files import atomic_write
 
-    file, lasting = options_file(paths), without_one_offs(options)
+    file = options_file(paths)
+    lasting = without_one_offs(options)
     content = json.dumps(lasting, indent=2, sort_keys=True).encode() + b"\n"
     if not lasting:
         file.unlink(missing_ok=True)

@@ -50,7 +50,9 @@ class MemoryMonitor:
     def __init__(
         self, inventory: DeviceInventory, root: Path = ROOT, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.inventory, self._root, self._clock = inventory, root, clock
+        self.inventory = inventory
+        self._root = root
+        self._clock = clock
         self._host_id = read_host_id(root)
         self._unloaded_bytes = {gpu.device_id: gpu.free_bytes for gpu in inventory.gpus}
         """What each GPU has free without this node's runners."""
@@ -61,7 +63,8 @@ class MemoryMonitor:
     def read_host(self, free_bytes: int, runners: Sequence[RunnerProcess]) -> Host:
         """Return the host, given its available RAM."""
         resident = [sum(map(_resident_bytes, _process_tree(runner.pid))) for runner in runners]
-        runner_bytes, hidden_bytes = sum(resident), sum(map(self._bound_hidden_bytes, runners, resident))
+        runner_bytes = sum(resident)
+        hidden_bytes = sum(map(self._bound_hidden_bytes, runners, resident))
         if hidden_bytes:
             runner_bytes += min(hidden_bytes, max(0, self._unloaded_ram_bytes - free_bytes - runner_bytes))
         else:
@@ -85,7 +88,8 @@ class MemoryMonitor:
         gpus = self.inventory.gpus
         mlx_gpu = find_mlx_gpu(gpus) if has_mlx_gpu else None
         usable = [gpu for gpu in gpus if (gpu is mlx_gpu or gpu.llamacpp_name) and not gpu.shares_ram]
-        was_busy, self._busy_ids = self._busy_ids, {gpu.device_id for gpu in usable for r in runners if r.uses(gpu)}
+        was_busy = self._busy_ids
+        self._busy_ids = {gpu.device_id for gpu in usable for r in runners if r.uses(gpu)}
         self._query_nvidia([gpu for gpu in usable if gpu.uuid], was_busy)
         devices = []
         for gpu in gpus:
@@ -114,7 +118,8 @@ class MemoryMonitor:
 
     def _query_nvidia(self, cards: Sequence[Gpu], was_busy: set[str]) -> None:
         """Replace the reading with a new one if that is due, else with an empty one."""
-        now, self._nvidia = self._clock(), _NvidiaReading(self._nvidia.at)
+        now = self._clock()
+        self._nvidia = _NvidiaReading(self._nvidia.at)
         is_busy = any(card.device_id in self._busy_ids for card in cards)
         is_awake = any(not is_suspended(card.pci_address, self._root) for card in cards)
         if is_busy or (is_awake and not was_busy and now - self._nvidia.at >= IDLE_QUERY_SECONDS):

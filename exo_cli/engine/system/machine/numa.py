@@ -51,7 +51,8 @@ def spread_pages(addresses: Sequence[int]) -> None:
     if mode != _MPOL_INTERLEAVE:
         return
     count = len(addresses)
-    pages, statuses = (ctypes.c_void_p * count)(*addresses), (ctypes.c_int * count)()
+    pages = (ctypes.c_void_p * count)(*addresses)
+    statuses = (ctypes.c_int * count)()
     targets = (ctypes.c_int * count)(*(nodes[index % len(nodes)] for index in range(count)))
     try:
         _call("move_pages", 0, count, pages, targets, statuses, _MPOL_MF_MOVE)
@@ -61,7 +62,8 @@ def spread_pages(addresses: Sequence[int]) -> None:
 
 def _read_policy() -> tuple[int, list[int]]:
     """Return this thread's memory policy and its nodes. Raises OSError."""
-    mode, mask = ctypes.c_int(), ctypes.create_string_buffer(_MAX_NODES // 8)
+    mode = ctypes.c_int()
+    mask = ctypes.create_string_buffer(_MAX_NODES // 8)
     _call("get_mempolicy", ctypes.byref(mode), mask, _MAX_NODES, 0, 0)
     bits = int.from_bytes(mask.raw, "little")
     return mode.value, [node for node in range(bits.bit_length()) if bits >> node & 1]

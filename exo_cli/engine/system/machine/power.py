@@ -17,7 +17,8 @@ def prevent_idle_sleep(platform: str = sys.platform) -> Iterator[None]:
     """Keep a Mac awake until the block ends or this process dies. Closing the lid still suspends it."""
     with ExitStack() as stack:
         if platform == "darwin" and os.environ.get(ALLOW_SLEEP_ENV, "") in {"", "0"}:
-            argv, null = (CAFFEINATE, "-i", "-w", str(os.getpid())), subprocess.DEVNULL
+            argv = (CAFFEINATE, "-i", "-w", str(os.getpid()))
+            null = subprocess.DEVNULL
             try:
                 process = stack.enter_context(subprocess.Popen(argv, stdin=null, stdout=null, stderr=null))
                 stack.callback(process.kill)

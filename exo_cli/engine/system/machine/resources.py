@@ -31,11 +31,13 @@ def memory_cgroup_id(root: Path = ROOT) -> int | None:
 
     Unlike its path, the inode is the same inside and outside a container. Of equal limits, the outermost counts.
     """
-    tightest, inode = host_memory_bytes(root)[0] - 1, None
+    tightest = host_memory_bytes(root)[0] - 1
+    inode = None
     for directory in cgroup_dirs(root, "memory"):
         for limit_name, _, _ in _CGROUP_MEMORY_FILES:
             if (limit := read_int(directory / limit_name)) is not None and limit <= tightest:
-                tightest, inode = limit, directory.stat().st_ino
+                tightest = limit
+                inode = directory.stat().st_ino
     return inode
 
 
@@ -73,7 +75,8 @@ def host_memory_bytes(root: Path) -> tuple[int, int]:
 
     from exo_cli.engine.system.machine import macos_memory
 
-    memory, available = psutil.virtual_memory(), macos_memory.available_bytes()
+    memory = psutil.virtual_memory()
+    available = macos_memory.available_bytes()
     return int(memory.total), int(memory.available) if available is None else available
 
 
@@ -81,7 +84,8 @@ def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield (limit, used) bytes for each cgroup that has a memory limit."""
     for directory in cgroup_dirs(root, "memory"):
         for limit_name, used_name, cached_names in _CGROUP_MEMORY_FILES:
-            limit, used = read_int(directory / limit_name), read_int(directory / used_name)
+            limit = read_int(directory / limit_name)
+            used = read_int(directory / used_name)
             if limit is not None:
                 cached = read_stat_file(directory / "memory.stat")
                 yield limit, max(0, (used or 0) - sum(cached.get(name, 0) for name in cached_names))

@@ -76,7 +76,8 @@ def detect_rdma(*, has_jaccl: bool, address: str = "", run: Callable[[str], str]
 
 
 def _check_cables(run: Callable[[str], str]) -> Iterator[RdmaPort | Diagnostic]:
-    hardware_ports, devices = run("networksetup -listallhardwareports"), run("ibv_devices").split()
+    hardware_ports = run("networksetup -listallhardwareports")
+    devices = run("ibv_devices").split()
     interfaces = dict(re.findall(r"Hardware Port: Thunderbolt (\d+)\s+Device: (\w{1,16})", hardware_ports))
     configs: dict[str, str] = dict(re.findall(r"(?m)^(\w+):(.*(?:\n[ \t].*)*)", run("ifconfig -a")))
     bridges = {
@@ -86,7 +87,8 @@ def _check_cables(run: Callable[[str], str]) -> Iterator[RdmaPort | Diagnostic]:
         for member in re.findall(r"member: (\w+)", text)
     }
     for cable in sorted(_parse_cables(run(f"{_LIST_PORTS} -json")), key=lambda cable: cable.receptacle):
-        interface, port = interfaces.get(cable.receptacle), f"Thunderbolt port {cable.receptacle}"
+        interface = interfaces.get(cable.receptacle)
+        port = f"Thunderbolt port {cable.receptacle}"
         if cable.gigabits is not None and cable.gigabits < _THUNDERBOLT_5_GIGABITS:
             yield Diagnostic(f"{port} runs at {cable.gigabits} Gb/s; RDMA requires Thunderbolt 5", _LIST_PORTS)
         elif interface is None or f"rdma_{interface}" not in devices:

@@ -76,7 +76,8 @@ def _build_install_command(extras: set[str], *, reinstall: bool = False) -> str:
     # `uv tool install` removes every extra and plugin that the command does not repeat.
     tool_requirements = _uv_tool_requirements()
     for requirement in [*tool_requirements, *_list_added_plugins(tool_requirements)]:
-        name, previous = requirement["name"], set(requirement.get("extras", ()))
+        name = requirement["name"]
+        previous = set(requirement.get("extras", ()))
         if name == PACKAGE:
             # Both backends ship the same library file, so one replaces the other.
             extras = extras | (previous - _BACKEND_EXTRAS if extras & _BACKEND_EXTRAS else previous)

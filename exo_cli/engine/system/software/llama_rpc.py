@@ -33,7 +33,8 @@ def _read_build(llama_server: Path, _stamp: tuple[int, ...]) -> tuple[str, str |
         version_text = run_listing(build_command(llama_server, "--version"), with_stderr=True)
     except OSError:
         return UNKNOWN_BUILD, None
-    build, match = parse_build(version_text), _VERSION.search(version_text)
+    build = parse_build(version_text)
+    match = _VERSION.search(version_text)
     return build, match[2] if match and match[2] not in (build, UNKNOWN_BUILD) else None
 
 

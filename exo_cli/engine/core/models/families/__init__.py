@@ -41,7 +41,8 @@ def resolve_family(config: Mapping[str, object]) -> Family:
     itself. Only a wrapper takes the family that its `text_config` names.
     """
     model_type = str(config.get("model_type"))
-    family, text_config = find_family(model_type), config.get("text_config")
+    family = find_family(model_type)
+    text_config = config.get("text_config")
     if model_type in family.wrappers and isinstance(text_config, dict) and text_config.get("model_type"):
         return find_family(str(text_config["model_type"]))
     return family

@@ -31,7 +31,8 @@ def _derive_exaone_moe(fields: Config) -> None:
 
 
 def _derive_mimo(fields: Config) -> None:
-    layer_types, is_moe = fields.get("layer_types"), list_moe_flags(fields)
+    layer_types = fields.get("layer_types")
+    is_moe = list_moe_flags(fields)
     if not layer_types:
         kinds = ("full_attention", "sliding_attention")
         fields["layer_types"] = [kinds[flag] for flag in fields["hybrid_layer_pattern"]]

@@ -92,7 +92,8 @@ def _take_from_key_heads(list_sizes: Callable[[Config], list[int]], *parts: int)
     """Select parts from a tensor that has, for each key head in turn, parts with these numbers of rows."""
 
     def select_rows(config: Config) -> list[Rows]:
-        sizes, heads = list_sizes(config), range(config["linear_num_key_heads"])
+        sizes = list_sizes(config)
+        heads = range(config["linear_num_key_heads"])
         return [Rows(head * sum(sizes) + sum(sizes[:part]), sizes[part]) for part in parts for head in heads]
 
     return select_rows

@@ -10,7 +10,8 @@ def align_to_cuts(layers: Sequence[range], cuts: Sequence[int] | None, limits: S
         return list(layers)
     best: dict[int, tuple[int, list[int]]] = {0: (0, [0])}  # By last boundary: squared distance, all boundaries.
     for rank, (wanted, limit) in enumerate(zip(layers, limits, strict=True)):
-        previous, best = best, {}
+        previous = best
+        best = {}
         for end in cuts if rank < len(layers) - 1 else [wanted.stop]:
             if options := [option for start, option in previous.items() if 0 < end - start <= limit]:
                 distance, boundaries = min(options)

@@ -61,14 +61,16 @@ def align_shares(
             total_penalty += size_bytes * sum(losses)
         return time, total_penalty
 
-    best, (best_time, unaligned_penalty) = shares, estimate(shares)
+    best = shares
+    (best_time, unaligned_penalty) = estimate(shares)
     alignments = {alignment for own in penalties for alignment in own}
     for total in _list_totals(widths, (units.attention, units.recurrent, units.mlp), alignments, len(shares)):
         capacities = [int(total * limit) for limit in limits]
         if parts := apportion(total, water_fill(total, speeds, capacities), capacities):
             time, penalty = estimate(candidate := [len(part) for part in parts])
             if penalty < unaligned_penalty and time < best_time:
-                best, best_time = candidate, time
+                best = candidate
+                best_time = time
     return best
 
 

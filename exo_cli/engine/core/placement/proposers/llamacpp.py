@@ -28,7 +28,9 @@ class LlamaCppProposer:
     """Implements `Proposer` for a card that has a GGUF layout."""
 
     def __init__(self, problem: PlacementProblem) -> None:
-        self._problem, self._card, self._stages = problem, problem.card, StagePlanner(problem)
+        self._problem = problem
+        self._card = problem.card
+        self._stages = StagePlanner(problem)
         self.min_bytes = count_weight_bytes(self._card, range(self._card.n_layers))
 
     def check_node_count(self, n_nodes: int) -> str | None:
@@ -76,7 +78,8 @@ class LlamaCppProposer:
 
     def overcommit(self, group: NodeSet, sizes: Sequence[int], context_tokens: int) -> Plan:
         """Split in proportion to memory over as many nodes as allowed."""
-        n_layers, memory = self._card.n_layers, self._problem.memory
+        n_layers = self._card.n_layers
+        memory = self._problem.memory
         node_ids = tuple(sorted(group, key=lambda node_id: -memory[node_id].usable_bytes)[: sizes[-1]])
         weights = [1.0 + memory[node_id].usable_bytes for node_id in node_ids]
         layers = apportion(n_layers, weights, [n_layers] * len(node_ids))
@@ -98,7 +101,8 @@ class LlamaCppProposer:
         return self._stages.improve(best, layout, settings._replace(cpu_batch_tokens=FULL_CPU_BATCH_TOKENS)) or best
 
     def _select_settings(self, plan: Plan, *, may_move_layers: bool) -> tuple[Plan, Settings]:
-        layout, too_large = Layout(plan.node_ids, [shard.layers for shard in plan.shards]), list[Settings]()
+        layout = Layout(plan.node_ids, [shard.layers for shard in plan.shards])
+        too_large = list[Settings]()
         best = plan, SETTINGS[-1]
         for settings in SETTINGS[:-1]:
             if roomier := self._stages.improve(plan, layout, settings):

@@ -26,7 +26,8 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
     """Return why llama.cpp cannot split a model over all of these nodes, or None if it can."""
     builds = dict[str, str]()
     for facts in (state.nodes[node_id].facts for node_id in node_ids):
-        name, rpc = shorten_node_name(facts.name), facts.llama_rpc
+        name = shorten_node_name(facts.name)
+        rpc = facts.llama_rpc
         if rpc is None:
             reason = f"the llama.cpp of {name} has no RPC server"
             hint: str = llamacpp_install_hint(name)

@@ -55,10 +55,12 @@ class StagePlanner:
     """Plans the stages of one problem's candidates, and remembers what each node can hold."""
 
     def __init__(self, problem: PlacementProblem) -> None:
-        self._problem, self._n_layers = problem, problem.card.n_layers
+        self._problem = problem
+        self._n_layers = problem.card.n_layers
         assert problem.card.gguf_layout is not None, "the model is offloaded"
         sizes = [layer.dense_bytes + layer.expert_bytes for layer in problem.card.gguf_layout.layers]
-        self._min_layer_bytes, self._weight_sums = max(1, min(sizes)), [*accumulate(sizes, initial=0)]
+        self._min_layer_bytes = max(1, min(sizes))
+        self._weight_sums = [*accumulate(sizes, initial=0)]
         memo = {} if problem.scope.memo is None else problem.scope.memo
         plan_for_command = cache(partial(plan_stage, problem.command))
         self._plan_stage: Callable[..., Offload] = memo.setdefault(plan_stage, plan_for_command)
@@ -101,8 +103,10 @@ class StagePlanner:
         return any(each.device_id == shard.devices[0].device_id and not each.shares_ram for each in devices)
 
     def _fit(self, layout: Layout, context_tokens: int, settings: Settings) -> tuple[Plan, bool]:
-        problem, has_gpu = self._problem, self._has_gpu(layout.node_ids)
-        shards, is_within_budget = list[PlannedShard](), True
+        problem = self._problem
+        has_gpu = self._has_gpu(layout.node_ids)
+        shards = list[PlannedShard]()
+        is_within_budget = True
         for node_id, layers in zip(layout.node_ids, layout.layers, strict=True):
             budget = problem.ledger.budget(node_id, (shard.claim for shard in shards))
             stage = Stage(layers, is_first=not shards, group_has_gpu=has_gpu) if len(layout.layers) > 1 else None
@@ -115,16 +119,20 @@ class StagePlanner:
         return any(pool != RAM for node_id in node_ids for pool in self._problem.pools[node_id])
 
     def _read_budget(self, node_id: str, budget: Budget) -> MachineBudget:
-        devices, pools = self._problem.state.nodes[node_id].facts.devices, self._problem.pools[node_id]
+        devices = self._problem.state.nodes[node_id].facts.devices
+        pools = self._problem.pools[node_id]
         usable = tuple((device, budget[device.device_id]) for device in devices if device.device_id in pools)
         return MachineBudget(budget[RAM], usable, budget.get(NODE_LIMIT))
 
     def divide(self, node_ids: NodeSet, context_tokens: int, settings: Settings) -> list[range] | None:
         """Return each rank's layers, or None if the ranks cannot hold the model."""
-        budgets, has_gpu = self._problem.share_memory(node_ids), self._has_gpu(node_ids)
-        rooms, limits = list[_Room](), list[int]()
+        budgets = self._problem.share_memory(node_ids)
+        has_gpu = self._has_gpu(node_ids)
+        rooms = list[_Room]()
+        limits = list[int]()
         for rank, node_id in enumerate(node_ids):
-            budget, is_last = self._read_budget(node_id, budgets[node_id]), rank == len(node_ids) - 1
+            budget = self._read_budget(node_id, budgets[node_id])
+            is_last = rank == len(node_ids) - 1
             rank_rooms = self._get_rooms(_Role(node_id, rank == 0, is_last, has_gpu, budget, context_tokens, settings))
             if rank_rooms is None:
                 return None

@@ -92,7 +92,8 @@ class SinglePoolProposer:
     """Implements `Proposer`."""
 
     def __init__(self, problem: PlacementProblem) -> None:
-        self._problem, self._card = problem, problem.card
+        self._problem = problem
+        self._card = problem.card
         self._facts = {node_id: problem.state.nodes[node_id].facts for node_id in problem.node_ids}
         self._cpu_ids = {key for key, facts in self._facts.items() if runs_on_cpu(problem.command.engine, facts)}
         self._slow_ids = {key for key in self._cpu_ids if not have_fast_kernels(problem.state, [key])}
@@ -171,12 +172,15 @@ class SinglePoolProposer:
 
     def _divide(self, order: Sequence[_Member]) -> Iterator[Plan]:
         """Yield the balanced split, which is best for prefill, and with `auto` one that fills the fastest ranks."""
-        problem, n_layers = self._problem, self._card.n_layers
+        problem = self._problem
+        n_layers = self._card.n_layers
         ranks = self._list_capacities(order)
         if not can_hold_model(ranks, n_layers, problem.rules):
             return
-        node_ids, limits = tuple(rank.node_id for rank in ranks), [rank.max_layers for rank in ranks]
-        speeds, shares = problem.speed.list_distinct_speeds(node_ids), split_shares(problem, ranks)
+        node_ids = tuple(rank.node_id for rank in ranks)
+        limits = [rank.max_layers for rank in ranks]
+        speeds = problem.speed.list_distinct_speeds(node_ids)
+        shares = split_shares(problem, ranks)
         divisions = [split_layers(ranks, speeds, n_layers, problem.rules)]
         if problem.is_auto and not shares:
             divisions.append(self._fill_fastest_first(node_ids, limits))
@@ -185,14 +189,16 @@ class SinglePoolProposer:
                 yield self._build_plan(order, layers, shares)
 
     def _fill_fastest_first(self, node_ids: NodeSet, limits: Sequence[int]) -> list[range]:
-        counts, rates = [1] * len(node_ids), [self._problem.speed.best_rate(node_id) for node_id in node_ids]
+        counts = [1] * len(node_ids)
+        rates = [self._problem.speed.best_rate(node_id) for node_id in node_ids]
         for rank in sorted(range(len(node_ids)), key=lambda rank: -rates[rank].bytes_per_second):
             counts[rank] = min(limits[rank], 1 + self._card.n_layers - sum(counts))
         return to_ranges(counts)
 
     def overcommit(self, group: NodeSet, sizes: Sequence[int], context_tokens: int) -> Plan:
         """Split by memory over all nodes that can hold a layer. A split by speed would add to the shortfall."""
-        problem, n_layers = self._problem, self._card.n_layers
+        problem = self._problem
+        n_layers = self._card.n_layers
         members = sorted(self._list_members(group, context_tokens), key=lambda member: -member.usable_bytes)
         n_usable = sum(self._get_capacity(member, sizes[0], is_first=False).max_layers > 0 for member in members)
         size = max((size for size in sizes if size <= n_usable), default=sizes[0])
@@ -220,7 +226,8 @@ class SinglePoolProposer:
     def _build_shard(
         self, member: _Member, layers: range, tensor_slice: TensorSlice, *, is_first: bool
     ) -> PlannedShard:
-        engine, facts = self._problem.command.engine, self._facts[member.node_id]
+        engine = self._problem.command.engine
+        facts = self._facts[member.node_id]
 
         def count_bytes(precision: Precision | None) -> int:
             cost = self._get_cost(member.runner._replace(tensor_slice=tensor_slice, precision=precision))
@@ -229,7 +236,8 @@ class SinglePoolProposer:
         precision: Precision | None = None
         if member.runner.on_cpu and engine == "mlx" and facts.widens:
             precision = "float32" if count_bytes("float32") <= member.usable_bytes else "stored"
-        memory_bytes, devices = count_bytes(precision), list[DeviceReservation]()
+        memory_bytes = count_bytes(precision)
+        devices = list[DeviceReservation]()
         if device := default_device(engine, facts):
             devices.append(
                 DeviceReservation(device_id=device.device_id, memory_bytes=memory_bytes, n_layers=len(layers))
@@ -241,10 +249,12 @@ class SinglePoolProposer:
     def _list_members(self, node_ids: NodeSet, context_tokens: int) -> list[_Member]:
         # Rank 0 sizes the caches and chunks of its whole group, so one node without the kernels decides.
         fast_kernels = self._slow_ids.isdisjoint(node_ids)
-        budgets, members = self._problem.share_memory(node_ids), list[_Member]()
+        budgets = self._problem.share_memory(node_ids)
+        members = list[_Member]()
         for node_id in node_ids:
             gguf_kernels = fast_kernels and self._facts[node_id].gguf_kernels
-            on_cpu, has_vision = node_id in self._cpu_ids, node_id in self._vision_ids
+            on_cpu = node_id in self._cpu_ids
+            has_vision = node_id in self._vision_ids
             runner = _Runner(context_tokens, on_cpu, fast_kernels, gguf_kernels, has_vision)
             usable_bytes = min(budgets[node_id][pool] for pool in self._problem.pools[node_id])
             members.append(_Member(node_id, runner, usable_bytes, self._card.n_layers))
@@ -289,7 +299,8 @@ class SinglePoolProposer:
         return self._get_cost(runner._replace(tensor_slice=self._card.tensor_units.largest_slice(share)))
 
     def _estimate_cost(self, runner: _Runner) -> MemoryCost:
-        command, card = self._problem.command, self._card
+        command = self._problem.command
+        card = self._card
         if card.supports("vision") and not runner.has_vision:
             card = card.model_copy(update={"capabilities": None})
         cost = estimate_memory(

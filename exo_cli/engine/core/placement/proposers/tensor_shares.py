@@ -21,7 +21,8 @@ def split_shares(problem: PlacementProblem, ranks: Sequence[RankCapacity]) -> tu
         return ()
     if (units := problem.card.tensor_units) is None:
         return (1,) * len(ranks)
-    total, fractions = units.total_share, [rank.max_share for rank in ranks]
+    total = units.total_share
+    fractions = [rank.max_share for rank in ranks]
     limits = [int(total * fraction) for fraction in fractions]
     if min(limits) < 1 or sum(limits) < total:
         return _reduce(_divide(total, [max(1, rank.spare_bytes) for rank in ranks], [total] * len(ranks)))

@@ -25,7 +25,9 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
         self, name: str, params: Callable[Keywords, ParamsT], result: "TypeForm[ResultT]", event: "TypeForm[EventT]"
     ) -> None:
         """`params`, `result` and `event` are TypedDicts. `event` is `Never` unless the method streams."""
-        self.name, self.params, self._result = name, params, result
+        self.name = name
+        self.params = params
+        self._result = result
         self.is_streaming = cast("object", event) is not Never
 
     def __call__(self, *_args: Keywords.args, **params: Keywords.kwargs) -> "Request[ResultT, EventT]":
@@ -44,7 +46,8 @@ class Request(Generic[_ResultT_co, _EventT_co]):
 
     def __init__(self, method: Method[..., Any, Any, Any], params: JsonObject) -> None:
         """`params` is sent as it is."""
-        self.method, self.params = method, params
+        self.method = method
+        self.params = params
 
 
 def to_request(request: "Request[Any, Any] | str", params: JsonObject) -> "Request[Any, Any]":

@@ -40,7 +40,8 @@ def sanitize_item(item_type: Any, item: object) -> Any:
 
     A missing or mistyped value becomes null where that is allowed, and is left out otherwise.
     """
-    given, fields = item if isinstance(item, dict) else {}, {}
+    given = item if isinstance(item, dict) else {}
+    fields = {}
     for key, adapter in _field_adapters(item_type).items():
         for value in (given.get(key), None):
             with suppress(ValidationError):

@@ -41,7 +41,9 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
         fault.runner_id = condition.subject if fault.root_cause == "runner" else ""
         fault.latency_seconds = CONDITION_DETECTION_SECONDS + (now.seconds_since(start) or 0.0)
         history.add_incident(fault)
-    fault.condition, fault.cleared, fault.awaited_ids = condition, None, []
+    fault.condition = condition
+    fault.cleared = None
+    fault.awaited_ids = []
     # The report replaces IDs with names that are current and unambiguous.
     fault.cause, fault.remedy = diagnose_condition(condition.model_copy(update={"host": "", "peer_host": ""}))
     fault.exposed |= {key: item.model_id for key, item in history.instances.items() if bears_on(fault, item)}

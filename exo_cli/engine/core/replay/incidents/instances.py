@@ -72,17 +72,20 @@ def on_placement_deleted(history: FaultHistory, signal: Signal, now: Position) -
     """End the outages of a deleted placement."""
     for _, outage in history.list_open_outages():
         if outage.placement_id == signal.placement_id:
-            outage.status, outage.end = "deleted", now
+            outage.status = "deleted"
+            outage.end = now
 
 
 def on_instance_ready(history: FaultHistory, signal: Signal, now: Position) -> None:
     """End an instance's outages, except those whose node is still away."""
     if (instance := history.instances.get(signal.instance_id)) is not None:
-        instance.was_ready, instance.down_since = True, None
+        instance.was_ready = True
+        instance.down_since = None
         instance.interrupted.clear()
     for incident, outage in history.list_open_outages(signal.instance_id):
         if incident.kind not in ABSENCE_KINDS or incident.cleared or incident.node_id not in outage.node_ids:
-            outage.status, outage.end = "recovered", now
+            outage.status = "recovered"
+            outage.end = now
 
 
 def on_instance_down(history: FaultHistory, signal: Signal, now: Position) -> None:

@@ -23,7 +23,8 @@ _IMPAIRED_REMEDY = Hint("exo status --check", "run this on {host}, whose node re
 
 def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> None:
     """End a node's absence, and detect a restart or a new address."""
-    node_id, old = signal.node_id, history.hosts.get(signal.node_id)
+    node_id = signal.node_id
+    old = history.hosts.get(signal.node_id)
     has_restarted = old is not None and old.incarnation != signal.incarnation
     move = _describe_move(old, signal)
     # Upstream exo reports a node before its name, for which the ID stands in.
@@ -39,7 +40,8 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
             if has_restarted:
                 incident.cause += ", and it restarted"
             elif move:
-                incident.root_cause, incident.cause = "address", move
+                incident.root_cause = "address"
+                incident.cause = move
                 move = None  # It needs no incident of its own.
             else:
                 incident.root_cause, incident.cause = "partition", _describe_partition(incident)
@@ -82,7 +84,8 @@ def _describe_partition(loss: Incident) -> str:
 
 def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open the incident of a node that timed out, stopped or left."""
-    node_id, has_left = signal.node_id, signal.detail in {"left", "retired"}
+    node_id = signal.node_id
+    has_left = signal.detail in {"left", "retired"}
     member_ids = history.list_expected()
     if has_left:
         _retire(history, node_id, now)
@@ -117,10 +120,13 @@ def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
         )
         if node_id not in {incident.node_id, *observer_ids}:
             continue
-        incident.cleared, incident.is_retired, incident.awaited_ids = now, True, []
+        incident.cleared = now
+        incident.is_retired = True
+        incident.awaited_ids = []
         if incident.kind == "node_stopped" and now.is_within(CORRELATION_SECONDS, incident.start):
             # `exo cluster leave` stops the node first.
-            incident.kind, incident.cause = "node_left", _DEPARTURE
+            incident.kind = "node_left"
+            incident.cause = _DEPARTURE
             if not incident.outages:
                 history.incidents.remove(incident)
 
@@ -180,7 +186,8 @@ def on_link_restored(history: FaultHistory, signal: Signal, now: Position) -> No
             for outage in incident.outages:  # an idle ring may have outlasted the fault
                 instance = history.instances.get(outage.instance_ids[-1])
                 if outage.end is None and instance and instance.was_ready and instance.down_since is None:
-                    outage.status, outage.end = "recovered", now
+                    outage.status = "recovered"
+                    outage.end = now
 
 
 def on_master_changed(history: FaultHistory, signal: Signal, now: Position) -> None:
@@ -190,6 +197,7 @@ def on_master_changed(history: FaultHistory, signal: Signal, now: Position) -> N
     cause = f"the master {signal.node_id} stopped or was unreachable"
     incident = Incident("master_changed", "partition", now, signal.node_id, cause, now, peer_id=signal.peer_id)
     if signal.detail == "transfer":
-        incident.root_cause, incident.cause = "other", "a transfer was requested"
+        incident.root_cause = "other"
+        incident.cause = "a transfer was requested"
     incident.note = f"{signal.peer_id} became master"
     history.add_incident(incident)

@@ -54,7 +54,8 @@ def _on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
         instances.on_instance_deleted(history, deletion._replace(placement_ids=signal.placement_ids), now)
     for _, outage in history.list_open_outages():
         if outage.status == "pending" and outage.placement_id not in signal.placement_ids:
-            outage.status, outage.end = "deleted", now
+            outage.status = "deleted"
+            outage.end = now
     conditions.on_snapshot(history, signal, now)
 
 

@@ -49,7 +49,9 @@ class RpcClient:
         self, tunnel: Tunnel, rank: int, network: SharedNetwork, on_loss: Callable[[GroupLostError], None]
     ) -> None:
         """Start relaying. Another thread calls `on_loss` some time after the tunnel breaks. Raises OSError."""
-        self._tunnel, self._rank, self._on_loss = tunnel, rank, on_loss
+        self._tunnel = tunnel
+        self._rank = rank
+        self._on_loss = on_loss
         self._listener = network.create_socket()
         self._listener.bind((LOOPBACK, 0))
         self._listener.listen()
@@ -149,6 +151,7 @@ def defer_to_rank(clients: Sequence[RpcClient], error: EngineError, cancelled: C
 
 def describe_transfer(clients: Sequence[RpcClient]) -> str:
     """Format a note such as `sent 12 MiB of 1.1 GiB to 2 RPC servers`."""
-    sent_bytes, weight_bytes = sum(each.sent_bytes for each in clients), sum(each.weight_bytes for each in clients)
+    sent_bytes = sum(each.sent_bytes for each in clients)
+    weight_bytes = sum(each.weight_bytes for each in clients)
     servers = "an RPC server" if len(clients) == 1 else f"{len(clients)} RPC servers"
     return f"sent {format_bytes(sent_bytes)} of {format_bytes(weight_bytes)} to {servers}"

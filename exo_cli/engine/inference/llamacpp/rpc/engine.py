@@ -30,7 +30,8 @@ class RpcServerEngine:
 
     def __init__(self, setting: EngineConfig) -> None:
         limit_spinning()
-        self._config, self._shard = setting, setting.shard
+        self._config = setting
+        self._shard = setting.shard
         self._resources = ExitStack()
         self._tunnel: Tunnel | None = None
         self._server: ServerProcess | None = None
@@ -63,7 +64,9 @@ class RpcServerEngine:
     def _load(self, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         if self._tunnel is None:
             raise EngineError("the rank has not joined its group", "no_ring")
-        config, card, n_layers = self._config, self._config.instance.model_card, len(self._shard.layers)
+        config = self._config
+        card = self._config.instance.model_card
+        n_layers = len(self._shard.layers)
         network = self._resources.enter_context(closing(open_network()))
         with network.create_socket() as unused:
             unused.bind((LOOPBACK, 0))

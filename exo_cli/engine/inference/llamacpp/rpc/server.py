@@ -47,11 +47,15 @@ class RpcRelay:
         on_failure: Callable[[EngineError], None],
     ) -> None:
         """Start relaying to the server that `connect` reaches. Other threads call `on_failure`."""
-        self._tunnel, self._rank, self._connect, self._cache = tunnel, rank, connect, cache
+        self._tunnel = tunnel
+        self._rank = rank
+        self._connect = connect
+        self._cache = cache
         self._on_failure = on_failure
         self._connection: socket.socket | None = None
         self._closed = threading.Event()
-        self.weight_bytes, self.loaded = 0, threading.Event()
+        self.weight_bytes = 0
+        self.loaded = threading.Event()
         threading.Thread(target=self._run, name="tunnel to rank 0", daemon=True).start()
 
     def close(self) -> None:
@@ -111,7 +115,8 @@ class RpcRelay:
         threading.Thread(target=self._send_replies, args=(connection,), name="RPC replies", daemon=True).start()
 
     def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             close_socket(connection)
 

@@ -37,7 +37,8 @@ class TensorCache:
         self._lock: int | None = None
         self._used: set[str] = set()
         self._evictable: list[Path] = []
-        self._room_bytes, self._is_full = 0, False
+        self._room_bytes = 0
+        self._is_full = False
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._lock = os.open(self._folder, os.O_RDONLY)
@@ -82,7 +83,9 @@ class TensorCache:
 
     def _stop_storing(self, reason: str) -> None:
         report_fallback(FallbackKind.TENSOR_CACHE, f"cannot use {self._folder.parent}: {reason}")
-        self._room_bytes, self._evictable, self._is_full = 0, [], True
+        self._room_bytes = 0
+        self._evictable = []
+        self._is_full = True
 
     def close(self) -> None:
         """End the load. If it ran out of room, delete what it did not use, such as the layers of an earlier split."""

@@ -53,10 +53,13 @@ class Tunnel:
 
     def __init__(self, connection: ring_sockets.Connection, *, is_rank0: bool) -> None:
         assert connection.session_key is not None, "the ends were authenticated"
-        self._socket, self._aead = connection.socket, AESGCM(connection.session_key.key)
+        self._socket = connection.socket
+        self._aead = AESGCM(connection.session_key.key)
         self._socket.setblocking(True)
         self._reader = open_reader(self._socket)
-        self._is_rank0, self._n_sent, self._n_received = is_rank0, count(), count()
+        self._is_rank0 = is_rank0
+        self._n_sent = count()
+        self._n_received = count()
         self._send_lock = threading.Lock()
 
     def send(self, kind: Frame, payload: bytes = b"") -> None:
@@ -118,7 +121,8 @@ def open_tunnel(ring: Sequence[str], own_rank: int, rank: int, key: Secret | Non
     if key is None:
         raise EngineError("llama.cpp splits a model only in a cluster with a secret: run exo cluster init", "no_ring")
     ports = [int(address.rpartition(":")[2]) for address in ring]
-    address, hop_key = (address_host(ring[rank]), ports[rank]), key.derive_hop_key(ports, rank)
+    address = (address_host(ring[rank]), ports[rank])
+    hop_key = key.derive_hop_key(ports, rank)
     try:
         if own_rank == 0:
             return Tunnel(ring_sockets.dial_peer(address, f"rank {rank}", hop_key, cancelled), is_rank0=True)

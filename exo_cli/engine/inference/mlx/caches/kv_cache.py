@@ -94,7 +94,8 @@ class KVCacheStore:
 
     def __init__(self, new_cache: Callable[[], PromptCache], *, allows_padded_prefill: bool = True) -> None:
         """Use `new_cache` to create an empty cache for a single request."""
-        self.new_cache, self._allows_padded_prefill = new_cache, allows_padded_prefill
+        self.new_cache = new_cache
+        self._allows_padded_prefill = allows_padded_prefill
         self._detached: dict[int, PromptCache] = {}
         self._pending_forks: dict[int, list[tuple[PromptCache, int]]] = {}
         self._batches: defaultdict[int, _BatchCache] = defaultdict(_BatchCache)
@@ -160,7 +161,8 @@ class KVCacheStore:
 
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         """Move the `count` rows of a detached cache to the end of a batch."""
-        incoming, target = self.get(cache_id), self._batches[batch]
+        incoming = self.get(cache_id)
+        target = self._batches[batch]
         del self._detached[cache_id]
         if target.count == 0:
             # An unbatched cache decodes faster than a batch of one.
@@ -205,7 +207,8 @@ class KVCacheStore:
         self._pending_forks.pop(cache_id, None)
 
     def clear(self) -> None:
-        self._detached, self._pending_forks = {}, {}
+        self._detached = {}
+        self._pending_forks = {}
         self._batches.clear()
 
     def supports_batching(self) -> bool:

@@ -35,7 +35,9 @@ class KVCacheManager:
     def __init__(
         self, model_runner: ModelRunner, budget: CacheBudget, available_bytes: Callable[[], int], *, uses_disk: bool
     ) -> None:
-        self._model_runner, self._budget, self._available_bytes = model_runner, budget, available_bytes
+        self._model_runner = model_runner
+        self._budget = budget
+        self._available_bytes = available_bytes
         self._disk = DiskCoordinator(model_runner) if uses_disk else None
         self._spare_bytes: Sequence[int] = ()
         self._is_eviction_due = self._has_eviction_plan = False
@@ -54,7 +56,8 @@ class KVCacheManager:
 
     def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
         """Set how much memory each rank may use beyond its reservation, from the next step on."""
-        self._spare_bytes, self._is_eviction_due = spare_bytes, True
+        self._spare_bytes = spare_bytes
+        self._is_eviction_due = True
 
     def prepare_idle(self) -> None:
         """Leave an eviction plan with every rank if the cache uses spare memory; see `RankCache`."""
@@ -70,7 +73,8 @@ class KVCacheManager:
             self._model_runner.broadcast("follow_eviction_plan", n_evictions)
             for _ in range(n_evictions):
                 self._prefixes.shrink()
-            self._checkpoint_ids, self._has_eviction_plan = self._used_checkpoints(), False
+            self._checkpoint_ids = self._used_checkpoints()
+            self._has_eviction_plan = False
         if self._is_eviction_due:
             self._is_eviction_due = False
             self.evict_prefixes(self._running_lengths())
@@ -123,7 +127,8 @@ class KVCacheManager:
 
     def _inherit_checkpoints(self, request: Request, source: int) -> Checkpoints:
         """Finish rewinding the request's copy of `source`, and return the checkpoints within that prefix."""
-        entry, length = self._prefixes.entries[source], request.num_computed_tokens
+        entry = self._prefixes.entries[source]
+        length = request.num_computed_tokens
         if not entry.is_trimmable and length < len(entry.tokens):
             self._model_runner.restore_checkpoint(request.cache_id, entry.checkpoints[length])
         self._prefixes.record_copy(source, length)
@@ -137,7 +142,8 @@ class KVCacheManager:
         """
         if request not in self.checkpoint_positions:
             return
-        candidates, positions = list(self.checkpoint_positions[request]), list[int]()
+        candidates = list(self.checkpoint_positions[request])
+        positions = list[int]()
         self._interval_positions[request] = space_checkpoints(
             request.num_computed_tokens, candidates, lambda spaced: self._has_room_for(2 * len(spaced))
         )
@@ -158,7 +164,8 @@ class KVCacheManager:
 
     def checkpoint_if_due(self, request: Request) -> None:
         """Save a checkpoint if prefill has reached a planned position, replacing an inherited one if necessary."""
-        position, checkpoints = request.num_computed_tokens, self._running[request]
+        position = request.num_computed_tokens
+        checkpoints = self._running[request]
         if position not in self.list_stops(request) or position in checkpoints:
             return
         is_interval = position not in self.checkpoint_positions[request]
@@ -250,8 +257,11 @@ class KVCacheManager:
 
     def clear(self) -> None:
         """Free all caches, including those of running requests."""
-        self._prefixes, self._running, self._checkpoint_ids = PrefixIndex(), {}, set()
-        self._interval_ids, self._has_eviction_plan = set(), False
+        self._prefixes = PrefixIndex()
+        self._running = {}
+        self._checkpoint_ids = set()
+        self._interval_ids = set()
+        self._has_eviction_plan = False
         self._model_runner.clear()
 
     def _cache_prefix(self, cache_id: int, tokens: list[int], checkpoints: Checkpoints, prompt_length: int) -> None:

@@ -34,13 +34,15 @@ class PrefixIndex:
 
         At least one token is left to prefill, because sampling needs its logits.
         """
-        best, longest = 0, MIN_PREFIX_TOKENS - 1
+        best = 0
+        longest = MIN_PREFIX_TOKENS - 1
         for cache_id, entry in self.entries.items():
             if entry.tokens[longest : longest + 1] != tokens[longest : longest + 1]:
                 continue  # One token rules out most of the entries that share an instruction.
             length = entry.usable_length(min(common_prefix_length(entry.tokens, tokens), len(tokens) - 1))
             if length > longest:
-                best, longest = cache_id, length
+                best = cache_id
+                longest = length
         if best == 0:
             return 0, 0
         self.entries[best] = replace(self.entries.pop(best), is_demoted=False)

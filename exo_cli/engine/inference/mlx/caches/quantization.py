@@ -75,8 +75,10 @@ def _hadamard_matrix(size: int) -> mx.array:
 
 def quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
     """Rotate keys or values [..., D], and return their words and scales."""
-    groups, zero = rotate(x).reshape(-1, KV_GROUP_SIZE), 1 << bits - 1
-    lowest, highest = groups.min(axis=-1, keepdims=True), groups.max(axis=-1, keepdims=True)
+    groups = rotate(x).reshape(-1, KV_GROUP_SIZE)
+    zero = 1 << bits - 1
+    lowest = groups.min(axis=-1, keepdims=True)
+    highest = groups.max(axis=-1, keepdims=True)
     extremes = mx.where(highest < -lowest, lowest, highest)
     candidates = mx.clip(extremes / mx.array(EXTREME_LEVELS[bits]), -MAX_FLOAT16, MAX_FLOAT16).astype(mx.float16)
     steps = candidates[..., None]
@@ -91,7 +93,8 @@ def requantize(affine: Sequence[mx.array], bits: int) -> tuple[mx.array, mx.arra
     """Convert the words, scales and biases of unrotated keys or values, which 0.2.0 and 0.3.0 saved."""
     words, scales, biases = affine
     group_size = 32 * words.shape[-1] // (bits * scales.shape[-1])
-    scales, biases = scales.astype(mx.float32), biases.astype(mx.float32)
+    scales = scales.astype(mx.float32)
+    biases = biases.astype(mx.float32)
     return quantize(mx.dequantize(words, scales, biases, group_size=group_size, bits=bits), bits)
 
 

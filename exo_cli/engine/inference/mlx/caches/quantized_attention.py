@@ -66,7 +66,8 @@ def _attend_packed(
     """Attend from scaled float32 queries, with one matmul for all heads that share a KV head."""
 
     def multiply(x: mx.array, matrix: QuantizedArray, *, transpose: bool) -> mx.array:
-        rows, affine = x.reshape(*matrix.shape[:2], -1, x.shape[-1]), matrix.to_affine(mx.float32)
+        rows = x.reshape(*matrix.shape[:2], -1, x.shape[-1])
+        affine = matrix.to_affine(mx.float32)
         product = mx.quantized_matmul(rows, *affine, transpose=transpose, group_size=KV_GROUP_SIZE, bits=matrix.bits)
         return product.reshape(*x.shape[:-1], -1)
 

@@ -65,7 +65,8 @@ class QuantizedCache:
     offset, left_padding = _share_field("offset"), _share_field("left_padding")
 
     def __init__(self, level_bits: int, words: Any, scales: Any) -> None:
-        self.level_bits, self.parts = level_bits, (words, scales)
+        self.level_bits = level_bits
+        self.parts = (words, scales)
 
     def update_and_fetch(self, keys: mx.array, values: mx.array) -> tuple[QuantizedArray, QuantizedArray]:
         new = zip(self.parts, _quantize(keys, self.level_bits), _quantize(values, self.level_bits), strict=True)

@@ -46,7 +46,9 @@ class RankCache:
 
     def __init__(self, store: KVCacheStore, get_placeholders: Callable[[], frozenset[int]], rank: int = 0) -> None:
         """`get_placeholders` returns the indexes of the leaf caches that belong to other ranks."""
-        self._store, self._get_placeholders, self._rank = store, get_placeholders, rank
+        self._store = store
+        self._get_placeholders = get_placeholders
+        self._rank = rank
         self.files: CacheFiles | None = None
         self._plan: deque[Trims] = deque()
         self._n_evictions = self._reserved_bytes = self._unreleased_bytes = 0
@@ -56,7 +58,8 @@ class RankCache:
 
     def clear(self) -> None:
         """Free all caches, including those of running requests."""
-        self._plan, self._n_evictions = deque(), 0
+        self._plan = deque()
+        self._n_evictions = 0
         self._store.clear()
 
     # Memory tier
@@ -91,7 +94,8 @@ class RankCache:
     def follow_eviction_plan(self, n_evictions: int) -> None:
         """Catch up with the first `n_evictions` steps of the plan, and discard the rest."""
         self.trim([trim for _ in range(n_evictions - self._n_evictions) for trim in self._plan.popleft()])
-        self._plan, self._n_evictions = deque(), 0
+        self._plan = deque()
+        self._n_evictions = 0
 
     def _trim_lazily(self, cache_id: int, length: int, checkpoint_id: int) -> int:
         """Apply a `Trim` without copying, and return the bytes that `_compact` will free."""

@@ -35,7 +35,8 @@ class SnapshotLog:
 
     def record(self, leaves: Sequence[Any], length: int, n_tentative: int) -> None:
         """Prepare for a pass of `length` positions, after which the last `n_tentative` may be discarded."""
-        start, self._position = self._position, self._position + length
+        start = self._position
+        self._position = self._position + length
         oldest = self._position - n_tentative
         if not are_windows(leaves):
             oldest = max((position for position in (*self.snapshots, start) if position <= oldest), default=oldest)
@@ -46,7 +47,8 @@ class SnapshotLog:
     def rewind(self, leaves: Sequence[Any], count: int) -> int:
         """Discard at least `count` tentative positions and return their number. All others become final."""
         target = self._position - count
-        snapshots, self.snapshots = self.snapshots, {}
+        snapshots = self.snapshots
+        self.snapshots = {}
         if are_windows(leaves):
             position = min((position for position in snapshots if position >= target), default=self._position)
         else:
@@ -56,5 +58,6 @@ class SnapshotLog:
         if position > target:
             for leaf in leaves:
                 _trim_window(leaf, position - target)
-        count, self._position = self._position - target, target
+        count = self._position - target
+        self._position = target
         return count

@@ -93,7 +93,8 @@ class _MatmulEmitter:
 
     def emit_blas(self) -> None:
         """Emit a loop that dequantizes each block of rows into the scratch buffer and calls `cblas_sgemm`."""
-        builder, scratch = self._builder, self._scratch
+        builder = self._builder
+        scratch = self._scratch
         with emit_loop(builder, self._rows, BLOCK_ROWS) as first_row:
             remaining = builder.sub(self._rows, first_row)
             rows = builder.select(builder.icmp_unsigned("<", remaining, LONG(BLOCK_ROWS)), remaining, LONG(BLOCK_ROWS))
@@ -160,7 +161,8 @@ class _MatmulEmitter:
 
 def swiglu(gate: mx.array, x: mx.array) -> mx.array:
     """Compute `gate * sigmoid(gate) * x`."""
-    gate_array, x_array = np.ascontiguousarray(gate), np.ascontiguousarray(x)
+    gate_array = np.ascontiguousarray(gate)
+    x_array = np.ascontiguousarray(x)
     out = np.empty(gate_array.shape, np.float32)
     compile_swiglu()(gate_array.ctypes.data, x_array.ctypes.data, out.ctypes.data, out.size)
     return mx.array(out)
@@ -168,7 +170,8 @@ def swiglu(gate: mx.array, x: mx.array) -> mx.array:
 
 def rms_norm(x: mx.array, weight: mx.array, eps: float) -> mx.array:
     """Compute `x / sqrt(mean(x**2) + eps) * weight` over the last axis."""
-    x_array, weight_array = np.ascontiguousarray(x), np.ascontiguousarray(weight)
+    x_array = np.ascontiguousarray(x)
+    weight_array = np.ascontiguousarray(weight)
     out = np.empty(x_array.shape, np.float32)
     width = x_array.shape[-1]
     compile_rms_norm(eps)(x_array.ctypes.data, weight_array.ctypes.data, out.ctypes.data, out.size // width, width)
@@ -199,7 +202,8 @@ def compile_rms_norm(eps: float) -> CompiledKernel:
     def kernel(emitter: Emitter) -> None:
         (x, weight, out), (rows, width) = emitter.pointers, emitter.integers
         with emitter.loop(rows) as row:
-            offset, squares = row * width, emitter.accumulator(LANES)
+            offset = row * width
+            squares = emitter.accumulator(LANES)
             with emitter.loop(width, LANES) as index:
                 values = (x + offset + index).load(LANES)
                 squares.value = values.multiply_add(values, squares.value)

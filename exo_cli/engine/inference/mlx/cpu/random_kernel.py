@@ -39,12 +39,14 @@ def _compile_uniform() -> CompiledKernel:
             is_first = index.less_than(half)
             counter = (index - half).replace(is_first, index)
             partner = index.like(0).replace((counter + half).less_than(size), counter + half)
-            x, y = counter + key[0], partner + key[1]
+            x = counter + key[0]
+            y = partner + key[1]
             for injection in range(1, _KEY_INJECTIONS + 1):
                 for bits in _ROTATIONS[(injection - 1) % 2]:
                     x += y
                     y = (y << bits | y >> 32 - bits) ^ x
-                x, y = x + key[injection % 3], y + key[(injection + 1) % 3] + injection
+                x = x + key[injection % 3]
+                y = y + key[(injection + 1) % 3] + injection
             uniform = y.replace(is_first, x).convert("uitofp", FLOAT) * 2.0**-32
             (buffer + start).store(uniform.at_most(1 - 2.0**-24))
 

@@ -129,7 +129,8 @@ class DiffusionEngine:
             if params.report_progress:
                 emit(ImageProgress(number=number, step=step, steps=steps))
 
-        started_at, prompt_tokens = time.monotonic(), 0
+        started_at = time.monotonic()
+        prompt_tokens = 0
         source = decode_image(params.image) if params.image else None
         context_tokens = self._config.instance.context_tokens
         size = resolve_size(params.size, source.size if source else None, context_tokens, pipeline.min_side)

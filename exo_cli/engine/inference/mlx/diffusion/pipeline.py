@@ -39,7 +39,8 @@ class DiffusionPipeline:
     def __init__(self, card: ModelCard, folder: Path) -> None:
         """Build the model with lazily loaded weights. Raises EngineError."""
         _reject_remote_code(folder)
-        self._family, self.min_side = card.family, _FLUX2_MIN_SIDE if card.family == FLUX2 else MIN_IMAGE_SIDE
+        self._family = card.family
+        self.min_side = _FLUX2_MIN_SIDE if card.family == FLUX2 else MIN_IMAGE_SIDE
         if card.family not in {FLUX2, Z_IMAGE}:
             raise EngineError(f"unsupported diffusion pipeline {card.family!a}", "unsupported_model")
         models, self._library = (import_mlx_vlm(f"models.{card.family}.{name}") for name in ("model", "pipeline"))
@@ -54,7 +55,8 @@ class DiffusionPipeline:
             pipeline.transformer = self._library.load_transformer(folder)
             pipeline.vae = self._library.load_vae(folder)
             wrappers = models.ZImageGenerationModel, models.ZImageEditModel
-        self._pipeline, self._components = pipeline, (pipeline.text_encoder, pipeline.transformer, pipeline.vae)
+        self._pipeline = pipeline
+        self._components = (pipeline.text_encoder, pipeline.transformer, pipeline.vae)
         self._generator, self._editor = (wrapper(pipeline=pipeline, model_id=card.model_id) for wrapper in wrappers)
 
     def weights(self) -> list[mx.array]:
@@ -133,7 +135,8 @@ def _after_call(owner: type, name: str, hook: Callable[[Any, Mapping[str, Any]],
 
 def flux2_variant(model_id: str, config: Mapping[str, object]) -> Any:
     """Select the FLUX.2 klein variant. mlx-vlm would look for `9b` in the directory name, which may hold a hash."""
-    name, get_variant = model_id.rpartition("/")[2].lower(), import_mlx_vlm("models.flux2.config").get_variant
+    name = model_id.rpartition("/")[2].lower()
+    get_variant = import_mlx_vlm("models.flux2.config").get_variant
     size = "9b" if component_config(config, "transformer").get("num_layers") == KLEIN_9B_LAYERS else "4b"
     is_distilled = config.get("is_distilled", "base" not in name)
     variant = get_variant(f"flux2-klein-{size}" if is_distilled else f"flux2-klein-base-{size}")

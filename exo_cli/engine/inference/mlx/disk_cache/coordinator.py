@@ -25,7 +25,8 @@ class DiskCoordinator:
 
     def save(self, cache_id: int, tokens: list[int], prompt_length: int = 0) -> None:
         """Save a cache that holds `tokens`. Given `prompt_length`, also save what a repeated prompt needs."""
-        keys, lengths = self._keys(tokens), [len(tokens)]
+        keys = self._keys(tokens)
+        lengths = [len(tokens)]
         if not self._has_state and 0 < prompt_length <= len(tokens):
             lengths.insert(0, prompt_length - 1)  # The last token of a prompt always runs again, for its logits.
         for length in lengths:
@@ -34,7 +35,8 @@ class DiskCoordinator:
 
     def find_longest(self, tokens: list[int], min_length: int) -> int:
         """Return the length of the longest prefix of at least `min_length` tokens that all ranks hold, or 0."""
-        keys, held = self._keys(tokens), set(self._model_runner.rank_cache.find())
+        keys = self._keys(tokens)
+        held = set(self._model_runner.rank_cache.find())
         ends = {key_positions(key).stop for key in held}
         lengths = [end for end in ends if min_length <= end <= len(tokens) and keys.last(end) in held]
         if not lengths:

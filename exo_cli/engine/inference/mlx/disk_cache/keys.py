@@ -66,7 +66,8 @@ class PrefixKeys:
 
     def __init__(self, tokens: list[int], *, has_state: bool) -> None:
         """`has_state` means that the model has sliding windows or recurrent states."""
-        self._tokens, self._has_state = tokens, has_state
+        self._tokens = tokens
+        self._has_state = has_state
         self._chain = [""]
         for end in range(BLOCK_TOKENS, len(tokens) + 1, BLOCK_TOKENS):
             self._chain.append(self._hash_prefix(end))

@@ -34,7 +34,8 @@ def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved:
     A state key must be at the caches' current position.
     """
     names = [f"{key}.{_mask(layers):x}" for key in keys]
-    deadline, remaining_bytes = time.monotonic() + _MAX_WAIT_SECONDS, files.limit_bytes
+    deadline = time.monotonic() + _MAX_WAIT_SECONDS
+    remaining_bytes = files.limit_bytes
     for key, name, used_at_ns in list(zip(keys, names, files.touch(names), strict=True))[n_saved:]:
         if files.contains(name):
             continue
@@ -56,7 +57,8 @@ def find_files(files: CacheFiles, layers: Layers) -> dict[str, list[str]]:
             masks_by_key[key].append(int(suffix, 16))
     found = {}
     for key, masks in masks_by_key.items():
-        missing, names = own_mask, []
+        missing = own_mask
+        names = []
         for mask in sorted(masks, key=lambda mask: (mask ^ own_mask).bit_count()):
             if mask & missing:
                 missing &= ~mask

@@ -50,7 +50,8 @@ class EmbeddingEngine:
     def __init__(self, config: EngineConfig, argument: str) -> None:
         if argument:
             raise EngineError("the embedding engine takes no argument", "no_engine")
-        self._config, self._card = config, config.instance.model_card
+        self._config = config
+        self._card = config.instance.model_card
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
         if len(ring) > 1:

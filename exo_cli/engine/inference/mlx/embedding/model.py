@@ -31,7 +31,8 @@ class EmbeddingModel:
     def __init__(self, folder: Path, *, is_reranker: bool) -> None:
         """Load the weights lazily. Raises EngineError if the model is damaged or has an unsupported module."""
         config = load_model_config(folder)
-        self._family, self._is_reranker = str(config.get("model_type")), is_reranker
+        self._family = str(config.get("model_type"))
+        self._is_reranker = is_reranker
         self.normalize = False
         try:
             self.network = self._load_network(folder, config)
@@ -82,7 +83,8 @@ class EmbeddingModel:
     def _load_modules(self, folder: Path) -> None:
         has_projections = bool(self.network.dense)
         for module in json.loads((folder / MODULES_FILE).read_bytes()):
-            kind, path = str(module["type"]).rpartition(".")[2], folder / module["path"]
+            kind = str(module["type"]).rpartition(".")[2]
+            path = folder / module["path"]
             if folder not in (path, path.parent) or path.name == "..":
                 raise ValueError(f"{MODULES_FILE} has the invalid path {module['path']!a}")
             if kind == "Pooling":
@@ -102,7 +104,8 @@ class _WindowedAttention(nn.Module):  # type: ignore[misc]
 
     def __init__(self, attention: Any, radius: int) -> None:
         super().__init__()
-        self.attention, self._radius = attention, radius
+        self.attention = attention
+        self._radius = radius
 
     def __call__(self, x: mx.array, mask: mx.array, cache: object = None) -> Any:
         positions = mx.arange(x.shape[1])

@@ -46,7 +46,8 @@ def _sample_window(request: Request, logits: mx.array, draft: Sequence[int]) -> 
     """
     if request.has_grammar:
         return []
-    length, samples = len(request.output_tokens), []
+    length = len(request.output_tokens)
+    samples = []
     for index in range(len(logits)):
         samples.append(_sample_request(request, logits[index : index + 1]))
         request.output_tokens += draft[index : index + 1]  # The penalties read this list.
@@ -73,7 +74,9 @@ class DecodeBatch:
     """
 
     def __init__(self, model_runner: ModelRunner, cache_manager: KVCacheManager, batch_runner: BatchRunner) -> None:
-        self._model_runner, self._cache_manager, self._batch_runner = model_runner, cache_manager, batch_runner
+        self._model_runner = model_runner
+        self._cache_manager = cache_manager
+        self._batch_runner = batch_runner
         self.requests: list[Request] = []
         self._sampled: SampledTokens | None = None
         self._num_emitted = 0
@@ -217,17 +220,20 @@ class DecodeBatch:
             self._sampled = self._sampled[0][remaining_rows], self._sampled[1][remaining_rows]
             self._in_flight = deque(_select_rows(future, remaining_rows) for future in self._in_flight)
         else:
-            self._sampled, self._in_flight = None, deque()
+            self._sampled = None
+            self._in_flight = deque()
         return request
 
     def _discard_unverified(self) -> None:
         """Remove the unverified positions from the caches. Nothing waits for their windows or computes their logits."""
         if self.unverified:
             self._batch_runner.discard(len(self.unverified))
-            self.unverified, self._in_flight = [], deque()
+            self.unverified = []
+            self._in_flight = deque()
 
     def _sample_step(self) -> None:
-        self._sampled, self._num_emitted = sample_batch(self.requests, self._in_flight.popleft()()), 0
+        self._sampled = sample_batch(self.requests, self._in_flight.popleft()())
+        self._num_emitted = 0
 
     def _start_step(self) -> None:
         assert self._sampled is not None, "the batch is not empty"
@@ -236,7 +242,8 @@ class DecodeBatch:
             request.num_computed_tokens += 1
 
     def _start_forward(self, tokens: mx.array, n_drafted: int = 0) -> None:
-        positions, n_unverified = None, len(self.unverified)
+        positions = None
+        n_unverified = len(self.unverified)
         if any(request.rope_position != request.num_computed_tokens for request in self.requests):
             positions = mx.array([[[request.rope_position + n_unverified]] for request in self.requests], mx.float32)
         self._in_flight.append(self._batch_runner.decode(tokens, n_unverified + n_drafted, positions))

@@ -29,7 +29,8 @@ class PromptScorer:
     """Prefills one request's prompt and collects its logprobs, with `num_top` candidates per position."""
 
     def __init__(self, prompt: Sequence[int], num_top: int, describe_token: DescribeToken) -> None:
-        self._prompt, self._num_top = prompt, num_top
+        self._prompt = prompt
+        self._num_top = num_top
         self._describe_token = lru_cache(maxsize=4096)(describe_token)
         self._ready = [self._build_entry(prompt[0], 0.0, ())]
         self._num_scored = 1
@@ -50,12 +51,14 @@ class PromptScorer:
 
     def pop_outputs(self) -> list[TextDelta]:
         """Return the logprobs since the last call."""
-        ready, self._ready = tuple(self._ready), []
+        ready = tuple(self._ready)
+        self._ready = []
         return [TextDelta("", 0, "prompt_logprobs", ready)] if ready else []
 
     def _score(self, logits: mx.array, targets: Sequence[int]) -> list[SampledTokenLogprob]:
         rows = localize(logits.astype(mx.float32))
-        xp, normalizers = namespace(rows), logsumexp(rows)
+        xp = namespace(rows)
+        normalizers = logsumexp(rows)
         if not xp.isfinite(normalizers).all():
             raise EngineError(NON_FINITE_LOGITS)
         token_ids = xp.array(list(targets), xp.uint32)[:, None]

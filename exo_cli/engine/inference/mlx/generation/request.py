@@ -57,7 +57,9 @@ class Request:
             EngineError: The prompt or schema is invalid, or the prompt is too long (`context_overflow`).
         """
         self._start_time = time.perf_counter()
-        self.task_id, self.client_id, self.cancelled = task_id, params.client_id, cancelled
+        self.task_id = task_id
+        self.client_id = params.client_id
+        self.cancelled = cancelled
         _precheck_length(params, tokenizer, context_tokens)
         prompt, self._parser = prepare_prompt(task_id, params, tokenizer)
         self.prompt = (
@@ -81,7 +83,8 @@ class Request:
         self._logprobs = (
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
         )
-        self._create_grammar, self._vocabulary = tokenizer.create_grammar, tokenizer.grammar_compiler
+        self._create_grammar = tokenizer.create_grammar
+        self._vocabulary = tokenizer.grammar_compiler
         self._constraint: Constraint | None = None
         self._grammar: Grammar | None = None
         self._processors = make_logits_processors(params.sampling, params.logit_bias, self.prompt, self.output_tokens)
@@ -91,7 +94,8 @@ class Request:
         self.draft_sampler = Sampler(params.sampling, self._seed)
         self.draft_tokens = self.accepted_draft_tokens = 0
         self.error: Exception | None = None
-        self.is_benchmark, self.allows_drafts = bool(params.benchmark), params.benchmark is not True
+        self.is_benchmark = bool(params.benchmark)
+        self.allows_drafts = params.benchmark is not True
         self._eos_token_ids = frozenset[int]() if self.is_benchmark else tokenizer.eos_token_ids
         self._detokenizer = tokenizer.create_detokenizer(continues_text=prompt.continues_text)
         self._first_token_seconds: float | None = None
@@ -143,7 +147,8 @@ class Request:
     def append_token(self, token: int) -> list[ParsedOutput]:
         """Append a sampled token and return the parsed output. Set `finish_reason` if generation ends."""
         self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._start_time
-        outputs, self._replayed = self._replayed, []
+        outputs = self._replayed
+        self._replayed = []
         if self._report_prompt and not self.output_tokens:
             usage = Usage(prompt_tokens=len(self.prompt), cached_tokens=self.cached_tokens)
             outputs.append(TextDelta("", 0, prompt_usage=usage))
@@ -266,7 +271,8 @@ def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_toke
     for message in params.messages:
         parts.append(message.content.rpartition("</think>")[2] if message.role == "assistant" else message.content)
         parts.extend(call.arguments for call in message.calls)
-    text, tokens = "\n".join(parts), 0
+    text = "\n".join(parts)
+    tokens = 0
     if len(text) <= LONG_PROMPT_CHARACTERS:
         return
     for start in range(0, len(text), _SLICE_CHARACTERS):
@@ -290,7 +296,8 @@ def _create_scorer(
 
 
 def _describe_token(tokenizer: ModelTokenizer, token: int) -> tuple[str, tuple[int, ...]]:
-    text, vocabulary = tokenizer.decode_token(token), tokenizer.grammar_compiler
+    text = tokenizer.decode_token(token)
+    vocabulary = tokenizer.grammar_compiler
     is_partial = "\N{REPLACEMENT CHARACTER}" in text
     return text, tuple(vocabulary.get_token_bytes(token)) if is_partial and vocabulary else ()
 

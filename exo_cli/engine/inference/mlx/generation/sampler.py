@@ -29,7 +29,8 @@ def make_logits_processors(
     sampling: Sampling, logit_bias: Sequence[Bias], prompt: Sequence[int], output_tokens: Sequence[int]
 ) -> list[LogitsProcessor]:
     """Build the bias and penalty processors in order, omitting no-ops. They read `output_tokens` as it grows."""
-    resolved, processors = sampling.with_defaults(DEFAULT_SAMPLING), list[LogitsProcessor]()
+    resolved = sampling.with_defaults(DEFAULT_SAMPLING)
+    processors = list[LogitsProcessor]()
     if logit_bias:
         processors.append(lambda logits: _apply_logit_bias(logits, dict(logit_bias)))
     presence, frequency = resolved.presence_penalty or 0.0, resolved.frequency_penalty or 0.0
@@ -70,7 +71,8 @@ def _add_to_logits(logits: Array, biases: dict[int, float]) -> Array:
 def _apply_repetition_penalty(logits: Array, penalty: float, token_ids: list[int]) -> Array:
     """Divide the positive logits of `token_ids` by `penalty` and multiply the negative ones."""
     xp = namespace(logits)
-    out, tokens = xp.array(logits), xp.array(token_ids, xp.int32)
+    out = xp.array(logits)
+    tokens = xp.array(token_ids, xp.int32)
     selected = out[0, tokens]
     out[0, tokens] = xp.where(selected < 0, selected * penalty, selected / penalty)
     return out
@@ -82,7 +84,8 @@ class LogprobCollector(LogprobBuffer):
     def __init__(self, num_top: int, decode_token: Callable[[int], str]) -> None:
         """Report `num_top` alternatives with each token."""
         super().__init__()
-        self._num_top, self._decode_token = num_top, decode_token
+        self._num_top = num_top
+        self._decode_token = decode_token
         self._gathered: dict[int, list[mx.array]] = {}
 
     def gather(self, logprobs: mx.array, token: mx.array, position: int = 0) -> None:
@@ -120,7 +123,9 @@ class Sampler:
         logprob_collector: LogprobCollector | None = None,
     ) -> None:
         """Take temperature and filters from `sampling`. Its seed and penalties are ignored."""
-        self._seed, self._processors, self._logprob_collector = seed, processors, logprob_collector
+        self._seed = seed
+        self._processors = processors
+        self._logprob_collector = logprob_collector
         sampling = sampling.with_defaults(DEFAULT_SAMPLING)
         temperature = sampling.temperature or 0.0
         self._temperature = temperature if temperature >= MIN_SAMPLING_VALUE else 0.0

@@ -85,7 +85,8 @@ def select_prefill_batch(
     """
     prefilling = [other for other in prefill_queue if other.cache_id]
     running = [*prefilling, *decoding]
-    n_running, max_running = Counter(other.client_id for other in running), len(running)
+    n_running = Counter(other.client_id for other in running)
+    max_running = len(running)
     turns.update([request.client_id for request in prefill_queue])
     n_seats = Counter(other.client_id for other in (*prefill_queue, *decoding))
     for request in sorted(prefill_queue, key=lambda request: turns.rank(request.client_id)):
@@ -133,14 +134,17 @@ def _extend_prefill_batch(
         if cache_manager.can_admit(other, running + candidates):
             candidates.append(other)
     # Count uncached tokens only now, because admission may have evicted prefixes.
-    prefill_batch, lengths = [request], [cache_manager.count_uncached_tokens(request)]
+    prefill_batch = [request]
+    lengths = [cache_manager.count_uncached_tokens(request)]
     for other in candidates[1:]:
         new_lengths = [*lengths, cache_manager.count_uncached_tokens(other)]
-        rows, width = len(new_lengths), max(new_lengths)
+        rows = len(new_lengths)
+        width = max(new_lengths)
         limit = min(_MAX_PREFILL_BATCH_CHUNKS * chunk_tokens, sum(new_lengths) + _MAX_WASTED_TOKENS * (rows - 1))
         kv_len = max(len(row.tokens) for row in (*prefill_batch, other))
         if rows * width <= limit and cache_manager.fits_workspace(rows, width, kv_len):
-            prefill_batch, lengths = [*prefill_batch, other], new_lengths
+            prefill_batch = [*prefill_batch, other]
+            lengths = new_lengths
     return prefill_batch
 
 
@@ -178,7 +182,9 @@ class Scheduler:
     """Schedules a prefill queue and one decode batch per microbatch of the model runner."""
 
     def __init__(self, model_runner: ModelRunner, tokenizer: ModelTokenizer, config: SchedulerConfig) -> None:
-        self._model_runner, self._tokenizer, self._config = model_runner, tokenizer, config
+        self._model_runner = model_runner
+        self._tokenizer = tokenizer
+        self._config = config
         self._cache_manager = KVCacheManager(
             model_runner, config.budget, config.available_bytes, uses_disk=config.uses_disk
         )
@@ -199,12 +205,14 @@ class Scheduler:
 
     def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
         """Queue a request for prefill. Raises EngineError if the request is invalid."""
-        tokenizer, images = self._tokenizer, None
+        tokenizer = self._tokenizer
+        images = None
         if params.images:
             if self._config.vision is None:
                 raise EngineError("this model does not support image input", "bad_request")
             images = PromptImages(params, self._config.vision, tokenizer, self._config.context_tokens)
-            params, tokenizer = images.params, images.tokenizer
+            params = images.params
+            tokenizer = images.tokenizer
         request = Request(task_id, params, cancelled, tokenizer, self._config.context_tokens, images)
         if self._uses_checkpoints and not params.count_only:
             boundaries = find_turn_boundaries(params, tokenizer, tokenizer.encode, len(request.prompt))
@@ -238,7 +246,8 @@ class Scheduler:
                 yield first.task_id, TextDelta("", 0, prefill=_describe_progress(first))
             else:
                 # From here on, an error fails all running requests.
-                prefilled, prefill_batch = prefill_batch, []
+                prefilled = prefill_batch
+                prefill_batch = []
                 yield from self._start_decoding(prefilled, sampled)
             seconds = self._config.clock() - start_time
             self._slicer.record_prefill(n_tokens, seconds, delays_others=delays_others, is_last=sampled is not None)
@@ -264,7 +273,8 @@ class Scheduler:
 
     def _next_chunk(self, request: Request, chunk_tokens: int) -> list[int]:
         """Return the next tokens to prefill: as many as fit in the workspace, up to the next checkpoint."""
-        start, tokens = request.num_computed_tokens, request.tokens
+        start = request.num_computed_tokens
+        tokens = request.tokens
         chunk_tokens = min(chunk_tokens, MAX_SCORED_CHUNK_TOKENS) if request.is_scoring else chunk_tokens
         checkpoints = self._cache_manager.list_stops(request)
         end = min(position for position in (*checkpoints, len(tokens)) if position > start)
@@ -291,7 +301,9 @@ class Scheduler:
 
     def _schedule_prefill(self) -> list[Request]:
         """Select the next prefill batch, or none if it is decode's turn."""
-        decoding, chunk_tokens, now = self._decoding, self._chunk_tokens, time.perf_counter()
+        decoding = self._decoding
+        chunk_tokens = self._chunk_tokens
+        now = time.perf_counter()
         if not self._slicer.allows_prefill(chunk_tokens, is_decoding=bool(decoding)) or not self._prefill_queue:
             return []
         # A batch is a single pass, during which the stages of a pipeline take turns.
@@ -309,9 +321,11 @@ class Scheduler:
         if not first.cache_id:
             self._cache_manager.allocate(prefill_batch)
         self._cache_manager.checkpoint_if_due(first)
-        chunk_tokens, n_stages = self._chunk_tokens, self._model_runner.num_microbatches
+        chunk_tokens = self._chunk_tokens
+        n_stages = self._model_runner.num_microbatches
         if n_stages > 1 and len(prefill_batch) == 1:
-            n_tokens, overhead_tokens = len(first.tokens) - first.cached_tokens, self._config.forward_overhead_tokens
+            n_tokens = len(first.tokens) - first.cached_tokens
+            overhead_tokens = self._config.forward_overhead_tokens
             chunk_tokens = min(chunk_tokens, select_pipeline_chunk(n_tokens, n_stages, overhead_tokens))
         chunks = [self._next_chunk(request, chunk_tokens) for request in prefill_batch]
         longest = max(map(len, chunks))
@@ -368,7 +382,8 @@ class Scheduler:
 
     def _select_drafter(self) -> Drafter | None:
         """Return the drafter of a request that decodes alone."""
-        decoding, config = self._decoding, self._config.speculation
+        decoding = self._decoding
+        config = self._config.speculation
         if config is None or len(decoding) != 1 or not decoding[0].allows_drafts:
             self._drafter = None
         elif self._drafter is None or self._drafter.request is not decoding[0]:
@@ -402,7 +417,8 @@ class Scheduler:
 
     def _time_step(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
         """Decode a plain step, and record its time unless other work has a share in it."""
-        is_plain, length = not (self._is_prefilling or decode_batch.n_lost), len(drafter.request.output_tokens)
+        is_plain = not (self._is_prefilling or decode_batch.n_lost)
+        length = len(drafter.request.output_tokens)
         start_time = time.perf_counter()
         yield from self._decode_alone(decode_batch)
         if is_plain and decode_batch and len(drafter.request.output_tokens) > length:
@@ -427,7 +443,8 @@ class Scheduler:
 
     def _rebalance(self) -> Iterator[tuple[str, EngineOutput]]:
         """Move a request from the largest batch to the smallest if their sizes differ by more than one."""
-        smallest, largest = min(self._decode_batches, key=len), max(self._decode_batches, key=len)
+        smallest = min(self._decode_batches, key=len)
+        largest = max(self._decode_batches, key=len)
         if len(largest) - len(smallest) > 1:
             yield from largest.synchronize()
             yield from smallest.synchronize()

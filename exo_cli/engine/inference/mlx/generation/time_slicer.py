@@ -26,7 +26,9 @@ class TimeSlicer:
     def allows_prefill(self, chunk_tokens: int, *, is_decoding: bool) -> bool:
         """Return whether the next step may be a prefill."""
         if not is_decoding:
-            self._n_pipelined_chunks, self._n_draining_steps, self._owed_seconds = 0, 0, 0.0
+            self._n_pipelined_chunks = 0
+            self._n_draining_steps = 0
+            self._owed_seconds = 0.0
             return True
         if not self._slice_tokens:
             return self._owed_seconds <= 0 and not self._n_draining_steps
@@ -57,7 +59,8 @@ class PrefillTurns:
     """Round robin among the clients that have prompts. A turn lasts `turn_tokens`, however many passes that takes."""
 
     def __init__(self, turn_tokens: int) -> None:
-        self._turn_tokens, self._rotation = turn_tokens, ClientRotation()
+        self._turn_tokens = turn_tokens
+        self._rotation = ClientRotation()
         self.rank = self._rotation.rank
         self._client: ClientId | None = None
         self._n_tokens = 0

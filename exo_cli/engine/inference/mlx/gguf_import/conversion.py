@@ -108,7 +108,9 @@ class _Converter:
     """Writes the files of a converted model. Progress counts bytes of weights, out of `total_bytes`."""
 
     def __init__(self, source: Path, on_progress: Progress, *, native: bool = False) -> None:
-        self._source, self._on_progress, self.is_native = source, on_progress, native
+        self._source = source
+        self._on_progress = on_progress
+        self.is_native = native
         self._done_bytes = self.total_bytes = 0
         self.headers = read_gguf_headers(source)
         try:

@@ -87,7 +87,8 @@ class NativeWeights:
         return matrix
 
     def _allocate(self, size: int) -> Array:
-        array, self._arena = self._arena[:size], self._arena[size + -size % _LINE_FLOATS :]
+        array = self._arena[:size]
+        self._arena = self._arena[size + -size % _LINE_FLOATS :]
         return array
 
     def _read_floats(self, weight: Weight) -> mx.array:

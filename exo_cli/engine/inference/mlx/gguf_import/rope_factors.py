@@ -44,7 +44,9 @@ def _fit_llama3_scaling(divisors: Array, theta: float) -> Config:
     Each divisor is `1 / ((1 - s) / factor + s)`, where s rises linearly from 0 to 1 as the number of rotations within
     the original context goes from `low` to `high`.
     """
-    factor, low, high = float(divisors.max()), 1.0, 4.0
+    factor = float(divisors.max())
+    low = 1.0
+    high = 4.0
     rotations = _LLAMA3_ORIGINAL_CONTEXT / (2 * np.pi * theta ** (np.arange(len(divisors)) / len(divisors)))
     ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)
     if len(np.unique(divisors[ramp])) > 1:

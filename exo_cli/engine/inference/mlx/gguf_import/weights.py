@@ -35,9 +35,11 @@ def write_safetensors(
 ) -> None:
     """Convert `weights` into the file `target`, reporting the size of each."""
     index: dict[str, Any] = {"__metadata__": {"format": "mlx"}}
-    offsets, end = dict[str, int](), 0
+    offsets = dict[str, int]()
+    end = 0
     for parameter in (parameter for weight in weights for parameter in weight.parameters):
-        start, end = end, end + parameter.size_bytes
+        start = end
+        end = end + parameter.size_bytes
         offsets[parameter.name] = start
         index[parameter.name] = {"dtype": parameter.dtype, "shape": parameter.shape, "data_offsets": (start, end)}
     encoded = json.dumps(index).encode()
@@ -66,7 +68,8 @@ def _decode(blocks: Array, kind: TensorType) -> Array:
 
 def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
     """Return the values of each of a weight's parameters, in row-major order but in any shape."""
-    kind, target = weight.tensor.type, weight.format
+    kind = weight.tensor.type
+    target = weight.format
     blocks = rows.reshape(-1, kind.block_bytes)
     if weight.function:
         return (_FUNCTIONS[weight.function](_decode(blocks, kind)),)

@@ -51,7 +51,8 @@ def _uses_sparse_kernels(module: Any, layer_cache: Any) -> bool:
 def _is_absorbed_cheaper(module: Any, length: int, layer_cache: Any) -> bool:
     """Compare the multiplications per head. mlx-lm itself absorbs for one position."""
     kv_len = length + (0 if layer_cache is None else layer_cache.size())
-    rank, expanded = module.kv_lora_rank, module.qk_nope_head_dim + module.v_head_dim
+    rank = module.kv_lora_rank
+    expanded = module.qk_nope_head_dim + module.v_head_dim
     return length > 1 and length * rank * (expanded + 2 * kv_len) < kv_len * expanded * (rank + length)
 
 
@@ -64,9 +65,11 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
         queries = queries * attn_scale
     queries, rope_queries = mx.split(queries, [module.qk_nope_head_dim], axis=-1)
     latents, rope_keys = mx.split(module.kv_a_proj_with_mqa(x)[:, None], [module.kv_lora_rank], axis=-1)
-    caches, is_sparse = cache, _uses_sparse_kernels(module, cache)
+    caches = cache
+    is_sparse = _uses_sparse_kernels(module, cache)
     if is_sparse:
-        cache, selected = caches[0], module.indexer(x, compressed_queries, None, cache=caches[1])
+        cache = caches[0]
+        selected = module.indexer(x, compressed_queries, None, cache=caches[1])
     elif (indexer := getattr(module, "indexer", None)) is not None:
         cache, index_cache = (None, None) if cache is None else (cache[0], cache[1])
         selected = indexer(x, compressed_queries, _to_array_mask(mask, length, cache), cache=index_cache)
@@ -74,8 +77,10 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
             mask = _select_keys(selected, _to_array_mask(mask, length, cache), length + (cache.size() if cache else 0))
     if "rope" in module:
         offset = 0 if cache is None else cache.offset
-        rope_queries, rope_keys = module.rope(rope_queries, offset), module.rope(rope_keys, offset)
-    queries, latents = module.embed_q(queries), module.kv_a_layernorm(latents)
+        rope_queries = module.rope(rope_queries, offset)
+        rope_keys = module.rope(rope_keys, offset)
+    queries = module.embed_q(queries)
+    latents = module.kv_a_layernorm(latents)
     if is_sparse:
         from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import attend_to_selected
 

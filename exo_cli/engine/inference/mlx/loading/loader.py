@@ -156,7 +156,8 @@ def _dequantize_module(module: Any) -> Any:
         nn.QuantizedShardedToAllLinear: nn.ShardedToAllLinear,
     }
     if type(module) not in dense_types:
-        switches, mla = import_model_module("switch_layers"), import_model_module("mla")
+        switches = import_model_module("switch_layers")
+        mla = import_model_module("mla")
         dense_types[mla.QuantizedMultiLinear] = mla.MultiLinear
         dense_types[switches.QuantizedSwitchLinear] = switches.SwitchLinear
     if type(module) not in dense_types:
@@ -164,7 +165,8 @@ def _dequantize_module(module: Any) -> Any:
     if module.mode != "affine":
         weight = mx.dequantize(module.weight, module.scales, None, module.group_size, module.bits, module.mode)
     else:
-        scales, biases = module.scales.astype(mx.float32), module.biases.astype(mx.float32)
+        scales = module.scales.astype(mx.float32)
+        biases = module.biases.astype(mx.float32)
         weight = mx.dequantize(module.weight, scales, biases, module.group_size, module.bits)
     dense = dense_types[type(module)].__new__(dense_types[type(module)])
     nn.Module.__init__(dense)

@@ -47,7 +47,8 @@ def check_split(path: Path, model: Any) -> SplitReport:
     from exo_cli.engine.inference.mlx.stages.measurement import measure_layers
     from exo_cli.engine.inference.mlx.stages.split_check import find_cuts
 
-    config, report = open_model_directory(path, path).config, SplitReport()
+    config = open_model_directory(path, path).config
+    report = SplitReport()
     with suppress(Exception):  # The estimates remain. `find_cuts` explains a model that does not run.
         layers, outer_bytes = measure_layers(model, get_text_fields(config))
         report = SplitReport(layers=tuple(layers), outer_bytes=outer_bytes)

@@ -33,7 +33,8 @@ _stored: dict[int, _StoredTensor] = {}
 
 def load_lazily(file: Path) -> dict[str, mx.array]:
     """Open a safetensors file with `mx.load`, and remember where its arrays are stored."""
-    arrays, read_header = cast("dict[str, mx.array]", mx.load(str(file))), cache(partial(read_safetensors_header, file))
+    arrays = cast("dict[str, mx.array]", mx.load(str(file)))
+    read_header = cache(partial(read_safetensors_header, file))
     for name, array in arrays.items():
         _stored[id(array)] = _StoredTensor(file, name, read_header)
         weakref.finalize(array, _stored.pop, id(array), None)
@@ -71,10 +72,12 @@ def read_slices(layer: Any, stored: Sequence[mx.array]) -> list[mx.array]:
 def _read_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.array:
     tensor, (*outer, length), inner = _stored[id(array)], array.shape[: axis + 1], array.shape[axis + 1 :]
     out = np.empty((*outer, sum(map(len, ranges)), *inner), f"u{array.itemsize}")
-    rows, item_bytes = out.view(np.uint8).reshape(math.prod(outer), -1), math.prod(inner) * array.itemsize
+    rows = out.view(np.uint8).reshape(math.prod(outer), -1)
+    item_bytes = math.prod(inner) * array.itemsize
     try:
         header_bytes, header = tensor.read_header()
-        offset, column = _HEADER_LENGTH_BYTES + header_bytes + header[tensor.name]["data_offsets"][0], 0
+        offset = _HEADER_LENGTH_BYTES + header_bytes + header[tensor.name]["data_offsets"][0]
+        column = 0
         with tensor.file.open("rb") as file:
             for part in ranges:
                 target = rows[:, column : column + len(part) * item_bytes]

@@ -54,7 +54,8 @@ def _write_quantized(source: Path, temp_dir: Path, bits: int | None, on_progress
         if bits is None:
             config, quantizers = _prepare_mixed_precision(model, config)
         else:
-            config, quantizers = mlx_lm.quantize_model(model, config, None, bits)[1], {}
+            config = mlx_lm.quantize_model(model, config, None, bits)[1]
+            quantizers = {}
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         raise EngineError(f"mlx-lm cannot quantize {source}: {error}", "unsupported_model") from error
     _save_weights(model, quantizers, temp_dir, on_progress)
@@ -115,7 +116,8 @@ def _save_weights(model: Any, quantizers: _Quantizers, folder: Path, on_progress
     n_parameters = mlx_lm.get_total_parameters(model)
     shards = mlx_lm.make_shards(dict(tree_flatten(model.parameters())))
     model.apply(lambda _: mx.zeros(0))  # the shards now hold the only references
-    done_bytes, total_bytes = 0, sum(weight.nbytes for shard in shards for weight in shard.values())
+    done_bytes = 0
+    total_bytes = sum(weight.nbytes for shard in shards for weight in shard.values())
     files: dict[str, str] = {}
     computed: dict[str, mx.array] = {}
     folder.mkdir(exist_ok=True)

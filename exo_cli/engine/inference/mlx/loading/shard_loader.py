@@ -80,7 +80,9 @@ class ShardLoader:
     def __init__(
         self, config: EngineConfig, ring: "Ring | None", path: Path, on_progress: Progress, cancelled: Cancelled
     ) -> None:
-        self._config, self._ring, self._path = config, ring, path
+        self._config = config
+        self._ring = ring
+        self._path = path
         self._is_gguf = path.is_file()
         self._is_tensor_parallel = bool(config.instance.shares)
         self._stage_spec = StageSpec(
@@ -97,7 +99,8 @@ class ShardLoader:
 
     def _open(self, on_progress: Progress) -> None:
         """Read and check everything but the weights, so that a broken model fails quickly."""
-        config, shard = self._config, self._config.shard
+        config = self._config
+        shard = self._config.shard
 
         def report_conversion(done_bytes: int, total_bytes: int) -> None:
             # Converting takes far longer than loading, so it stands for all layers but the last.
@@ -180,7 +183,8 @@ class ShardLoader:
 
     def _install(self) -> None:
         """Add the kernels, the adapter, the all-reduce and KV cache quantization to the loaded model."""
-        instance, precision = self._config.instance, self.precision
+        instance = self._config.instance
+        precision = self.precision
         self._is_eager, self._compute_mode = self._install_cpu_kernels(self._model, self._adapter)
         if precision.fast_kernels:
             check_instruction_set()
@@ -207,7 +211,9 @@ class ShardLoader:
 
     def create_leader(self, cancelled: Cancelled) -> LeaderShard:
         """Add the parts that only rank 0 has: speculation and image input."""
-        config, instance, folder = self._config, self._config.instance, self._folder
+        config = self._config
+        instance = self._config.instance
+        folder = self._folder
         speculation = vision = profiler = None
         mtp = self._load_mtp_drafter()
         if instance.effective_draft != "none":
@@ -262,7 +268,8 @@ class ShardLoader:
         )
 
     def _open_cache_files(self) -> CacheFiles | None:
-        config, mode = self._config, f"{self._compute_mode}, in blocks"
+        config = self._config
+        mode = f"{self._compute_mode}, in blocks"
         if config.prefixes_folder is None or not self._uses_disk:
             return None
         if shares := config.instance.shares:
@@ -274,7 +281,8 @@ class ShardLoader:
         return CacheFiles(config.prefixes_folder / name, config.prefixes_bytes)
 
     def _load_draft_model(self, cancelled: Cancelled) -> DraftModel | None:
-        draft, target = self._config.instance.draft_instance, self._config.instance.model_card
+        draft = self._config.instance.draft_instance
+        target = self._config.instance.model_card
         if draft is None or (path := self._config.resources.draft_path) is None:
             return None
         card = draft.model_card
@@ -363,7 +371,8 @@ def negotiate_precision(config: EngineConfig, tensor_ring: "Ring | None") -> loa
     requested = config.precision
     if requested == "auto" and config.cpu_dtype is not None and not device.on_gpu():
         requested = config.cpu_dtype
-    precision, float32_activations = loader.select_precision(requested), not device.on_gpu()
+    precision = loader.select_precision(requested)
+    float32_activations = not device.on_gpu()
     if tensor_ring is not None:
         if not tensor_ring.all_agree(precision.float32) and precision.float32:
             precision = loader.Precision(False, "weights as stored: to match another rank")

@@ -45,7 +45,8 @@ class Adapter:
             raise EngineError(
                 f"adapters cannot be applied to the architecture of {base.path.name}", "unsupported_model"
             )
-        self._folder, self.size_bytes = folder, 0
+        self._folder = folder
+        self.size_bytes = 0
         # Fine-tuning may have changed the chat template or the special tokens.
         has_tokenizer = all((folder / name).is_file() for name in ("tokenizer.json", "tokenizer_config.json"))
         self.tokenizer_path = folder if has_tokenizer else base.path
@@ -77,7 +78,8 @@ class Adapter:
 
     def attach(self, model: Any) -> None:
         """Add the updates to the loaded model, and count them in `size_bytes`."""
-        modules, parts = dict(model.named_modules()), get_model_parts(model)
+        modules = dict(model.named_modules())
+        parts = get_model_parts(model)
         embedding = getattr(parts.backbone, parts.architecture.embedding_name)
         while self._updates:
             path, update = self._updates.popitem()
@@ -141,8 +143,11 @@ class Adapter:
 
     def _add_outer_update(self, model: Any, stored: StoredUpdate, paths: Mapping[int, str]) -> None:
         """Add an update to a module outside the decoder layers."""
-        parts, leaf, update = get_model_parts(model), _leaf_name(stored.name), stored.scaled()
-        embedding, head = parts.backbone[parts.architecture.embedding_name], parts.language_model.get(_HEAD)
+        parts = get_model_parts(model)
+        leaf = _leaf_name(stored.name)
+        update = stored.scaled()
+        embedding = parts.backbone[parts.architecture.embedding_name]
+        head = parts.language_model.get(_HEAD)
         module = {parts.architecture.embedding_name: embedding, _HEAD: head or embedding}.get(leaf)
         if module is None and isinstance(parts.backbone.get(leaf), nn.Linear | nn.QuantizedLinear):
             module = parts.backbone[leaf]
@@ -171,7 +176,8 @@ def _check_update(name: str, module: Any, update: LowRankUpdate) -> None:
 def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
     """Install the embedding and LM head that an adapter stores whole. Raises ValueError for any other tensor."""
     parts = get_model_parts(model)
-    backbone, embedding_name = parts.backbone, parts.architecture.embedding_name
+    backbone = parts.backbone
+    embedding_name = parts.architecture.embedding_name
     is_tied = _HEAD not in parts.language_model
     # `base_layer` is the weight under an update, which stays tied. A module of `modules_to_save` is an untied copy.
     for name in sorted(tensors, key=lambda name: ".base_layer." not in name):

@@ -101,7 +101,8 @@ def _tied_head_forward(self: Any, inner: patches.Method, x: mx.array) -> mx.arra
 
 
 def _select_forward(module_type: type) -> Any:
-    switches, mla = import_model_module("switch_layers"), import_model_module("mla")
+    switches = import_model_module("switch_layers")
+    mla = import_model_module("mla")
     forwards = {
         (nn.Linear, nn.QuantizedLinear): _linear_forward,
         (nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear): _row_parallel_forward,

@@ -40,7 +40,8 @@ def pair_factors(
     tensors: Mapping[str, mx.array], config: AdapterConfig, embedding_name: str
 ) -> tuple[list[StoredUpdate], dict[str, mx.array]]:
     """Return an adapter's updates and its other tensors. Raises ValueError for a factor without a matching partner."""
-    factors, others = defaultdict[str, dict[str, mx.array]](dict), dict[str, mx.array]()
+    factors = defaultdict[str, dict[str, mx.array]](dict)
+    others = dict[str, mx.array]()
     for name, tensor in tensors.items():
         if (match := _FACTOR.fullmatch(name)) and bool(match[4]) != config.is_peft:
             factors[match[1]][(match[2] or match[3] or match[4]).lower()] = tensor
@@ -50,9 +51,11 @@ def pair_factors(
     for name, pair in factors.items():
         if len(pair) < 2 or (pair["a"].ndim, pair["b"].ndim) not in {(2, 2), (2, 2) if config.is_peft else (3, 3)}:
             raise ValueError(f"{name} needs two matrices, A and B")
-        a, b = pair["a"], pair["b"]
+        a = pair["a"]
+        b = pair["b"]
         if not config.is_peft and a.ndim == 2:
-            a, b = a.T, b.T
+            a = a.T
+            b = b.T
         if name.rpartition(".")[2] == embedding_name:  # Its inputs are the rows of its weight.
             a, b = b.T, a.T
         if a.shape[-2] != b.shape[-1] or not a.size or not b.size:
@@ -76,7 +79,8 @@ def convert_layer(
     rows of a fused `gate_up_proj` alternate.
     """
     experts = next((each for each in layer.modules() if type(each).__name__ in {"SwitchGLU", "SwitchMLP"}), None)
-    by_projection, fused = defaultdict[str, dict[int, StoredUpdate]](dict), list[StoredUpdate]()
+    by_projection = defaultdict[str, dict[int, StoredUpdate]](dict)
+    fused = list[StoredUpdate]()
     for path, stored in updates.items():
         parent, _, leaf = path.rpartition(".")
         attention = _find_module(layer, parent)
@@ -105,7 +109,8 @@ def _stack_experts(module: Any, by_expert: Mapping[int, StoredUpdate]) -> LowRan
     """Stack the updates of separate experts, padding ranks and absent experts with zeros."""
     n_experts, rows, columns = (0, 0, 0) if module is None else weight_shape(module)
     rank = max(stored.a.shape[0] for stored in by_expert.values())
-    a, b = [mx.zeros((rank, columns))] * n_experts, [mx.zeros((rows, rank))] * n_experts
+    a = [mx.zeros((rank, columns))] * n_experts
+    b = [mx.zeros((rows, rank))] * n_experts
     for index, stored in by_expert.items():
         if index >= n_experts or (stored.b.shape[0], stored.a.shape[1]) != (rows, columns):
             raise ValueError(f"{stored.name} matches no expert of the model")
@@ -116,7 +121,8 @@ def _stack_experts(module: Any, by_expert: Mapping[int, StoredUpdate]) -> LowRan
 
 def pad_rank(update: LowRankUpdate, rank: int) -> LowRankUpdate:
     """Pad the factors with zeros, up to `rank`. They must have the same number of axes."""
-    padding, others = (0, rank - update.a.shape[-2]), [(0, 0)] * (update.a.ndim - 2)
+    padding = (0, rank - update.a.shape[-2])
+    others = [(0, 0)] * (update.a.ndim - 2)
     return LowRankUpdate(mx.pad(update.a, [*others, padding, (0, 0)]), mx.pad(update.b, [*others, (0, 0), padding]))
 
 
@@ -129,13 +135,15 @@ def _split_fused_experts(
     along with the layer's other one, whose shape shows the order.
     """
     n_experts, hidden_size, inner_size = weight_shape(experts.down_proj)
-    rows, columns = stored.b.shape[0], stored.a.shape[1]
+    rows = stored.b.shape[0]
+    columns = stored.a.shape[1]
     parameter = {(2 * inner_size, hidden_size): "gate_up_proj", (hidden_size, inner_size): "down_proj"}.get(
         (rows, columns)
     )
     if parameter is None or stored.a.shape[0] % n_experts or (is_alone and rows == columns):
         raise ValueError(f"{stored.name} has an unknown layout of experts; save it with a current version of PEFT")
-    a, b = stored.a.reshape(n_experts, -1, columns), stored.b.reshape(rows, -1, n_experts).transpose(2, 0, 1)
+    a = stored.a.reshape(n_experts, -1, columns)
+    b = stored.b.reshape(rows, -1, n_experts).transpose(2, 0, 1)
     update = StoredUpdate(f"{stored.name.removesuffix('.base_layer')}.{parameter}", a, b, stored.config).scaled()
     if parameter == "down_proj":
         yield stored.name, experts.down_proj, update

@@ -14,7 +14,8 @@ _NONCE_BYTES = 32
 
 def authenticate_group(group: mx.distributed.Group, key: Secret) -> None:
     """Make every rank prove that it holds `key`, with an HMAC of its rank and all nonces. Raises EngineError."""
-    rank, nonce = group.rank(), secrets.token_bytes(_NONCE_BYTES)
+    rank = group.rank()
+    nonce = secrets.token_bytes(_NONCE_BYTES)
     try:
         nonces = _all_gather(group, nonce)
         nonces[rank] = nonce  # Neighbors must not be able to replay the nonces of an earlier group.

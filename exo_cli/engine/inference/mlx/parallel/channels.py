@@ -43,7 +43,8 @@ class MlxChannel(Channel):
     """A channel over an MLX distributed group, which does not encrypt."""
 
     def __init__(self, group: mx.distributed.Group) -> None:
-        self.group, self._size = group, group.size()
+        self.group = group
+        self._size = group.size()
         self._next, self._previous = (group.rank() + 1) % self._size, (group.rank() - 1) % self._size
         self._async_stream = mx.new_stream(mx.cpu)
 
@@ -75,7 +76,8 @@ class TlsChannel(Channel):
         """Block until all ranks have proved that they hold `key`. Raises EngineError."""
         from exo_cli.engine.net.ring_link import RingLink
 
-        self._size, self._unread = len(addresses), memoryview(b"")
+        self._size = len(addresses)
+        self._unread = memoryview(b"")
         self._spin_seconds = 0.0 if device.on_gpu() else _CPU_SPIN_SECONDS
         # Rank 0 queues replies, so that the last rank never blocks. Other ranks apply backpressure to prefill.
         buffer = 0 if rank else _MAX_REPLIES_PER_RANK * self._size
@@ -93,7 +95,8 @@ class TlsChannel(Channel):
         self._link.send(b"".join(memoryview(cast("bytes", array)).tobytes() for array in arrays))
 
     def receive(self, shape: tuple[int, ...], dtype: mx.Dtype) -> mx.array:
-        data, size = self._unread or self._link.receive(self._spin_seconds), math.prod(shape) * dtype.size
+        data = self._unread or self._link.receive(self._spin_seconds)
+        size = math.prod(shape) * dtype.size
         self._unread = data[size:]
         array = mx.array(np.frombuffer(data[:size], f"i{dtype.size}").reshape(shape))
         return array if array.dtype == dtype else array.view(dtype)

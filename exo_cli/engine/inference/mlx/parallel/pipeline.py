@@ -80,7 +80,8 @@ class Follower(FollowerRank):
 
     def _handle_compute(self, header: FrameHeader) -> None:
         """Run this stage and send its result or failure onward. The last rank sends only if rank 0 needs logits."""
-        reply, hidden = header, None
+        reply = header
+        hidden = None
         if header.op is Op.COMPUTE:
             incoming = self._ring.receive_hidden(header, self._stage.hidden_size)
             try:

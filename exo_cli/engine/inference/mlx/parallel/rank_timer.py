@@ -17,7 +17,8 @@ class RankTimer:
 
     def start(self) -> None:
         self._is_running = self._is_valid = True
-        self._start_time, self._wait_seconds = self._clock(), 0.0
+        self._start_time = self._clock()
+        self._wait_seconds = 0.0
 
     def stop(self) -> float | None:
         """Return the compute time in seconds, or None if it includes a wait that could not be timed."""

@@ -133,7 +133,8 @@ class Ring:
         Raises:
             EngineError: the ring cannot be established.
         """
-        self.rank, self.size = rank, len(addresses)
+        self.rank = rank
+        self.size = len(addresses)
         self._tcp_addresses = None if channel else addresses
         self.channel = channel or MlxChannel(init_tcp_group(addresses, rank))
         self.group = self.channel.group
@@ -206,7 +207,8 @@ class Ring:
 
     def repeat_votes(self) -> None:
         """Cast the votes of loading again, for the ranks of a new group. Raises GroupLostError if a result changed."""
-        votes, self._votes = self._votes, []
+        votes = self._votes
+        self._votes = []
         if any(self.all_agree(vote) != result for vote, result in votes):
             raise GroupLostError(f"rank {self.rank} must load again, because the options of another node changed")
 
@@ -254,10 +256,12 @@ class LeaderRank(ABC):
     num_microbatches, max_chunk_tokens, stage_seconds = 1, MAX_CHUNK_TOKENS, math.inf
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
-        self._stage, self._ring = stage, ring
+        self._stage = stage
+        self._ring = ring
         self.kv_caches = KVCacheStore(stage.new_cache, allows_padded_prefill=stage.allows_padded_prefill)
         self.rank_cache = RankCache(self.kv_caches, lambda: stage.placeholders)
-        self._headroom_bytes, self._headroom_expiry = 0, 0.0
+        self._headroom_bytes = 0
+        self._headroom_expiry = 0.0
         self.is_lazy = device.on_gpu()
 
     @abstractmethod
@@ -312,7 +316,8 @@ class LeaderRank(ABC):
     def stop_timers(self) -> list[float | None]:
         """Return each rank's compute time in seconds since `start_timers`, or None where it is unknown."""
         self._drain_results()
-        own_seconds, followers = rank_timer.stop(), range(1, self._ring.size)
+        own_seconds = rank_timer.stop()
+        followers = range(1, self._ring.size)
         for rank in followers:
             self._ring.send(FrameHeader(Op.STOP_TIMER, rank))
         replies = [self._ring.receive() for _ in followers]
@@ -392,7 +397,8 @@ class FollowerRank(ABC):
     """Base class for ranks other than 0: executes frames from the ring. Subclasses provide the forward pass."""
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
-        self._stage, self._ring = stage, ring
+        self._stage = stage
+        self._ring = ring
         self._is_last_rank = ring.rank == ring.size - 1
         self.rows = KVCacheStore(stage.new_cache)
         self.rank_cache = RankCache(self.rows, lambda: stage.placeholders, ring.rank)
@@ -407,7 +413,8 @@ class FollowerRank(ABC):
     def reset(self) -> None:
         """Forget this rank's caches and its failure, without using the ring."""
         self.rank_cache.clear()
-        self._failure, self._has_missed_pass = None, False
+        self._failure = None
+        self._has_missed_pass = False
 
     def follow(self) -> tuple[int, Exception | None]:
         """Process frames until END. Return the number of finished tasks and this rank's first error, if any."""
@@ -432,7 +439,8 @@ class FollowerRank(ABC):
                 self._handle_timer(header)
                 continue
             if header.op is Op.CLEAR:
-                self._failure, self._has_missed_pass = None, False
+                self._failure = None
+                self._has_missed_pass = False
                 self.rank_cache.clear()
             elif self._failure is None and not (header.op is Op.TRIM and self._has_missed_pass):
                 with self._keeping_in_sync():

@@ -42,7 +42,8 @@ class Cipher:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         assert connection.session_key is not None
-        self._aead, self._invalid_tag = AESGCM(connection.session_key.key), InvalidTag
+        self._aead = AESGCM(connection.session_key.key)
+        self._invalid_tag = InvalidTag
         self.key, self.nonce = connection.session_key, np.array([0, sender], "<u8")  # Only 12 bytes are used.
 
     def seal(self, data: memoryview) -> memoryview:
@@ -69,7 +70,9 @@ class TensorChannel(Channel):
         self, addresses: Sequence[str], rank: int, key: Secret, is_interrupted: Callable[[], bool] = lambda: False
     ) -> None:
         """Block until all ranks have proved that they hold `key`. Raises EngineError."""
-        self.rank, self.size, self._spin_seconds = rank, len(addresses), select_spin_seconds()
+        self.rank = rank
+        self.size = len(addresses)
+        self._spin_seconds = select_spin_seconds()
         own, following = (split_ring_address(addresses[index % self.size]) for index in (rank, rank + 1))
         keys = derive_hop_keys(key, addresses, rank)
         try:
@@ -77,8 +80,10 @@ class TensorChannel(Channel):
                 incoming, outgoing = ring_sockets.connect_neighbors(
                     listener, following, rank, self.size, keys, is_interrupted
                 )
-            self.incoming, self.outgoing = incoming.socket, outgoing.socket
-            self.opener, self.sealer = Cipher(incoming, (rank - 1) % self.size), Cipher(outgoing, rank)
+            self.incoming = incoming.socket
+            self.outgoing = outgoing.socket
+            self.opener = Cipher(incoming, (rank - 1) % self.size)
+            self.sealer = Cipher(outgoing, rank)
             self.all_agree(True)  # The planner starts the last rank only while all others are still connecting.
         except OSError as error:
             raise join_error(addresses, rank, error) from error
@@ -100,7 +105,8 @@ class TensorChannel(Channel):
 
     def plan_all_reduce(self, x: NDArray[Any], out: NDArray[Any]) -> Callable[[], None]:
         """Return a function that sums every rank's contiguous float32 `x` into `out`, with equal bits on all."""
-        rank, size = self.rank, self.size
+        rank = self.rank
+        size = self.size
         if size > 2 and x.nbytes > MAX_GATHER_BYTES:
             return lambda: self._reduce_in_chunks(x, out)
         if size == 2:  # `out` can hold the other rank's vector.
@@ -127,10 +133,13 @@ class TensorChannel(Channel):
     def _reduce_in_chunks(self, x: NDArray[Any], out: NDArray[Any]) -> None:
         """Reduce-scatter, then all-gather (Patarasuk and Yuan, 2009)."""
         out[:] = x
-        rank, size, chunks = self.rank, self.size, np.array_split(out, self.size)
+        rank = self.rank
+        size = self.size
+        chunks = np.array_split(out, self.size)
         with rank_timer.waiting():
             for step in range(2 * (size - 1)):
-                source, target = chunks[(rank - step) % size], chunks[(rank - step - 1) % size]
+                source = chunks[(rank - step) % size]
+                target = chunks[(rank - step - 1) % size]
                 received = np.empty_like(target) if step < size - 1 else target
                 self._exchange(_as_bytes(source), _as_bytes(received))
                 if received is not target:

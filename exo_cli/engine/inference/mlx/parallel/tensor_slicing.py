@@ -67,7 +67,8 @@ def slice_layer(layer: Any, rank: int, shares: Sequence[int], group: Any) -> Non
 
 class _BlockSlicer:
     def __init__(self, block: Any, rank: int, shares: Sequence[int], group: Any) -> None:
-        self._block, self._group = block, group
+        self._block = block
+        self._group = group
         self._output = output = next(block[name] for name in _OUTPUTS if name in block)
         self._width = output.weight.shape[-1] * 32 // getattr(output, "bits", 32)
         self._n_heads = n_heads = _read_count(block, _HEAD_COUNTS) or self._width
@@ -101,7 +102,8 @@ class _BlockSlicer:
         self._update_counts()
 
     def _cut_member(self, name: str, items: range, n_items: int, n_copies: int) -> None:
-        block, member = self._block, self._block[name]
+        block = self._block
+        member = self._block[name]
         if isinstance(member, mx.array):
             slice_parameter(block, name, 0, [_scale(items, n_items, len(member))])
         elif name.endswith("_norm"):
@@ -115,14 +117,18 @@ class _BlockSlicer:
             _cut_module(member, Cut(axis, [_scale(items, n_items, size)], size))
 
     def _cut_fused_qkv(self, member: Any) -> None:
-        key_dim, value_dim = self._block.key_dim, self._block.value_dim
-        keys, values = _scale(self._groups, self._n_groups, key_dim), _scale(self._heads, self._n_heads, value_dim)
+        key_dim = self._block.key_dim
+        value_dim = self._block.value_dim
+        keys = _scale(self._groups, self._n_groups, key_dim)
+        values = _scale(self._heads, self._n_heads, value_dim)
         segments = zip((0, key_dim, 2 * key_dim), (keys, keys, values), strict=True)
         ranges = [range(offset + part.start, offset + part.stop) for offset, part in segments]
         _cut_module(member, Cut(0 if isinstance(member, nn.Conv1d) else -2, ranges, 2 * key_dim + value_dim))
 
     def _update_counts(self) -> None:
-        block, n_heads, n_groups = self._block, len(self._heads), len(self._groups)
+        block = self._block
+        n_heads = len(self._heads)
+        n_groups = len(self._groups)
         counts = dict.fromkeys(_HEAD_COUNTS, n_heads) | dict.fromkeys(_GROUP_COUNTS, n_groups)
         counts["num_key_value_groups"] = n_heads // n_groups
         if "conv1d" in block:

@@ -96,7 +96,8 @@ def build_empty_model(config: dict[str, Any]) -> Any:
 
 def build_model(config: dict[str, Any]) -> Any:
     """Build a quantized bfloat16 model whose logits have a standard deviation of about 1."""
-    model, rng = build_empty_model(config), np.random.default_rng(0)
+    model = build_empty_model(config)
+    rng = np.random.default_rng(0)
     shapes = {name: weight.shape for name, weight in _list_weights(model).items()}
     model.load_weights(
         [(name, mx.array(_draw_weight(name, shape, rng), mx.bfloat16)) for name, shape in shapes.items()]
@@ -133,7 +134,8 @@ def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) ->
 def write_model(folder: Path, config: dict[str, Any]) -> dict[str, mx.array]:
     """Write a model with its tokenizer to a new directory, and return its weights."""
     folder.mkdir()
-    weights, file = _list_weights(build_model(config)), folder / "model.safetensors"
+    weights = _list_weights(build_model(config))
+    file = folder / "model.safetensors"
     mx.save_safetensors(str(file), weights)
     record_download(file, hashlib.sha256(file.read_bytes()).hexdigest())  # Or the store would keep the checksum.
     (folder / "config.json").write_text(json.dumps(config))

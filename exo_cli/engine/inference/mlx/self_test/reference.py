@@ -30,7 +30,8 @@ def write_models(parent: Path) -> dict[str, dict[str, list[Reference]]]:
     _avoid_cpp_compiler()
     references = {}
     for name, config in CONFIGS.items():
-        weights, model = write_model(parent / f"{MODEL_PREFIX}{name}", config), build_empty_model(config)
+        weights = write_model(parent / f"{MODEL_PREFIX}{name}", config)
+        model = build_empty_model(config)
         model.load_weights(list(_dequantize(weights, config["quantization"]).items()))
         references[name] = {
             str(mode): [_compute_logprobs(model, prompt) for prompt in prompts] for mode, prompts in PROMPTS.items()
@@ -67,7 +68,8 @@ def measure_baseline() -> rpc.SelfTestBaseline:
 def _time_decode(model: Any) -> float:
     steps = import_mlx_lm_full("generate").generate_step(mx.array(SPEED_PROMPT), model, max_tokens=SPEED_TOKENS)
     next(steps)
-    start, n_tokens = time.perf_counter(), 0
+    start = time.perf_counter()
+    n_tokens = 0
     while time.perf_counter() - start < _MAX_TIMED_SECONDS and next(steps, None):
         n_tokens += 1
     return n_tokens / (time.perf_counter() - start)

@@ -41,7 +41,8 @@ class DraftCosts:
         """Forget what was measured at a different context length."""
         scale = context_tokens + _CONTEXT_OFFSET_TOKENS
         if max(scale / self._scale, self._scale / scale) > _MAX_CONTEXT_RATIO:
-            self._scale, self._windows = scale, {}
+            self._scale = scale
+            self._windows = {}
             self._step_seconds.clear()
             self._token_costs.clear()
 

@@ -36,8 +36,10 @@ class DraftModel:
     """Unlike an MTP head, it needs none from the target."""
 
     def __init__(self, model: ModelAdapter, card: ModelCard, target: ModelCard, context_tokens: int) -> None:
-        self._model, self.context_tokens = model, context_tokens
-        self._vocab_size, self._target_vocab_size = card.vocab_size, target.vocab_size
+        self._model = model
+        self.context_tokens = context_tokens
+        self._vocab_size = card.vocab_size
+        self._target_vocab_size = target.vocab_size
         self._memory = RuntimeMemory(card, context_tokens, on_cpu=not device.on_gpu())
         self.token_cost = _STEP_OVERHEAD + card.storage_bytes / max(1, target.storage_bytes)
         self._cache = model.new_cache()
@@ -57,7 +59,8 @@ class DraftModel:
         turn_end = prompt_length - MAX_GENERATION_SUFFIX_TOKENS if self._needs_snapshots else 0
         end = turn_end if start < turn_end else len(tokens)
         end = start + self._memory.fit_chunk(min(_CHUNK_TOKENS, end - start), start)
-        logits, draft = self._forward(tokens[start:end]), list[int]()
+        logits = self._forward(tokens[start:end])
+        draft = list[int]()
         if self._needs_snapshots and end in (turn_end, len(tokens)):
             older = [(position, saved) for position, saved in self._snapshots.items() if position <= turn_end]
             self._snapshots = dict([*older[-1:], (end, copy.deepcopy(select_checkpointed(self._cache)))])

@@ -48,7 +48,9 @@ class HiddenStateLog:
         del self._positions[-count:]
 
     def clear(self) -> None:
-        self._positions, self._latest, self._is_continuation = [], [], False
+        self._positions = []
+        self._latest = []
+        self._is_continuation = False
 
     def take(self) -> tuple[mx.array | None, bool]:
         """Remove and return the states [1, N, D], and whether they follow those last taken.
@@ -58,5 +60,7 @@ class HiddenStateLog:
         if not self._positions or not self._positions[-1][0]:
             return None, False
         hidden = mx.concatenate([result[0][index] for result, index in self._positions])[None]
-        is_continuation, self._positions, self._is_continuation = self._is_continuation, [], True
+        is_continuation = self._is_continuation
+        self._positions = []
+        self._is_continuation = True
         return hidden, is_continuation

@@ -30,7 +30,8 @@ def open_mtp_head(folder: ModelDirectory) -> Any:
     Raises:
         EngineError: mlx-vlm is not installed, or the MTP weights are missing or do not match the config.
     """
-    name, is_layer = folder.path.name, folder.config["model_type"] in MTP_LAYER_FAMILIES
+    name = folder.path.name
+    is_layer = folder.config["model_type"] in MTP_LAYER_FAMILIES
     # GLM-5's splitter finds the tensors of any head that is stored as a layer.
     splitter = import_mlx_vlm("speculative.drafters.mtp_split").get_mtp_splitter(
         "glm_moe_dsa" if is_layer else None, source_config=folder.config
@@ -69,8 +70,10 @@ class MtpDrafter:
         embedding = parts.backbone.embed_tokens
         lm_head = parts.language_model.get("lm_head") or embedding.as_linear
         self._target = SimpleNamespace(model=SimpleNamespace(embed_tokens=embedding), lm_head=lm_head)
-        self._head, self._norm = head, parts.backbone.norm
-        self.context_tokens, self.hidden_states = context_tokens, HiddenStateLog()
+        self._head = head
+        self._norm = parts.backbone.norm
+        self.context_tokens = context_tokens
+        self.hidden_states = HiddenStateLog()
         self._last_draft: list[int] = []
         self._n_cached = 0
 
@@ -81,7 +84,8 @@ class MtpDrafter:
         hidden, is_continuation = self.hidden_states.take()
         if hidden is None:
             return []
-        hidden, offsets = self._norm(hidden), itertools.count()
+        hidden = self._norm(hidden)
+        offsets = itertools.count()
         n_new, n_cached, self._n_cached = hidden.shape[1], self._n_cached, 0  # An error leaves the cache unusable.
 
         def sampler(logits: mx.array) -> mx.array:
@@ -102,7 +106,8 @@ class MtpDrafter:
         """Report the outcome of the last draft, then any later tokens. `hidden[:, i]` produced `tokens[i]`."""
         n_verified = 1 + common_prefix_length(self._last_draft, tokens[:-1])
         for start, end in itertools.pairwise(sorted({0, n_verified, len(tokens)})):
-            part, is_last = tokens[start:end], end == len(tokens)
+            part = tokens[start:end]
+            is_last = end == len(tokens)
             self._head.accept_verified_tokens(
                 hidden[:, start:end], mx.array([part]), len(part) - 1, part, sampler, greedy=not is_last
             )

@@ -54,7 +54,8 @@ class MtpLayerHead(_DraftLoop):  # type: ignore[misc]  # the base class is untyp
 
 def load_mtp_layer(folder: ModelDirectory) -> MtpLayerHead:
     """Load the layer that follows a checkpoint's last. Raises ValueError or LookupError if its weights do not fit."""
-    head, index = MtpLayerHead(folder.config), folder.config["num_hidden_layers"]
+    head = MtpLayerHead(folder.config)
+    index = folder.config["num_hidden_layers"]
     stored = _rename_weights(open_checkpoint(folder.path, range(index, index + 1), index).tensors, index)
     if foreign := read_foreign_quantization(folder.config):
         prepare_foreign_weights(head.decoder, foreign)

@@ -88,7 +88,8 @@ class ModelProposer:
     """Drafts with a draft model or an MTP head. Only drafts can be scored, so a model that backs off is probed."""
 
     def __init__(self, model: DraftModel | MtpDrafter, request: Request) -> None:
-        self._model, self._request = model, request
+        self._model = model
+        self._request = request
         self.prior_token_cost = model.token_cost
         self._rate = _MODEL_PRIOR
         self._unscored: list[int] = []

@@ -20,7 +20,9 @@ class BatchRunner:
     """Runs one decode batch from rank 0, and recomputes the accepted positions that a rollback has lost."""
 
     def __init__(self, model_runner: ModelRunner, batch: int, hidden_states: HiddenStateLog | None = None) -> None:
-        self._model_runner, self._batch, self._hidden_states = model_runner, batch, hidden_states
+        self._model_runner = model_runner
+        self._batch = batch
+        self._hidden_states = hidden_states
         self._recent_tokens: list[int] = []
         self._lost_tokens: list[int] = []
         self._next_rope_positions: mx.array | None = None
@@ -42,7 +44,8 @@ class BatchRunner:
             self._recompute()
         if n_lost := self.n_lost:
             tokens = mx.concatenate([mx.array([self._lost_tokens], tokens.dtype), tokens], axis=1)
-            rope_positions, self._lost_tokens = self._next_rope_positions, []
+            rope_positions = self._next_rope_positions
+            self._lost_tokens = []
         if n_tentative < tokens.shape[1]:
             self._recent_tokens = []
         if n_tentative:
@@ -54,7 +57,8 @@ class BatchRunner:
     def discard(self, count: int) -> None:
         """Remove the last `count` positions, which must be tentative. All others become final."""
         n_removed = self._model_runner.trim(count, self._batch)
-        self._lost_tokens, self._recent_tokens = self._recent_tokens[-n_removed:-count], []
+        self._lost_tokens = self._recent_tokens[-n_removed:-count]
+        self._recent_tokens = []
         if self._next_rope_positions is not None:
             self._next_rope_positions = self._next_rope_positions - n_removed
         if self._hidden_states:

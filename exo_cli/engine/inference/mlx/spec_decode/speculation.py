@@ -42,12 +42,15 @@ class Drafter:
 
     def __init__(self, request: Request, config: SpeculationConfig, *, recomputes: bool = False) -> None:
         """`recomputes` means that a rejection makes the accepted part of its window run again."""
-        self.request, self.costs, self._budget = request, config.costs, config.budget
+        self.request = request
+        self.costs = config.costs
+        self._budget = config.budget
         self._recomputes = recomputes
         self._lookup = PromptLookup(request.prompt + request.output_tokens)
         self._model = None if config.draft_model is None else ModelProposer(config.draft_model, request)
         self._windows: dict[int, WindowCost] = {}
-        self._length, self._start_time = 0, 0.0
+        self._length = 0
+        self._start_time = 0.0
         self._budget.start_request()
 
     def is_promising(self) -> bool:
@@ -96,7 +99,8 @@ class Drafter:
         if (cost := self._windows.get(self._length)) is None:
             return
         self._budget.charge_recomputation(n_recomputed, cost, self._length)
-        start_time, self._start_time = self._start_time, 0.0
+        start_time = self._start_time
+        self._start_time = 0.0
         if start_time and stage_seconds is not None:
             latency = self.costs.record_window(self._length, time.perf_counter() - start_time, stage_seconds)
             self._budget.settle_window(cost, latency)
@@ -143,7 +147,8 @@ class Drafter:
 
     def _select_length(self, rates: list[float], token_cost: float) -> tuple[float, int]:
         """Return the best expected speedup and its draft length, within the request's token limit."""
-        expected_tokens, options = _count_expected_tokens(rates), [(0.0, 0)]
+        expected_tokens = _count_expected_tokens(rates)
+        options = [(0.0, 0)]
         for length, (latency, _) in self._windows.items():
             cost = latency + length * token_cost
             if self._recomputes:  # The positions that yield a token, except when the whole draft is accepted.

@@ -57,7 +57,8 @@ def unpack_frame(
     activations: Sequence[Activation], frame: mx.array, compute_dtype: mx.Dtype | None = None
 ) -> dict[Activation, mx.array]:
     """Invert `pack_frame`, narrowing to `compute_dtype` what has no type of its own."""
-    arrays, start = {}, 0
+    arrays = {}
+    start = 0
     for each in activations:
         rows = frame if len(activations) == 1 else frame[..., start : start + each.width]
         if each.dtype is not None:

@@ -34,7 +34,9 @@ class _HookedLayer:
     __slots__ = ("_hook", "_index", "_layer")
 
     def __init__(self, index: int, layer: Any, hook: Hook) -> None:
-        self._index, self._layer, self._hook = index, layer, hook
+        self._index = index
+        self._layer = layer
+        self._hook = hook
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._hook(self._index, self._layer, list(args), kwargs)

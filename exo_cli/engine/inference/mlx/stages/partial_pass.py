@@ -30,9 +30,14 @@ class PartialPass:
     def __init__(
         self, model: Any, layers: range, incoming: Sequence[Activation], outgoing: Sequence[Activation]
     ) -> None:
-        self._model, self._layers, self._dataflow = model, layers, get_dataflow(model)
-        self.incoming, self.outgoing = incoming, outgoing
-        flows, received, sent = self._dataflow.layers, {*incoming}, {*outgoing} - {*incoming}
+        self._model = model
+        self._layers = layers
+        self._dataflow = get_dataflow(model)
+        self.incoming = incoming
+        self.outgoing = outgoing
+        flows = self._dataflow.layers
+        received = {*incoming}
+        sent = {*outgoing} - {*incoming}
         self._replaced = [[item for item in flow.inputs.items() if item[1] in received] for flow in flows]
         self._collected_inputs = [
             [item for item in flow.inputs.items() if item[1] in sent and item[1].producer < 0] for flow in flows

@@ -61,7 +61,8 @@ def verify_split(config: Config, layers: Sequence[range]) -> bool:
         EngineError: It computes other logits than the whole model. The message gives the reason, and a valid cut.
     """
     with _checking():
-        shrunken, boundaries = ShrunkenModel(config), [0, *(each.stop for each in layers)]
+        shrunken = ShrunkenModel(config)
+        boundaries = [0, *(each.stop for each in layers)]
         try:
             whole, stages = _verify_logits(shrunken, boundaries)
         except Exception as error:  # A layer fails in any way without the state that it expects.
@@ -109,15 +110,18 @@ def _checking() -> Iterator[None]:
 
 def _list_cuts(model: Any) -> list[int]:
     """Work backward: a cut is valid if the layers up to the next valid one reproduce their outputs from its frames."""
-    dataflow, tokens = get_dataflow(model), _create_tokens(_SINGLE_STEPS)
-    n_layers, new_cache = len(dataflow.layers), _create_black_box(model).new_cache
+    dataflow = get_dataflow(model)
+    tokens = _create_tokens(_SINGLE_STEPS)
+    n_layers = len(dataflow.layers)
+    new_cache = _create_black_box(model).new_cache
     live = [[], *(dataflow.list_live(cut) for cut in range(1, n_layers + 1))]
     whole = PartialPass(model, range(n_layers), [], list({each for activations in live for each in activations}))
     expected = _run_single(lambda x, cache: whole.run_layers(x, cache, {}), new_cache, tokens)
 
     def compare_outputs(start: int, end: int) -> str | None:
         """Return the reason why these layers cannot run on their own, if there is one."""
-        segment, cache = PartialPass(model, range(start, end), live[start], live[end]), new_cache()
+        segment = PartialPass(model, range(start, end), live[start], live[end])
+        cache = new_cache()
         for step_tokens, reference in zip(tokens, expected, strict=True):
             incoming: Arrays = {each: copy.copy(reference[each]) for each in live[start]}
             try:
@@ -182,7 +186,8 @@ def _run_single(forward: _Forward, new_cache: Callable[[], PromptCache], inputs:
 
 
 def _run_batched(forward: _Forward, new_cache: Callable[[], PromptCache], inputs: Sequence[mx.array]) -> list[Any]:
-    store, outputs = KVCacheStore(new_cache), []
+    store = KVCacheStore(new_cache)
+    outputs = []
     for x in inputs:
         if x.shape[1] > 1:
             store.fork(1, 0, 0)

@@ -38,7 +38,8 @@ def set_node(node: Any, path: Path, value: object) -> Any:
     """Return `node` with `value` at `path`. Lists, dicts and objects change in place; missing tuples are created."""
     if not path:
         return value
-    key, rest = path[0], path[1:]
+    key = path[0]
+    rest = path[1:]
     if isinstance(key, int) and not isinstance(node, dict):
         items: list[Any] = node if isinstance(node, list) else list(node or ())
         items += [None] * (key + 1 - len(items))

@@ -48,7 +48,8 @@ class VisionEncoder:
     """Turns base64 images into embeddings. It loads on first use, so that text requests never depend on it."""
 
     def __init__(self, folder: ModelDirectory, cpu_threads: int) -> None:
-        self._folder, self._cpu_threads = folder, cpu_threads
+        self._folder = folder
+        self._cpu_threads = cpu_threads
         self.family = VISION_FAMILIES[folder.config["model_type"]]
         self.is_bidirectional = has_bidirectional_images(folder.config)
         self._layouts = OrderedDict[bytes, ImageLayout]()
@@ -76,7 +77,8 @@ class VisionEncoder:
         model, processor = self._library
         digest = hashlib.sha256((version("mlx-vlm") + data).encode()).digest()[:16]
         if digest not in self._layouts:
-            inputs, grid = self._preprocess(data), None
+            inputs = self._preprocess(data)
+            grid = None
             tokens = inputs["input_ids"][0].tolist()
             if self.family.mrope:
                 _, rows, columns = (
@@ -98,7 +100,8 @@ class VisionEncoder:
 
     def encode(self, data: str, layout: ImageLayout, tile: int) -> mx.array:
         """Return a tile's embeddings followed by N levels of DeepStack features, [1 + N, tokens, D]."""
-        model, inputs = self._library[0], dict(self._preprocess(data))
+        model = self._library[0]
+        inputs = dict(self._preprocess(data))
         if self.family.is_tiled:
             inputs = {name: value[:, tile : tile + 1] for name, value in inputs.items() if name.startswith("pixel_")}
             inputs["input_ids"] = mx.full((1, layout.n_tokens // layout.n_tiles), self.image_token_id)

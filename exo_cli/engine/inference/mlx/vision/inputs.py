@@ -59,7 +59,9 @@ class _MultimodalRope:
     """Calls a layer's RoPE with explicit positions instead of the cache offset (M-RoPE, from Qwen2-VL)."""
 
     def __init__(self, rope: Any, positions: mx.array, axes: mx.array | None) -> None:
-        self._rope, self._positions, self._axes = rope, positions.astype(mx.int32), axes
+        self._rope = rope
+        self._positions = positions.astype(mx.int32)
+        self._axes = axes
 
     def __call__(self, x: mx.array, **_options: Any) -> Any:
         if self._axes is None:
@@ -74,7 +76,9 @@ class _ImageLayer:
     """Wraps a decoder layer to lift its causal mask or to add to its output."""
 
     def __init__(self, layer: Any, residual: mx.array | None, *, is_bidirectional: bool) -> None:
-        self._layer, self._residual, self._is_bidirectional = layer, residual, is_bidirectional
+        self._layer = layer
+        self._residual = residual
+        self._is_bidirectional = is_bidirectional
 
     def __call__(self, hidden: mx.array, mask: Any, *args: Any, **kwargs: Any) -> Any:
         if self._is_bidirectional and isinstance(mask, mx.array):

@@ -48,7 +48,8 @@ class PromptImages:
         self, params: ChatParams, encoder: "VisionEncoder", tokenizer: ModelTokenizer, context_tokens: int
     ) -> None:
         """Validate the images. Raises EngineError if a required one is unusable or they exceed the context."""
-        self._encoder, self._text_tokenizer = encoder, tokenizer
+        self._encoder = encoder
+        self._text_tokenizer = tokenizer
         self._context_tokens = None if params.count_only else context_tokens
         self._images: list[tuple[str, ImageLayout]] = []
         self._tiles: list[_Tile] = []
@@ -67,13 +68,15 @@ class PromptImages:
         """Find the images in the rendered prompt. Return its `tokens` with cache keys in place of the image tokens."""
         if not self._images:
             return tokens
-        occurrences, keys = self._expand(text)[1], list(tokens)
+        occurrences = self._expand(text)[1]
+        keys = list(tokens)
         indexes = np.flatnonzero(np.equal(tokens, self._encoder.image_token_id)).tolist()
         if len({number for number, _ in occurrences}) < len(self._images):
             raise EngineError("the chat template dropped an image", "bad_request")
         for number, first in occurrences:
             data, layout = self._images[number]
-            image_indexes, size = indexes[first : first + layout.n_tokens], layout.n_tokens // layout.n_tiles
+            image_indexes = indexes[first : first + layout.n_tokens]
+            size = layout.n_tokens // layout.n_tiles
             if not size or len(image_indexes) != layout.n_tokens:
                 raise EngineError("the model's tokenizer does not match its image processor", "bad_model")
             for tile in range(layout.n_tiles):
@@ -96,12 +99,14 @@ class PromptImages:
 
     def prefill_inputs(self, start: int, end: int) -> ImageInputs:
         """Return the inputs for a chunk of tokens, encoding the tiles that it reaches."""
-        inputs, tiles = ImageInputs(), self._find_tiles(start, end)
+        inputs = ImageInputs()
+        tiles = self._find_tiles(start, end)
         if not tiles:
             if (position := self.rope_position(start)) != start:
                 inputs.positions = mx.full((1, 1, 1), position, mx.float32)
             return inputs
-        parts, rows = list[mx.array](), list[int]()
+        parts = list[mx.array]()
+        rows = list[int]()
         for tile in tiles:
             features = (
                 self._encoder.encode(tile.data, tile.layout, tile.index) if tile.features is None else tile.features
@@ -152,10 +157,14 @@ class PromptImages:
 
     def _expand(self, text: str) -> tuple[str, list[tuple[int, int]]]:
         """Expand the markers. Also return each one's image and how many image tokens, quoted ones too, precede it."""
-        family, expanded, start = self._encoder.family, "", 0
+        family = self._encoder.family
+        expanded = ""
+        start = 0
         occurrences = list[tuple[int, int]]()
         for marker in IMAGE_MARKER.finditer(text):
-            segment, start, number = text[start : marker.start()], marker.end(), int(marker["index"])
+            segment = text[start : marker.start()]
+            start = marker.end()
+            number = int(marker["index"])
             if marker["kind"] == "text":
                 segment += family.placeholder.join(family.delimiters)
             before, placeholder, after = segment.rpartition(family.placeholder)

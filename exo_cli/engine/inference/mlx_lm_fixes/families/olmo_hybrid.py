@@ -12,7 +12,8 @@ def _resplit_convolutions(model: Any, _config: Config, weights: Weights) -> None
     """transformers saves a joint convolution in three equal parts, although keys and values differ in size."""
     for path, module in model.named_modules():
         if "q_conv1d" in module:
-            names, size = [f"{path}.{part}_conv1d.weight" for part in "qkv"], len(module.q_conv1d.weight)
+            names = [f"{path}.{part}_conv1d.weight" for part in "qkv"]
+            size = len(module.q_conv1d.weight)
             joint = mx.concatenate([weights[name] for name in names])
             weights.update(zip(names, mx.split(joint, [size, 2 * size]), strict=True))
 

@@ -19,7 +19,9 @@ def _fix_layers(model: Any, fields: Config) -> None:
 def _route_sparse_mixer(moe: Any, _inner: patches.Method, x: mx.array) -> mx.array:
     """Pick two experts in turn, each weighted only against its near ties (SparseMixer, arXiv:2409.12136)."""
     scores = moe.gate(x).astype(mx.float32)
-    remaining, experts, weights = scores, [], []
+    remaining = scores
+    experts = []
+    weights = []
     for _ in range(2):
         best = remaining.max(axis=-1, keepdims=True)
         is_near = best - scores <= 2 * moe.jitter * mx.maximum(mx.abs(scores), best)

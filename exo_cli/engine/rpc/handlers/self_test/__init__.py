@@ -43,13 +43,15 @@ class SelfTestHandlers:
     """Runs the self-test of the cluster, and this node's part in that of a peer."""
 
     def __init__(self, node: RpcContext) -> None:
-        self._node, self._lock = node, trio.Lock()
+        self._node = node
+        self._lock = trio.Lock()
 
     async def self_test(self, _params: rpc.Empty, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.SelfTest]:
         """Test all nodes and links, and return the report. Emits `progress`. Cleans up even if it is cancelled."""
         self._check_ready()
         async with self._lock:
-            nodes, trials = describe_nodes(self._node), list[rpc.SelfTestTrial]()
+            nodes = describe_nodes(self._node)
+            trials = list[rpc.SelfTestTrial]()
             members = {*self._node.state.nodes}
             if runs_on("mlx", self._node.replica.facts):
                 trials += await self._test_mlx(nodes, emit)
@@ -139,7 +141,8 @@ class SelfTestHandlers:
     async def _run_trials(
         self, items: Mapping[str, rpc.SelfTestNode], trials: TrialRunner, emit: rpc.Emit[rpc.ProgressEvent]
     ) -> None:
-        node, passed = self._node, list[str]()
+        node = self._node
+        passed = list[str]()
         for node_id, item in items.items():
             if item["detail"]:
                 continue

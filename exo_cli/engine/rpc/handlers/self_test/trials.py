@@ -80,13 +80,18 @@ class TrialRunner:
         references: Mapping[str, Mapping[str, Sequence[Reference]]],
         emit: rpc.Emit[rpc.ProgressEvent],
     ) -> None:
-        self._node, self._folder, self._references, self._emit = node, folder, references, emit
-        self._instances, self._generation = InstanceHandlers(node), GenerationHandlers(node)
+        self._node = node
+        self._folder = folder
+        self._references = references
+        self._emit = emit
+        self._instances = InstanceHandlers(node)
+        self._generation = GenerationHandlers(node)
         self._initial_state = node.state.copy()  # A node that is lost later must still be redacted.
         self._replicas = defaultdict[str, set[str]](set)
         self._stalled = set[tuple[str, ...]]()
         self.facts = {node_id: member.facts for node_id, member in node.state.nodes.items()}
-        self.models, self.results = list(references), list[rpc.SelfTestTrial]()
+        self.models = list(references)
+        self.results = list[rpc.SelfTestTrial]()
 
     async def run(
         self,
@@ -220,7 +225,8 @@ class TrialRunner:
         self, instance: Instance, requests: Sequence[ChatParams]
     ) -> list[tuple[list[rpc.Logprob], rpc.Usage]]:
         """Run requests concurrently, and return their logprobs and usage in order. Raises the first error."""
-        responses, errors = dict[int, tuple[list[rpc.Logprob], rpc.Usage]](), list[ExoError]()
+        responses = dict[int, tuple[list[rpc.Logprob], rpc.Usage]]()
+        errors = list[ExoError]()
 
         async def run_request(index: int) -> None:
             logprobs = list[rpc.Logprob]()

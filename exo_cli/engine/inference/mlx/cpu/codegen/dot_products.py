@@ -167,7 +167,8 @@ def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], wor
     if run == 1:  # Widening at once leaves the registers to the int32 sums.
         return accumulate(sums, load, x, range(words), lambda total, *pair: pin(total + widen(multiply(*pair))))
     for start in range(0, words, run):
-        zeros, span = [[zero] * len(x)] * len(sums), range(start, min(words, start + run))
+        zeros = [[zero] * len(x)] * len(sums)
+        span = range(start, min(words, start + run))
         shorts = accumulate(zeros, load, x, span, lambda total, *pair: pin(total + multiply(*pair)))
         sums = [[a + widen(b) for a, b in zip(*rows, strict=True)] for rows in zip(sums, shorts, strict=True)]
     return sums
@@ -175,7 +176,8 @@ def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], wor
 
 def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int) -> Tile:
     """Multiply with Arm's SMMLA, which takes eight columns of two positions and two rows, and gives a 2 x 2 block."""
-    firsts, halves = range(0, len(x), 2), ((0, 1, 4, 5), (2, 3, 6, 7))
+    firsts = range(0, len(x), 2)
+    halves = ((0, 1, 4, 5), (2, 3, 6, 7))
     blocks = [[[row[p].shuffle(half, row[p + 1]) for half in halves] for p in firsts] for row in sums]
     for word in range(0, words, 2):
         pairs = zip(load(word), load(word + 1), strict=True)
@@ -184,7 +186,8 @@ def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words:
             upper, lower = ((pointer + word).load(2).view(LONG, 1) for pointer in x[first : first + 2])
             values = upper.shuffle((0, 1), lower).view(BYTE, 16)
             for vector, half in itertools.product(range(len(sums)), range(2)):
-                total, rows = blocks[vector][pair][half], _as_bytes(weights[vector][half])
+                total = blocks[vector][pair][half]
+                rows = _as_bytes(weights[vector][half])
                 blocks[vector][pair][half] = total.call(_SMMLA, total.ir.type, values, rows)
     return [[left.shuffle(half, right) for left, right in row for half in halves] for row in blocks]
 

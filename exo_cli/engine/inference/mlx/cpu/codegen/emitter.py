@@ -207,7 +207,8 @@ class Variable:
 
     def __init__(self, initial: Value) -> None:
         """Allocate in the entry block, where LLVM promotes variables to registers."""
-        self._builder, self._type = initial.builder, initial.ir.type
+        self._builder = initial.builder
+        self._type = initial.ir.type
         with self._builder.goto_entry_block():
             self._slot = self._builder.alloca(self._type)
         self.value = initial
@@ -249,7 +250,8 @@ class Emitter:
     @contextmanager
     def loop_between(self, start: Value | int, end: Value | int, step: int = 1) -> Iterator[Value]:
         """Emit a loop over `range(start, end, step)`, which may be empty."""
-        first, last = self.integer(start), self.integer(end)
+        first = self.integer(start)
+        last = self.integer(end)
         with self.when(first.less_than(last)), self.loop(last - first, step) as index:
             yield first + index
 

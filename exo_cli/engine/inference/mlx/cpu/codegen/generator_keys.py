@@ -38,7 +38,8 @@ class _ClosurePickler(pickle.Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         if isinstance(obj, FunctionType):
-            code, cells = obj.__code__, [cell.cell_contents for cell in obj.__closure__ or ()]
+            code = obj.__code__
+            cells = [cell.cell_contents for cell in obj.__closure__ or ()]
             position = obj.__module__, code.co_qualname, code.co_firstlineno, code.co_linetable  # Lambdas share lines.
             return tuple, (position, cells, obj.__defaults__, obj.__kwdefaults__)
         if isinstance(obj, mx.Dtype):

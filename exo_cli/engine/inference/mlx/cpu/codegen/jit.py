@@ -67,7 +67,8 @@ def _generate_source(n_pointers: int, n_integers: int, emit_body: Callable[[Any]
     function = ir.Function(module, ir.FunctionType(ir.VoidType(), [_POINTER, *arg_types]), "kernel")
     emit_body(function)
     trampoline = ir.Function(module, ir.FunctionType(ir.VoidType(), [_POINTER, _POINTER]), "trampoline")
-    builder, (args, scratch) = ir.IRBuilder(trampoline.append_basic_block()), trampoline.args
+    builder = ir.IRBuilder(trampoline.append_basic_block())
+    (args, scratch) = trampoline.args
     slots = [builder.gep(args, [LONG(index)], source_etype=LONG) for index in range(len(arg_types))]
     builder.call(
         function, [scratch, *(builder.load(slot, typ=ir_type) for slot, ir_type in zip(slots, arg_types, strict=True))]
@@ -87,7 +88,8 @@ def compile_functions(source: str, **arg_counts: int) -> list[Any]:
     """Compile LLVM IR and return the named functions, each taking the given number of pointers or integers."""
     entry = ObjectCacheEntry(source, *_describe_target())
     if (code := entry.load()) is None:
-        module, machine = llvm.parse_assembly(source), _get_compiling_machine(*_describe_cpu())
+        module = llvm.parse_assembly(source)
+        machine = _get_compiling_machine(*_describe_cpu())
         _optimize(module, machine)
         module.data_layout = str(machine.target_data)
         entry.save(code := machine.emit_object(module))
@@ -212,8 +214,11 @@ class WeightDecoder:
 
     def __init__(self, builder: Any, weight_format: WeightFormat, matrix: Any, scales: Any, biases: Any) -> None:
         """Bind to an IR builder. `matrix`, `scales` and `biases` are IR pointers."""
-        self._builder, self._format = builder, weight_format
-        self._matrix, self._scales, self._biases = matrix, scales, biases
+        self._builder = builder
+        self._format = weight_format
+        self._matrix = matrix
+        self._scales = scales
+        self._biases = biases
 
     def load_scaling(self, group: Any) -> Any:
         """Load a quantization group's scale (and bias, if affine) for `load_weights`. Return None if unquantized."""
@@ -254,8 +259,10 @@ class WeightDecoder:
 
     def load_floats(self, pointer: Any, offset: Any, count: int) -> Any:
         """Load `count` values of the format's dtype at `offset` and convert them to float32."""
-        builder, dtype = self._builder, self._format.dtype
-        ir_type, float_type = IR_TYPES[dtype], ir.VectorType(FLOAT, count)
+        builder = self._builder
+        dtype = self._format.dtype
+        ir_type = IR_TYPES[dtype]
+        float_type = ir.VectorType(FLOAT, count)
         element_pointer = builder.gep(pointer, [offset], source_etype=ir_type)
         values = builder.load(element_pointer, typ=ir.VectorType(ir_type, count), align=4 if ir_type == FLOAT else 2)
         if dtype == "bfloat16":
@@ -279,7 +286,8 @@ class WeightDecoder:
 
     def _unpack_bits(self, offset: Any) -> Any:
         """Unpack eight sub-byte weights by broadcasting their word, then shifting and masking each lane."""
-        builder, bits = self._builder, self._format.bits
+        builder = self._builder
+        bits = self._format.bits
         word_type = INT if bits <= INT.width // LANES else LONG
         word = builder.load(self._quantized_pointer(offset), typ=ir.IntType(LANES * bits), align=1)
         word = word if word.type == word_type else builder.zext(word, word_type)
@@ -290,7 +298,8 @@ class WeightDecoder:
 
     def _decode_fp8(self, encoded: Any) -> Any:
         """Convert FP8 (E4M3) values to float32."""
-        builder, int_type = self._builder, encoded.type
+        builder = self._builder
+        int_type = encoded.type
         magnitude = builder.shl(
             builder.and_(encoded, constant_vector(0x7F, int_type)), constant_vector(_MANTISSA_BITS - 3, int_type)
         )
@@ -304,7 +313,8 @@ class WeightDecoder:
     def _decode_fp4(self, encoded: Any) -> Any:
         """Convert FP4 (E2M1) values to float32. All are multiples of 0.5, so they are decoded as doubled integers."""
         builder = self._builder
-        magnitude, ones = builder.and_(encoded, constant_vector(7, INT_VECTOR)), constant_vector(1, INT_VECTOR)
+        magnitude = builder.and_(encoded, constant_vector(7, INT_VECTOR))
+        ones = constant_vector(1, INT_VECTOR)
         normal = builder.or_(builder.and_(magnitude, ones), constant_vector(2, INT_VECTOR))
         normal = builder.shl(normal, builder.sub(builder.lshr(magnitude, ones), ones))
         doubled = builder.select(
@@ -371,13 +381,15 @@ def splat(builder: Any, scalar: Any) -> Any:
 
 def exp2(builder: Any, exponents: Any) -> Any:
     """Emit the lane-wise 2**x, with x clamped to the normal float32 exponent range. A NaN stays a NaN."""
-    floats, ints = exponents.type, ir.VectorType(INT, exponents.type.count)
+    floats = exponents.type
+    ints = ir.VectorType(INT, exponents.type.count)
     for comparison, bound in (("<", -_MAX_EXPONENT), (">", _MAX_EXPONENT)):
         bounds = constant_vector(bound, floats)
         exponents = builder.select(builder.fcmp_ordered(comparison, exponents, bounds), bounds, exponents)
     shifted = builder.fadd(exponents, constant_vector(ROUNDING_OFFSET, floats))
     integer_part = builder.fsub(shifted, constant_vector(ROUNDING_OFFSET, floats))
-    fraction, polynomial = builder.fsub(exponents, integer_part), constant_vector(_EXP2_COEFFICIENTS[-1], floats)
+    fraction = builder.fsub(exponents, integer_part)
+    polynomial = constant_vector(_EXP2_COEFFICIENTS[-1], floats)
     for coefficient in reversed(_EXP2_COEFFICIENTS[:-1]):
         polynomial = multiply_add(builder, polynomial, fraction, constant_vector(coefficient, floats))
     biased = builder.add(builder.bitcast(shifted, ints), constant_vector(127, ints))

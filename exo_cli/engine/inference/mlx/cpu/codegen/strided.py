@@ -29,8 +29,10 @@ class StridedArray:
     """A kernel's view of the array at `index` in the table, which is its first argument."""
 
     def __init__(self, emitter: Emitter, index: int, dtype: str = "float32") -> None:
-        row, builder = emitter.pointers[0].cast("int64") + (1 + _AXES) * index, emitter.builder
-        self._bytes, self._dtype = Pointer(builder, builder.load(row.ir, typ=ir.PointerType()), "int8"), dtype
+        row = emitter.pointers[0].cast("int64") + (1 + _AXES) * index
+        builder = emitter.builder
+        self._bytes = Pointer(builder, builder.load(row.ir, typ=ir.PointerType()), "int8")
+        self._dtype = dtype
         self._strides = [(row + 1 + axis).load() for axis in range(_AXES)]
 
     def at(self, *indices: Value | int) -> Pointer:

@@ -39,9 +39,11 @@ class _BlockEmitter:
     def __init__(self, emitter: Emitter, weight_format: WeightFormat) -> None:
         *tensors, self._x, self._out = emitter.pointers
         self._rows, self._columns, self._positions, self._out_stride = emitter.integers
-        self._emitter, self._group_size = emitter, weight_format.group_size
+        self._emitter = emitter
+        self._group_size = weight_format.group_size
         self._decoder = WeightDecoder(emitter.builder, weight_format, *(tensor.ir for tensor in tensors))
-        self._weights, self._partials = emitter.scratch, emitter.scratch + _BLOCK_ROWS * _ROW_STRIDE
+        self._weights = emitter.scratch
+        self._partials = emitter.scratch + _BLOCK_ROWS * _ROW_STRIDE
         # The accumulators of a tile fill three quarters of the registers.
         self._lanes = 16 if "avx512bw" in host_features() else 4 if "neon" in host_features() else LANES
         self._tile_positions = 3 if self._lanes == LANES else 6
@@ -49,7 +51,8 @@ class _BlockEmitter:
     def emit(self) -> None:
         emitter = self._emitter
         with emitter.loop(self._positions, _BLOCK_POSITIONS) as first, emitter.loop(self._rows, _BLOCK_ROWS) as row:
-            n_rows, count = (self._rows - row).at_most(_BLOCK_ROWS), (self._positions - first).at_most(_BLOCK_POSITIONS)
+            n_rows = (self._rows - row).at_most(_BLOCK_ROWS)
+            count = (self._positions - first).at_most(_BLOCK_POSITIONS)
             with emitter.loop(self._columns, _BLOCK_COLUMNS) as column:
                 width = (self._columns - column).at_most(_BLOCK_COLUMNS)
                 self._dequantize(row, n_rows, column, width)
@@ -63,7 +66,8 @@ class _BlockEmitter:
                 self._store(self._out + (first + position) * self._out_stride + row, position, n_rows)
 
     def _dequantize(self, first_row: Value, n_rows: Value, first_column: Value, width: Value) -> None:
-        emitter, decoder = self._emitter, self._decoder
+        emitter = self._emitter
+        decoder = self._decoder
         with emitter.loop((n_rows + (_TILE_ROWS - 1)) & -_TILE_ROWS) as row:
             start = (first_row + row.at_most(n_rows - 1)) * self._columns + first_column
             with emitter.loop(width, self._group_size) as column:
@@ -80,7 +84,8 @@ class _BlockEmitter:
         self, first: Value, position: Value, row: Value, lane: Value, start: Value, width: Value
     ) -> None:
         """Continue one vector of each of a tile's partial sums, over the block that begins at column `start`."""
-        lanes, positions = self._lanes, range(self._tile_positions)
+        lanes = self._lanes
+        positions = range(self._tile_positions)
         x = [self._x + (first + position + i).at_most(self._positions - 1) * self._columns + start for i in positions]
         partials = [[self._locate_partials(position + i, row + j) + lane for i in positions] for j in range(_TILE_ROWS)]
         totals = [[self._emitter.accumulator(lanes) for _ in positions] for _ in partials]

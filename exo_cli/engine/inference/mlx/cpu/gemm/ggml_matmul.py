@@ -72,22 +72,28 @@ _RunLoop = Callable[[Value, Sequence[Value], Value], AbstractContextManager[tupl
 
 class _GgmlEmitter:
     def __init__(self, emitter: Emitter, block_format: BlockFormat, isa: InstructionSet) -> None:
-        self._emitter, self._format, self._isa = emitter, block_format, isa
+        self._emitter = emitter
+        self._format = block_format
+        self._isa = isa
         weights, _, _, self._x, self._out = emitter.pointers
         self._rows, columns, self._positions, self._out_stride = emitter.integers
-        self._weights, self._block_bytes = weights.cast("int8"), PANEL_ROWS * block_format.type.block_bytes
-        self._n_blocks, self._n_runs = columns // block_format.type.block_size, columns // RUN_COLUMNS
+        self._weights = weights.cast("int8")
+        self._block_bytes = PANEL_ROWS * block_format.type.block_bytes
+        self._n_blocks = columns // block_format.type.block_size
+        self._n_runs = columns // RUN_COLUMNS
         self._run_groups = RUN_COLUMNS // block_format.group_size
         self._has_bias = block_format.minimum is not None
         self._unpacked_words = PANEL_ROWS * (RUN_WORDS + (1 + self._has_bias) * self._run_groups)
         self._unpacked_tile_size = isa.accumulators // 2
 
     def emit(self) -> None:
-        emitter, positions = self._emitter, self._positions
+        emitter = self._emitter
+        positions = self._positions
         n_unpacked = positions - positions % self._unpacked_tile_size
         n_unpacked = n_unpacked.replace(positions.less_than(_MIN_UNPACKED_POSITIONS), 0)
         with emitter.loop(self._rows, PANEL_ROWS) as first_row, self._open_output(first_row) as output:
-            panel, start = first_row // PANEL_ROWS, n_unpacked
+            panel = first_row // PANEL_ROWS
+            start = n_unpacked
             with emitter.when(emitter.integer(0).less_than(n_unpacked)):
                 self._unpack_panel(panel)
                 with emitter.loop(n_unpacked, self._unpacked_tile_size) as first:
@@ -101,8 +107,11 @@ class _GgmlEmitter:
     @contextmanager
     def _open_output(self, first_row: Value) -> Iterator[tuple[Pointer, Value]]:
         """Yield where a panel's results go, and their stride. Those of a padded panel pass through scratch."""
-        emitter, out, n_rows = self._emitter, self._out + first_row, self._rows - first_row
-        is_padded, staging = n_rows.less_than(PANEL_ROWS), emitter.scratch + self._n_runs * self._unpacked_words
+        emitter = self._emitter
+        out = self._out + first_row
+        n_rows = self._rows - first_row
+        is_padded = n_rows.less_than(PANEL_ROWS)
+        staging = emitter.scratch + self._n_runs * self._unpacked_words
         target = Pointer(emitter.builder, emitter.builder.select(is_padded.ir, staging.ir, out.ir))
         yield target, self._out_stride.replace(is_padded, PANEL_ROWS)
         with emitter.when(is_padded), emitter.loop(self._positions) as position:
@@ -125,7 +134,8 @@ class _GgmlEmitter:
 
     @contextmanager
     def _loop_packed(self, panel: Value, rows: Sequence[Value], _first: Value) -> Iterator[tuple[Value, _Run]]:
-        emitter, n_runs = self._emitter, self._format.type.block_size // RUN_COLUMNS
+        emitter = self._emitter
+        n_runs = self._format.type.block_size // RUN_COLUMNS
         run_bytes = self._block_bytes // n_runs
         with emitter.loop(self._n_blocks) as block:
             start = self._weights + (panel * self._n_blocks + block) * self._block_bytes
@@ -138,7 +148,8 @@ class _GgmlEmitter:
     @contextmanager
     def _loop_unpacked(self, panel: Value, rows: Sequence[Value], first: Value) -> Iterator[tuple[Value, _Run]]:
         """The first tiles also fetch the next panel, a cache line per run."""
-        panel_bytes, n_parts = self._n_blocks * self._block_bytes, PANEL_ROWS // (len(rows) * self._isa.lanes)
+        panel_bytes = self._n_blocks * self._block_bytes
+        n_parts = PANEL_ROWS // (len(rows) * self._isa.lanes)
         n_passes = first // self._unpacked_tile_size * n_parts + rows[0] // (PANEL_ROWS // n_parts)
         ahead = self._weights + (panel + 1) * panel_bytes
         ahead += (n_passes * self._n_runs * _CACHE_LINE_BYTES).at_most(panel_bytes)
@@ -148,7 +159,8 @@ class _GgmlEmitter:
 
     def _emit_tile(self, loop: _RunLoop, panel: Value, first: Value, size: int, out: Pointer, stride: Value) -> None:
         """Compute a panel's outputs for `size` positions from `first`."""
-        emitter, lanes = self._emitter, self._isa.lanes
+        emitter = self._emitter
+        lanes = self._isa.lanes
         n_vectors = min(PANEL_ROWS // lanes, 1 << (self._isa.accumulators // size).bit_length() - 1)
         with emitter.loop(PANEL_ROWS, n_vectors * lanes) as first_row:
             rows = [first_row + vector * lanes for vector in range(n_vectors)]
@@ -167,7 +179,8 @@ class _GgmlEmitter:
 
     def _add_group(self, sums: Tile, run: _Run, x: Sequence[Pointer], group: int) -> None:
         """Add `scale * (values . x - zero_point * sum(x)) + bias * sum(x)` of one group of a run."""
-        isa, dots = self._isa, self._multiply_group(len(sums), run, x, group)
+        isa = self._isa
+        dots = self._multiply_group(len(sums), run, x, group)
         sum_word = SUM_WORD if self._run_groups == 1 else HALF_SUM_WORDS + group
         zero_point = self._format.zero_point - isa.zero_point(self._format.max_value)
         offset = -zero_point / SUM_FACTORS[self._format.group_size]
@@ -175,7 +188,8 @@ class _GgmlEmitter:
         for position, pointer in enumerate(x):
             x_scale, x_sum = ((pointer + word).load().broadcast(isa.lanes) for word in (SCALE_WORD, sum_word))
             for totals, row_dots, (scale, bias) in zip(sums, dots, scalings, strict=True):
-                dot, total = row_dots[position].convert("sitofp", FLOAT), totals[position]
+                dot = row_dots[position].convert("sitofp", FLOAT)
+                total = totals[position]
                 product = dot.multiply_add(x_scale, x_sum * offset) if offset else dot * x_scale
                 totals[position] = scale.multiply_add(
                     product, total if bias is None else bias.multiply_add(x_sum, total)

@@ -41,9 +41,12 @@ class GgmlMatrix(WeightMatrix):
     ) -> None:
         """Allocate the weights, as a number of float32 at the start of a cache line. `store_rows` fills them."""
         *outer, self.rows, self.columns = shape
-        self.experts, self.descriptors = math.prod(outer), {}
+        self.experts = math.prod(outer)
+        self.descriptors = {}
         self.input_format = _RunFormat("int8 runs", sum_limit=select_sum_limit(block_format, isa))
-        self._block_format, self._isa, self._pack = block_format, isa, compile_pack(block_format)
+        self._block_format = block_format
+        self._isa = isa
+        self._pack = compile_pack(block_format)
         self.row_bytes = self.columns // block_format.type.block_size * block_format.type.block_bytes
         n_rows = self.experts * self.rows + -self.rows % PANEL_ROWS
         self._arrays = [allocate(n_rows * self.row_bytes // 4).view(np.uint8).reshape(n_rows, -1)]

@@ -54,7 +54,8 @@ def compile_round_input(limit: SumLimit) -> CompiledKernel:
     def kernel(emitter: Emitter) -> None:
         x, out = emitter.pointers
         with emitter.loop(emitter.integers[0] // RUN_COLUMNS) as index:
-            values, run = (x + index * RUN_COLUMNS).load(RUN_COLUMNS), out + index * INPUT_WORDS
+            values = (x + index * RUN_COLUMNS).load(RUN_COLUMNS)
+            run = out + index * INPUT_WORDS
             scale = limit.select_scale(values)
             rounded = (values * (scale.like(1.0) / scale)).math("rint")
             halves = [rounded.shuffle(range(start, start + 16)).reduce(operator.add) for start in (0, 16)]
@@ -97,7 +98,8 @@ def compile_pack(block_format: BlockFormat) -> CompiledKernel:
 
 def _read_codes(emitter: Emitter, field: Field, stored: Pointer, first_column: int) -> Value:
     """Return the codes of a run of a stored block, one in each byte."""
-    parts, position = list[Value](), 0
+    parts = list[Value]()
+    position = 0
     for plane in zip(*(field(first_column + column) for column in range(RUN_COLUMNS)), strict=True):
         offsets, shifts, (width, *_) = zip(*plane, strict=True)
         start = min(offsets)
@@ -137,13 +139,18 @@ class BlockReader:
         self, emitter: Emitter, block_format: BlockFormat, isa: InstructionSet, block: Pointer, rows: Sequence[Value]
     ) -> None:
         """Decode the block's header."""
-        self.emitter, self.format, self.isa, self.rows = emitter, block_format, isa, rows
-        self._block, self._header = block, _locate_header(block_format)
+        self.emitter = emitter
+        self.format = block_format
+        self.isa = isa
+        self.rows = rows
+        self._block = block
+        self._header = _locate_header(block_format)
         self._scales = [self._load_scale(block_format.scale, row) for row in rows]
         offset = block_format.minimum
         factor = (-1 if block_format.group_minimums else 1) / SUM_FACTORS[block_format.group_size]
         self._minimums = [] if offset is None else [self._load_scale(offset, row) * factor for row in rows]
-        scales, minimums = block_format.group_scales, block_format.group_minimums
+        scales = block_format.group_scales
+        minimums = block_format.group_minimums
         self._group_scales = self._decode_groups(scales, block_format.group_zero_point) if scales else None
         self._group_minimums = self._decode_groups(minimums, 0) if minimums else None
 
@@ -161,7 +168,8 @@ class BlockReader:
         return Scaling(scale, self._minimums[vector] if self._minimums else None)
 
     def _load_scale(self, offset: int, row: Value) -> Value:
-        item, lanes = self._block + self._header[offset], self.isa.lanes
+        item = self._block + self._header[offset]
+        lanes = self.isa.lanes
         if self.format.has_exponent_scale:  # The table's values are doubled.
             return ((item + row).load(lanes).convert("zext", INT) << 23).view(FLOAT, lanes) * 0.5
         return (item.cast("float16") + row).load(lanes)
@@ -173,7 +181,8 @@ class BlockReader:
             slot = builder.alloca(vector_type(BYTE, PANEL_ROWS), self.format.n_groups)
         values = Pointer(builder, builder.bitcast(slot, ir.PointerType()), "int8")
         for group in range(self.format.n_groups):
-            parts, position = [], 0
+            parts = []
+            position = 0
             for byte, shift, width in field(group):
                 part = (self._block + self._header[byte]).load(PANEL_ROWS).view(INT, PANEL_ROWS // 4)
                 parts.append(_move_bits(part, shift, position, width))
@@ -192,9 +201,11 @@ class PackedRun:
 
     def load_values(self, vector: int, word: int) -> Value:
         """Return `table[code]` of four columns in the bytes of each lane."""
-        reader, bits = self.reader, self.reader.format.bits
+        reader = self.reader
+        bits = self.reader.format.bits
         first, shift = divmod(word * bits, 8)
-        words, low_bits = self.words + first * PANEL_ROWS + reader.rows[vector], min(bits, 8 - shift)
+        words = self.words + first * PANEL_ROWS + reader.rows[vector]
+        low_bits = min(bits, 8 - shift)
         codes = _move_bits(words.load(reader.isa.lanes), shift, 0, low_bits)
         if low_bits < bits:
             codes |= _move_bits((words + PANEL_ROWS).load(reader.isa.lanes), 0, low_bits, bits - low_bits)

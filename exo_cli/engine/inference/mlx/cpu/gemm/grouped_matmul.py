@@ -49,7 +49,8 @@ def plan_gather_matmul(
 
     Without `converts`, the caller must first run `plan_conversion` into the scratch buffer, after `routing_bytes`.
     """
-    slots, experts = positions * top_k, matrices[0].experts
+    slots = positions * top_k
+    experts = matrices[0].experts
     routing = scratch_address, scratch_address + 8 * slots
     conversion, inputs = plan_conversion(matrices, positions, x_address, scratch_address + routing_bytes(slots))
     conversion = conversion if converts else []
@@ -66,7 +67,8 @@ def plan_gather_matmul(
 
 def gather_matmul(matrix: WeightMatrix, x: Array, experts: Array) -> Array:
     """Multiply each position of x [P, I] by the experts that `experts` [P, K] selects. Return [P * K, O]."""
-    x, experts = np.ascontiguousarray(x, np.float32), np.ascontiguousarray(experts, np.uint32)
+    x = np.ascontiguousarray(x, np.float32)
+    experts = np.ascontiguousarray(experts, np.uint32)
     out = np.empty((experts.size, matrix.rows), np.float32)
     scratch = aligned_zeros(gather_scratch_bytes((matrix,), *experts.shape) // 4)
     addresses = x.ctypes.data, experts.ctypes.data, buffer_address(out), buffer_address(scratch)
@@ -82,9 +84,11 @@ def routing_bytes(slots: int) -> int:
 @lru_cache(maxsize=512)
 def _plan_groups(matrices: tuple[WeightMatrix, ...], slots: int, top_k: int, threads: int) -> list[Array]:
     """Plan each matrix's tasks, with the routing, input and output at address 0."""
-    n_groups, total_rows = min(slots, matrices[0].experts), sum(matrix.rows for matrix in matrices)
+    n_groups = min(slots, matrices[0].experts)
+    total_rows = sum(matrix.rows for matrix in matrices)
     size = min(_MAX_TASK_ROWS, -(-total_rows * n_groups // (_TASKS_PER_THREAD * threads)))
-    parts, offset = [], 0
+    parts = []
+    offset = 0
     for matrix in matrices:
         step = -(-matrix.rows // -(-matrix.rows // size))
         step += -step % matrix.row_multiple(slots)
@@ -132,7 +136,8 @@ def _compile_sort() -> CompiledKernel:
             (counters + expert).store(zero)
         with emitter.loop(slots) as slot:
             advance(slot)
-        start, n_groups = Variable(zero), Variable(zero)
+        start = Variable(zero)
+        n_groups = Variable(zero)
         with emitter.loop(experts) as expert:
             count = (counters + expert).load()
             with emitter.when(zero.less_than(count)):
@@ -159,9 +164,11 @@ def _compile_group_matmul() -> CompiledKernel:
         expert, start, size = ((group.cast("int64") + word).load() for word in range(_GROUP_WORDS))
         one, few, many, *strides, columns, x_bytes = ((descriptor.cast("int64") + word).load() for word in range(8))
         weights = [tensor.cast("int8") + expert * stride for tensor, stride in zip(tensors, strides, strict=True)]
-        inputs, outputs = emitter.scratch.cast("int8"), emitter.scratch + columns * _BATCH_POSITIONS
+        inputs = emitter.scratch.cast("int8")
+        outputs = emitter.scratch + columns * _BATCH_POSITIONS
         with emitter.loop_between(0, size, _BATCH_POSITIONS) as first:
-            count, slots = (size - first).at_most(_BATCH_POSITIONS), order.cast("int64") + start + first
+            count = (size - first).at_most(_BATCH_POSITIONS)
+            slots = order.cast("int64") + start + first
             with emitter.loop(count) as index:
                 (inputs + index * x_bytes).copy_from(
                     x.cast("int8") + (slots + index).load() // top_k * x_bytes, x_bytes

@@ -69,8 +69,11 @@ class WeightMatrix:
         self._arrays = [_numpy_view(array).reshape(-1, array.shape[-1]) for array in tensors.values()]
         bases_and_strides = [(array.ctypes.data, array.shape[-1] * array.itemsize) for array in self._arrays]
         self.bases, self.strides = np.transpose([*bases_and_strides, (0, 0), (0, 0)][:3])
-        self.rows, self.columns, self._format = module.weight.shape[-2], _input_dims(module), _weight_format(module)
-        self.experts, self.input_format = math.prod(module.weight.shape[:-2]), InputFormat()
+        self.rows = module.weight.shape[-2]
+        self.columns = _input_dims(module)
+        self._format = _weight_format(module)
+        self.experts = math.prod(module.weight.shape[:-2])
+        self.input_format = InputFormat()
         self.descriptors: dict[bool, Array] = {}  # Constants that the tasks of `grouped_matmul` point to.
         self._layouts: list[Interleaving] = []
 
@@ -159,7 +162,9 @@ def plan_conversion(
 
     Each format gets a task for each pair of `bounds`, which count values and lie between its blocks.
     """
-    size, addresses, tasks = positions * matrices[0].columns, {InputFormat(): x_address}, []
+    size = positions * matrices[0].columns
+    addresses = {InputFormat(): x_address}
+    tasks = []
     if bounds is None:
         bounds = np.append(np.arange(0, size, _CONVERSION_TASK_VALUES), size)
     for matrix in matrices:
@@ -201,10 +206,13 @@ def matmul(matrices: Sequence[WeightMatrix], x: Array) -> list[Array]:
 @lru_cache(maxsize=2048)
 def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: int) -> list[Array]:
     """Plan a matmul with its input and output at address 0."""
-    columns, total_rows = matrices[0].columns, sum(matrix.rows for matrix in matrices)
+    columns = matrices[0].columns
+    total_rows = sum(matrix.rows for matrix in matrices)
     conversion, inputs = plan_conversion(matrices, positions, 0, 4 * padded_positions(positions) * columns)
     batches = _split_positions(matrices, positions, threads)
-    row_threads, tasks, offset = -(-threads // (len(batches) - 1)), [], 0
+    row_threads = -(-threads // (len(batches) - 1))
+    tasks = []
+    offset = 0
     for matrix, x in zip(matrices, inputs, strict=True):
         bounds = [0]
         while bounds[-1] < matrix.rows:
@@ -216,7 +224,8 @@ def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: in
             )
             bounds.append(min(matrix.rows, bounds[-1] + size + -size % matrix.row_multiple(positions)))
         block, batch = np.indices((len(bounds) - 1, len(batches) - 1)).reshape(2, -1)
-        first_rows, first_positions = np.array(bounds)[block], batches[batch]
+        first_rows = np.array(bounds)[block]
+        first_positions = batches[batch]
         weights = matrix.bases[:, None] + matrix.strides[:, None] * first_rows
         source = x + first_positions * matrix.input_format.size_bytes(columns)
         target = 4 * (first_positions * total_rows + offset + first_rows)

@@ -131,7 +131,8 @@ def compile_convert(input_format: InputFormat) -> CompiledKernel:
     def kernel(emitter: Emitter) -> None:
         x, out = emitter.pointers
         with emitter.loop(emitter.integers[0] // columns) as index:
-            values, block = (x + index * columns).load(columns), out + index * input_format.block_words
+            values = (x + index * columns).load(columns)
+            block = out + index * input_format.block_words
             if input_format.dtype == "bfloat16":
                 block.store(values.to_bfloat16())
             else:

@@ -38,7 +38,10 @@ class _PanelEmitter:
     def __init__(
         self, emitter: Emitter, weight_format: WeightFormat, input_format: InputFormat, isa: InstructionSet
     ) -> None:
-        self._emitter, self._format, self._input, self._isa = emitter, weight_format, input_format, isa
+        self._emitter = emitter
+        self._format = weight_format
+        self._input = input_format
+        self._isa = isa
         self._weights, self._scales, self._biases, self._x, self._out = emitter.pointers
         self._rows, self._columns, self._positions, self._out_stride = emitter.integers
         self._blocks = self._columns // input_format.block_columns
@@ -47,7 +50,8 @@ class _PanelEmitter:
         self._tile_sizes = [size for size in _TILE_SIZES if 2 * size <= isa.accumulators]
 
     def emit(self) -> None:
-        emitter, lanes = self._emitter, self._isa.lanes
+        emitter = self._emitter
+        lanes = self._isa.lanes
         with emitter.loop(self._rows // PANEL_ROWS) as panel:
             start = emitter.integer(0)
             for size in self._tile_sizes:
@@ -59,7 +63,9 @@ class _PanelEmitter:
 
     def _emit_tile(self, panel: Value, rows: Sequence[Value], first: Value, size: int) -> None:
         """Compute the vectors that start at `rows` of a panel, for `size` positions from `first`."""
-        emitter, blocks, block_words = self._emitter, self._blocks, self._input.block_words
+        emitter = self._emitter
+        blocks = self._blocks
+        block_words = self._input.block_words
         totals = [[emitter.accumulator(self._isa.lanes) for _ in range(size)] for _ in rows]
         weights = self._weights.cast("int8") + panel * blocks * self._block_bytes
         ahead, stride = self._plan_prefetch(first)
@@ -67,7 +73,8 @@ class _PanelEmitter:
             for offset in range(0, self._block_bytes, _CACHE_LINE_BYTES):
                 (weights + ahead + block * stride + offset).prefetch(_PREFETCH_LEVEL)
             x = [self._x + ((first + index) * blocks + block) * block_words for index in range(size)]
-            sums, words = [[total.value for total in row] for row in totals], weights + block * self._block_bytes
+            sums = [[total.value for total in row] for row in totals]
+            words = weights + block * self._block_bytes
             if self._format.bits:
                 groups_per_row = self._columns // self._format.group_size
                 group = panel * groups_per_row + block // (self._format.group_size // self._input.block_columns)
@@ -112,7 +119,9 @@ class _PanelEmitter:
         self, sums: Tile, block: Pointer, rows: Sequence[Value], x: Sequence[Pointer], group: Value
     ) -> Tile:
         """Add one block's `scale * (codes . x) + bias * sum(x)`. `group` indexes the panel's scales and biases."""
-        isa, is_fp4, words = self._isa, self._format.mode == "mxfp4", [pointer.cast("int32") for pointer in x]
+        isa = self._isa
+        is_fp4 = self._format.mode == "mxfp4"
+        words = [pointer.cast("int32") for pointer in x]
         max_code = max(_FP4_CODES) if is_fp4 else (1 << self._format.bits) - 1
         zero = self._emitter.constant([0] * isa.lanes, INT)
         dots = isa.multiply(
@@ -134,7 +143,8 @@ class _PanelEmitter:
 
     def _unpack(self, words: Pointer, index: int) -> Value:
         """Return the codes that multiply activation word `index` of a block, one in each byte."""
-        bits, lanes = self._format.bits, self._isa.lanes
+        bits = self._format.bits
+        lanes = self._isa.lanes
         word, shift = divmod(index * bits, 8)
         low_bits = min(bits, 8 - shift)
         codes = (words + word * PANEL_ROWS).load(lanes) >> shift & _in_each_byte((1 << low_bits) - 1)
@@ -146,7 +156,8 @@ class _PanelEmitter:
 
     def _load_scaling(self, index: Value, zero_point: int) -> tuple[Value, Value | None]:
         """Return a vector of scales, and of biases if the format has them, for codes less `zero_point`."""
-        lanes, is_fp4 = self._isa.lanes, self._format.mode == "mxfp4"
+        lanes = self._isa.lanes
+        is_fp4 = self._format.mode == "mxfp4"
         tensors = (self._scales,) if is_fp4 else (self._scales, self._biases)
         pointers = [tensor.cast("int8" if is_fp4 else self._format.dtype) + index for tensor in tensors]
         for pointer in pointers:

@@ -56,8 +56,10 @@ class Elementwise(RangeOperation):
 
     def __init__(self, value: views.Value, reduction: str | None = None, axis: int | None = None) -> None:
         self.inputs = views.list_views([value])
-        self._formula, self._shape = self._strip(value), value.shape
-        self._reduction, self._axis = reduction, axis
+        self._formula = self._strip(value)
+        self._shape = value.shape
+        self._reduction = reduction
+        self._axis = axis
 
     def describe(self) -> str:
         reduction = f" reduce={self._reduction} axis={self._axis}" if self._reduction else ""

@@ -38,9 +38,12 @@ class _Fused(Operation):
         chains: dict[int, list[Array]] = {size: [] for size in splits}
         for call, domain in self._members:
             assert isinstance(call.operation, RangeOperation), "it has a domain"
-            n_inputs, n_outputs, split = len(call.inputs), len(call.outputs), splits[domain.size]
+            n_inputs = len(call.inputs)
+            n_outputs = len(call.outputs)
+            split = splits[domain.size]
             chains[domain.size] += call.operation.plan_ranges(inputs[:n_inputs], outputs[:n_outputs], split)
-            inputs, outputs = inputs[n_inputs:], outputs[n_outputs:]
+            inputs = inputs[n_inputs:]
+            outputs = outputs[n_outputs:]
         links = [tasks for chain in chains.values() for tasks in chain]
         if len(links) == 1 or all(len(tasks) == 1 for tasks in links):
             return [*links]
@@ -53,7 +56,8 @@ def fuse_calls(calls: Sequence[Call]) -> list[Call]:
     """Replace each run of range operations by one call, as far as each range needs no other range's results."""
     fused: list[Call] = []
     members: list[tuple[Call, Domain]] = []
-    written, used = set[Buffer](), set[Buffer]()
+    written = set[Buffer]()
+    used = set[Buffer]()
 
     def flush() -> None:
         if members:
@@ -93,7 +97,8 @@ def _split_chains(domains: tuple[Domain, ...], threads: int) -> dict[int, Split]
 
 def _split_chain(chain: Sequence[Domain], threads: int) -> Split:
     """Choose a large unit, because a kernel has an overhead for each row or part of a row."""
-    size, work = chain[0].size, chain[0].size * len(chain)
+    size = chain[0].size
+    work = chain[0].size * len(chain)
     count = max(1, min(threads, work // _MIN_TASK_WORK), work // _MAX_TASK_WORK)
     least = math.lcm(*(domain.unit for domain in chain))
     row = math.lcm(least, *(domain.width for domain in chain))

@@ -20,7 +20,8 @@ def push_down_slice(graph: Graph) -> Graph:
     if last is None or not _is_last_position_slice(last):
         return graph
     narrowed = _plan_narrowing(graph, last)
-    nodes, available = [], set[Variable]()
+    nodes = []
+    available = set[Variable]()
     for node in graph.nodes:
         if not (flags := narrowed.get(id(node))):
             nodes.append(node)

@@ -17,8 +17,10 @@ class Lowering:
 
     def __init__(self, graph: Graph) -> None:
         """Raises CaptureError if the graph has an unsupported primitive or type."""
-        self._graph, self._schedule = graph, Schedule()
-        self.calls, self.inputs = self._schedule.calls, [View.allocate(*variable[1:]) for variable in graph.inputs]
+        self._graph = graph
+        self._schedule = Schedule()
+        self.calls = self._schedule.calls
+        self.inputs = [View.allocate(*variable[1:]) for variable in graph.inputs]
         self._values: dict[str, Value] = {
             name: view for (name, *_), view in zip(graph.inputs, self.inputs, strict=True)
         }
@@ -70,7 +72,8 @@ class Lowering:
         return self._schedule.evaluate(value) if is_detached else self._schedule.copy(value)
 
     def _lower(self, node: Node) -> None:
-        inputs, outputs = [self._get(variable) for variable in node.inputs], node.outputs
+        inputs = [self._get(variable) for variable in node.inputs]
+        outputs = node.outputs
         if not DTYPES.issuperset(dtype for _, _, dtype in (*node.inputs, *outputs)):
             raise CaptureError(f"{node.name} has an unsupported type")
         results: Sequence[Value]

@@ -103,7 +103,8 @@ def project(schedule: Schedule, operations: Sequence[Any], x: Value, indices: Va
 
 
 def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: int) -> View:
-    positions, columns = math.prod(x.shape[:-1]), x.shape[-1]
+    positions = math.prod(x.shape[:-1])
+    columns = x.shape[-1]
     source = schedule.evaluate(x)
     if not (source.buffer.is_temporary and source.fills_buffer):
         source = schedule.copy(source)

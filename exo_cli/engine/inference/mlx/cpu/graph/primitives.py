@@ -45,7 +45,9 @@ def _split(schedule: Schedule, node: Node, x: Value) -> list[Value]:
 
 
 def _concatenate(schedule: Schedule, node: Node, *parts: Value) -> Value:
-    out, axis, start = View.allocate(*node.outputs[0][1:]), node.arguments[0], 0
+    out = View.allocate(*node.outputs[0][1:])
+    axis = node.arguments[0]
+    start = 0
     for part in parts:
         schedule.store(part, out.narrow(axis, start, part.shape[axis]))
         start += part.shape[axis]
@@ -116,7 +118,8 @@ def _gather(schedule: Schedule, node: Node, x: Value, *indices: Value) -> Value:
 def _scatter_axis(schedule: Schedule, node: Node, x: Value, indices: Value, updates: Value) -> Value:
     """Compare every position with each of a few indices."""
     mode, axis = node.arguments
-    size, count = x.shape[axis], indices.shape[axis]
+    size = x.shape[axis]
+    count = indices.shape[axis]
     if mode != _SCATTER_ASSIGN or count > _MAX_SCATTER_INDICES or indices.dtype != mx.uint32:
         raise CaptureError("only a few unsigned indices are scattered")
     positions = View.of_constant(
@@ -137,7 +140,8 @@ def _matmul(schedule: Schedule, node: Node, a: Value, b: Value) -> Value:
     a = schedule.broadcast(schedule.reshape(a, (*a.shape, 1)), shape)
     b = schedule.broadcast(schedule.reshape(schedule.evaluate(b), (*b.shape[:-2], 1, *b.shape[-2:])), shape)
     is_transposed = isinstance(b, View) and b.strides[-2] == 1
-    products, axis = schedule.apply("Multiply", mx.float32, a, b), len(shape) - 2
+    products = schedule.apply("Multiply", mx.float32, a, b)
+    axis = len(shape) - 2
     total = (
         schedule.reduce("Add", schedule.transpose(products, [*range(axis), axis + 1, axis]), axis + 1)
         if is_transposed

@@ -63,8 +63,10 @@ class GraphProgram:
     def __init__(self, graph: Graph, arena: Arena) -> None:
         """Raises CaptureError if the graph cannot be replayed."""
         lowering = Lowering(graph)
-        self.calls, self._deferred = fuse_calls(lowering.calls), graph.deferred
-        self.inputs, self.output = lowering.inputs, lowering.output
+        self.calls = fuse_calls(lowering.calls)
+        self._deferred = graph.deferred
+        self.inputs = lowering.inputs
+        self.output = lowering.output
         self._state_specs = tuple(None if state is None else state[1:] for state in graph.new_states)
         self.offsets, self.arena_bytes = _assign_offsets(self.calls, self.inputs, self.output)
         self.memory = arena.reserve(self.arena_bytes + _ARENA_SLACK_BYTES)
@@ -148,7 +150,8 @@ def _assign_offsets(calls: Sequence[Call], inputs: Sequence[View], output: View)
         live = [block for block in live if block[2] >= index]
         for buffer in (view.buffer for view in views):
             if buffer.is_temporary and buffer not in offsets:
-                size, start = buffer.size_bytes + buffer.padding_bytes, 0
+                size = buffer.size_bytes + buffer.padding_bytes
+                start = 0
                 for other_start, other_end, _ in live:
                     if start + size <= other_start:
                         break

@@ -37,12 +37,15 @@ class StateBuffers:
 
     def __init__(self, leaves: Sequence[Any], specs: Sequence[StateSpec]) -> None:
         """Give the caches their own arrays of these `specs`. An absent state starts as zeros."""
-        self.specs, self.is_private, self.is_padded = tuple(specs), True, False
+        self.specs = tuple(specs)
+        self.is_private = True
+        self.is_padded = False
         self.links: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         self.memory: list[Any] = []
         self._arrays: list[mx.array | None] = []
         for leaf in leaves:  # One at a time, which bounds the memory in use.
-            old, first = get_states(leaf), len(self._arrays)
+            old = get_states(leaf)
+            first = len(self._arrays)
             mx.eval(old)
             new = [_copy(state, spec) for state, spec in zip(old, specs[first:], strict=False)]
             set_states(leaf, new)
@@ -66,7 +69,8 @@ class _WatchedStates(list[Any]):
 
     def __init__(self, states: Sequence[mx.array | None], owner: StateBuffers) -> None:
         super().__init__(states)
-        self.owner, self._buffers = owner, tuple(states)
+        self.owner = owner
+        self._buffers = tuple(states)
 
     def __deepcopy__(self, _memo: object) -> list[Any]:
         if self.owner.is_padded:  # The copy of the cache shares the padding, which is not in this list.

@@ -55,8 +55,12 @@ class ModelReplayer:
     """Captures the methods of a `Stage` or `GenericModel`, in place. The model must already use the CPU kernels."""
 
     def __init__(self, adapter: Any, model: Any, all_reduce: SocketAllReduce | None = None) -> None:
-        self._adapter, self._model, self._all_sum = adapter, model, partial(all_sum, all_reduce=all_reduce)
-        self._arena, self._is_busy, self._is_sharded = Arena(), False, False
+        self._adapter = adapter
+        self._model = model
+        self._all_sum = partial(all_sum, all_reduce=all_reduce)
+        self._arena = Arena()
+        self._is_busy = False
+        self._is_sharded = False
         self._programs: dict[tuple[Any, ...], GraphProgram | None] = {}
         self._is_trusted: dict[Forward, bool] = {}
         self._method_names: dict[Forward, str] = {}
@@ -139,7 +143,8 @@ class ModelReplayer:
     def _replay(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any) -> mx.array | None:
         """Run a call's program, or return None without changing the caches if it has none."""
         leaves = list(iter_leaf_caches(caches))
-        recurrent, offsets = [], []
+        recurrent = []
+        offsets = []
         for leaf in leaves:
             if is_recurrent(leaf):
                 recurrent.append(leaf)
@@ -215,7 +220,8 @@ class ModelReplayer:
         caches, ordinary_caches = (
             list(map(get_plain_cache, self._adapter.new_cache())) if has_caches else [] for _ in range(2)
         )
-        outputs, attributes = [], []
+        outputs = []
+        attributes = []
         for forward, x in zip(steps, _create_inputs(example, attempt), strict=True):
             with self._running_model(skip_sum):
                 expected = forward([x], ordinary_caches).astype(mx.float32)

@@ -26,7 +26,8 @@ class RowOperation(RangeOperation):
     accepts_strides = True
 
     def __init__(self, description: str, kernel: CompiledKernel) -> None:
-        self._description, self._kernel = description, kernel
+        self._description = description
+        self._kernel = kernel
 
     def describe(self) -> str:
         return self._description
@@ -81,8 +82,10 @@ def compile_rope(dims: int, *, interleaved: bool) -> CompiledKernel:
             if interleaved:
                 first, second = ((x + index * 2).load(2 * count).shuffle(range(i, 2 * count, 2)) for i in (0, 1))
             else:
-                first, second = (x + index).load(count), (x + index + dims // 2).load(count)
-            cos, sin = (cosines + index).load(count), (sines + index).load(count)
+                first = (x + index).load(count)
+                second = (x + index + dims // 2).load(count)
+            cos = (cosines + index).load(count)
+            sin = (sines + index).load(count)
             first, second = first * cos - second * sin, first * sin + second * cos
             if interleaved:
                 (out + index * 2).store(first.shuffle([lane + i for lane in range(count) for i in (0, count)], second))

@@ -58,10 +58,12 @@ def compile_rows(n_arrays: int, emit_row: Callable[[Emitter, Sequence[Row], Valu
         words = [(layout.cast("int64") + index).load() for index in range(_AXES * (n_arrays + 1))]
         shape, *strides = (words[start : start + _AXES] for start in range(0, len(words), _AXES))
         with emitter.loop(n_rows) as row:
-            starts, rest = [array.cast("int8") for array in arrays], first_row + row
+            starts = [array.cast("int8") for array in arrays]
+            rest = first_row + row
             for axis in reversed(range(_OUTER_AXES)):
                 outer = rest // shape[axis] if axis else rest.like(0)
-                index, rest = rest - outer * shape[axis], outer
+                index = rest - outer * shape[axis]
+                rest = outer
                 starts = [start + index * each[axis] for start, each in zip(starts, strides, strict=True)]
             rows = [Row(start, *each[_OUTER_AXES:]) for start, each in zip(starts, strides, strict=True)]
             emit_row(emitter, rows, *shape[_OUTER_AXES:])
@@ -104,7 +106,8 @@ def join_short_rows(layout: Sequence[Shape]) -> list[Shape]:
     """Widen the rows of a kernel that treats each column alike."""
     *outer, depth, width = zip(*layout, strict=True)
     while outer and (width[0] < _MIN_ROW_ELEMENTS or outer[-1][0] == 1) and (joined := _join_axes(outer[-1], width)):
-        outer, width = outer[:-1], joined
+        outer = outer[:-1]
+        width = joined
     return list(zip(*outer, depth, width, strict=True))
 
 

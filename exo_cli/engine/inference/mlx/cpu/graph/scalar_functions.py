@@ -109,7 +109,8 @@ def _tanh(x: Value) -> Value:
 
 
 def _erf(x: Value) -> Value:
-    t, polynomial = x.like(1.0) / (_abs(x) * 0.3275911 + 1.0), x.like(0.0)
+    t = x.like(1.0) / (_abs(x) * 0.3275911 + 1.0)
+    polynomial = x.like(0.0)
     for coefficient in _ERF_COEFFICIENTS:
         polynomial = (polynomial + coefficient) * t
     return (x.like(1.0) - polynomial * _exp(x * x * -1.0)).math("copysign", x)

@@ -69,7 +69,8 @@ class Schedule:
         """Apply an elementwise function to values of one shape."""
         size = 1 + sum(operand.size for operand in operands if isinstance(operand, Expression))
         if size > _MAX_EXPRESSION_SIZE or (2 * size >= MAX_ARRAYS - 1 and len(list_views(operands)) >= MAX_ARRAYS):
-            size, operands = 1, tuple(map(self.evaluate, operands))
+            size = 1
+            operands = tuple(map(self.evaluate, operands))
         return Expression(name, dtype, operands[0].shape, operands, size)
 
     def rearrange(self, value: Value, shape: Shape, function: Callable[[View], View]) -> Value:

@@ -59,7 +59,9 @@ class TracedKVCache:
     is_trimmable = None  # Marks a cache among a layer's arguments.
 
     def __init__(self, real: Any, index: int, offset: mx.array) -> None:
-        self.cache_type, self.index, self.offset = type(get_plain_cache(real)), index, offset
+        self.cache_type = type(get_plain_cache(real))
+        self.index = index
+        self.offset = offset
         self.level_bits = getattr(real, "level_bits", 0)
         if self.cache_type.__name__ not in KV_CACHE_TYPES:
             raise CaptureError(f"{self.cache_type.__name__} is not supported")

@@ -68,7 +68,8 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
     states = [state for leaf in leaves if is_recurrent(leaf) for state in get_states(leaf)]
     offset = next((leaf.offset for leaf in leaves if not is_recurrent(leaf)), 0)
     specs = (*describe(arrays), (getattr(offset, "shape", ()), mx.int32), *describe(states))
-    recorder, events = _Recorder(), list[dict[str, Any]]()
+    recorder = _Recorder()
+    events = list[dict[str, Any]]()
 
     def run(*inputs: mx.array) -> list[mx.array]:
         traced = _fill(specs, inputs)
@@ -83,10 +84,12 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
     header = {event["type"]: event.get(event["type"], ()) for event in events if event["type"] != "primitive"}
     constants, inputs, (output, *others) = dict(header["constants"]), header["inputs"], header["outputs"]
     nodes = [recorder.parse(event, constants) for event in events if event["type"] == "primitive"]
-    n_inputs, old_specs = len(inputs) - sum(state is not None for state in states), describe(states)
+    n_inputs = len(inputs) - sum(state is not None for state in states)
+    old_specs = describe(states)
     if any(old not in (None, new) for old, new in zip(old_specs, recorder.state_specs, strict=True)):
         raise CaptureError("a recurrent state changes its shape or type")
-    old_states, new_states = _fill(old_specs, inputs[n_inputs:]), _fill(recorder.state_specs, others)
+    old_states = _fill(old_specs, inputs[n_inputs:])
+    new_states = _fill(recorder.state_specs, others)
     return Graph(nodes, constants, inputs[:n_inputs], output, old_states, new_states, recorder.deferred)
 
 
@@ -143,7 +146,8 @@ class _Recorder:
         return results
 
     def parse(self, event: dict[str, Any], constants: dict[str, mx.array]) -> Node:
-        inputs, outputs = event["inputs"], event["outputs"]
+        inputs = event["inputs"]
+        outputs = event["outputs"]
         if event["name"] != "Depends" or inputs[len(outputs)][2] != mx.uint64:
             return Node(event["name"], event["arguments"], inputs, outputs)
         number, *inputs = inputs[len(outputs) :]
@@ -224,7 +228,8 @@ def _attention(
 ) -> mx.array:
     if not isinstance(keys, CachedArray) or keys.cache.fetched != (keys, values) or not isinstance(mask, CausalMask):
         raise CaptureError("attention does not take its keys, values and mask straight from a cache")
-    cache, window = keys.cache, mask.window
+    cache = keys.cache
+    window = mask.window
     return cached_attention(
         queries,
         keys.new,

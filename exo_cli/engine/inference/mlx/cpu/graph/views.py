@@ -131,7 +131,9 @@ def contiguous_strides(shape: Shape) -> Shape:
 def _reshape_strides(shape: Shape, strides: Shape, new_shape: Shape) -> Shape:
     """Cut the new axes out of the old ones, from the last, joining old axes that are adjacent in memory."""
     axes = [axis for axis in zip(shape, strides, strict=True) if axis[0] != 1]
-    new_strides, remaining, stride = [], 1, 1
+    new_strides = []
+    remaining = 1
+    stride = 1
     for size in reversed(new_shape):
         while remaining % size:
             outer_size, outer_stride = axes.pop()
@@ -141,5 +143,6 @@ def _reshape_strides(shape: Shape, strides: Shape, new_shape: Shape) -> Shape:
                 raise ValueError("the axes are not adjacent")
             remaining *= outer_size
         new_strides.append(stride)
-        remaining, stride = remaining // size, stride * size
+        remaining = remaining // size
+        stride = stride * size
     return tuple(reversed(new_strides))

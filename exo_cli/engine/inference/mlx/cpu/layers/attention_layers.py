@@ -50,6 +50,7 @@ def _forward_capped(self: Any, _inner: patches.Method, x: mx.array, mask: Any = 
         for projection in (self.q_proj, self.k_proj, self.v_proj)
     )
     offset = 0 if cache is None else cache.offset
-    queries, keys = self.rope(queries, offset=offset), self.rope(keys, offset=offset)
+    queries = self.rope(queries, offset=offset)
+    keys = self.rope(keys, offset=offset)
     out = attend(queries, keys, values, cache, mask, scale=self.scale, softcap=self.attn_logit_softcapping)
     return self.o_proj(out.swapaxes(1, 2).reshape(*x.shape[:2], -1))

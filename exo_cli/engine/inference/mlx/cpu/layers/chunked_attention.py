@@ -27,7 +27,8 @@ def install_chunked_attention(model: Any) -> None:
 def _forward_layers(self: Any, inner: patches.Method, inputs: mx.array, cache: Any = None) -> Any:
     if capture.record is None or cache is None:
         return inner(inputs, cache)
-    hidden, chunk_mask = self.embed_tokens(inputs), CausalMask(self.attention_chunk_size, is_chunked=True)
+    hidden = self.embed_tokens(inputs)
+    chunk_mask = CausalMask(self.attention_chunk_size, is_chunked=True)
     for number, (layer, layer_cache) in enumerate(zip(self.layers, cache, strict=True), 1):
         hidden = layer(hidden, chunk_mask if number % _GLOBAL_INTERVAL else CausalMask(None), cache=layer_cache)
     return self.norm(hidden)

@@ -54,7 +54,8 @@ class _GELU(nn.GELU):  # type: ignore[misc]
     def __call__(self, x: mx.array) -> Any:
         if x.size % _LANES:
             return super().__call__(x)
-        source, out = _as_float32(x), np.empty(x.shape, np.float32)
+        source = _as_float32(x)
+        out = np.empty(x.shape, np.float32)
         starts, sizes = _partition(x.size, _LANES)
         pool.run(
             build_tasks(_compile_gelu(self._approx == "none"), _address(source, starts), _address(out, starts), sizes)
@@ -64,7 +65,9 @@ class _GELU(nn.GELU):  # type: ignore[misc]
 
 class _LayerNorm(nn.LayerNorm):  # type: ignore[misc]
     def __call__(self, x: mx.array) -> mx.array:
-        source, out, (weight, bias) = _as_float32(x), np.empty(x.shape, np.float32), _get_parameters(self)
+        source = _as_float32(x)
+        out = np.empty(x.shape, np.float32)
+        (weight, bias) = _get_parameters(self)
         starts, sizes = _partition(x.size, len(weight))
         pointers = _address(source, starts), _address(weight), _address(bias), _address(out, starts)
         pool.run(build_tasks(_compile_layer_norm(len(weight), self.eps), *pointers, sizes))
@@ -73,7 +76,8 @@ class _LayerNorm(nn.LayerNorm):  # type: ignore[misc]
 
 class _Linear(nn.Linear):  # type: ignore[misc]
     def __call__(self, x: mx.array) -> mx.array:
-        source, (weight, bias) = _as_float32(x), _get_parameters(self)
+        source = _as_float32(x)
+        (weight, bias) = _get_parameters(self)
         rows, columns = weight.shape
         if x.shape[-1] != columns:
             raise ValueError(f"a linear layer with {columns} inputs got {x.shape[-1]}")
@@ -161,7 +165,8 @@ def _compile_gelu(is_exact: bool) -> CompiledKernel:
         with emitter.loop(emitter.integers[0], _LANES) as index:
             x = (source + index).load(_LANES)
             if is_exact:  # relu(x) - |x| * erfc(|x| / sqrt(2)) / 2
-                t, series = x.like(1.0) / (x.math("fabs") * (_ERFC_SCALE / math.sqrt(2)) + 1.0), x.like(0.0)
+                t = x.like(1.0) / (x.math("fabs") * (_ERFC_SCALE / math.sqrt(2)) + 1.0)
+                series = x.like(0.0)
                 for coefficient in _ERFC_COEFFICIENTS:
                     series = series.multiply_add(t, x.like(coefficient / 2))
                 result = x.at_least(0.0) - x.math("fabs") * series * t * softmax_weight(x * x * (-_LOG2_E / 2))
@@ -179,7 +184,8 @@ def _compile_layer_norm(width: int, eps: float) -> CompiledKernel:
     def kernel(emitter: Emitter) -> None:
         x, weight, bias, out = emitter.pointers
         with emitter.loop(emitter.integers[0], width) as row:
-            total, squares = emitter.accumulator(_LANES), emitter.accumulator(_LANES)
+            total = emitter.accumulator(_LANES)
+            squares = emitter.accumulator(_LANES)
             with emitter.loop(width, _LANES) as index:
                 total.value += (x + row + index).load(_LANES)
             mean = total.value.reduce(operator.add) / float(width)
@@ -202,12 +208,15 @@ def _compile_attention(n_heads: int, n_kv_heads: int, head_dim: int, scale: floa
     @jit(5, 4)
     def kernel(emitter: Emitter) -> None:
         (queries, keys, values, mask, out), (count, kv_len, width, mask_stride) = emitter.pointers, emitter.integers
-        scores, zero = emitter.scratch, emitter.constant([0.0] * _LANES)
+        scores = emitter.scratch
+        zero = emitter.constant([0.0] * _LANES)
         with emitter.loop(count) as query:  # The matmul does not write the padding.
             (scores + ((query + 1) * width - _LANES)).store(zero)
         _emit_gemm((queries, q_stride), (keys, kv_stride), (scores, width), (count, kv_len, head_dim), transpose=True)
         with emitter.loop(count) as query:
-            row, highest, total = scores + query * width, Variable(zero.like(MASKED_SCORE)), Variable(zero)
+            row = scores + query * width
+            highest = Variable(zero.like(MASKED_SCORE))
+            total = Variable(zero)
             with emitter.loop(width, _LANES) as index:
                 score = (row + index).load(_LANES) * scale + (mask + query * mask_stride + index).load(_LANES)
                 (row + index).store(score)

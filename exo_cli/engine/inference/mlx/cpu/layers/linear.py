@@ -86,7 +86,8 @@ class ModuleMatmul:
     """Matmul and embedding lookup on one module's weights, taking and returning MLX arrays."""
 
     def __init__(self, matrix: WeightMatrix, fuser: _MatmulFuser) -> None:
-        self.matrix, self._fuser = matrix, fuser
+        self.matrix = matrix
+        self._fuser = fuser
 
     def __call__(self, x: mx.array) -> mx.array:
         """Multiply x [..., I] by the weights and return [..., O]."""
@@ -162,7 +163,8 @@ def _tied_head_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.arr
 @cache
 def _method_overrides() -> dict[type, dict[str, patches.Override]]:
     """Return the replacement methods for each supported module class."""
-    switch_layers, mla = import_model_module("switch_layers"), import_model_module("mla")
+    switch_layers = import_model_module("switch_layers")
+    mla = import_model_module("mla")
     embedding_methods: dict[str, patches.Override] = {"__call__": _embedding_forward, "as_linear": _tied_head_forward}
     return {
         module_type: methods

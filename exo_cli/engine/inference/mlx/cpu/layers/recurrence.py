@@ -46,7 +46,8 @@ def gated_delta(
     """Compute mlx-lm's `gated_delta_ops`. Positions outside `mask` [B, L] leave the state unchanged."""
     decay = decay if decay.ndim == 4 else decay[..., None]
     if mask is not None:
-        decay, beta = mx.where(mask[..., None, None], decay, 1), mx.where(mask[..., None], beta, 0)
+        decay = mx.where(mask[..., None, None], decay, 1)
+        beta = mx.where(mask[..., None], beta, 0)
     out, state = _scan(q, k, v, decay, beta, state, is_delta=True)
     return out.astype(q.dtype), state
 
@@ -114,14 +115,17 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
         row, head, key_head, length = emitter.integers
         q, k, v, decay, beta, state, out, new_state = (StridedArray(emitter, index) for index in range(8))
         # The rows of a state are independent. Those that one vector of v updates stay in the L1 cache for all steps.
-        block, updates = emitter.scratch, emitter.scratch + lanes * key_width
+        block = emitter.scratch
+        updates = emitter.scratch + lanes * key_width
         with emitter.loop(value_width, lanes) as first:
             with emitter.loop(lanes) as feature, emitter.loop(key_width, lanes) as column:
                 source = state.at(row, head, first + feature) + column
                 (source + lanes * key_width).prefetch()
                 (block + feature * key_width + column).store(source.load(lanes))
             with emitter.loop(length) as step:
-                query, key, gate = q.at(row, step, key_head), k.at(row, step, key_head), decay.at(row, step, head)
+                query = q.at(row, step, key_head)
+                key = k.at(row, step, key_head)
+                gate = decay.at(row, step, head)
                 update = (v.at(row, step, head) + first).load(lanes)
                 for upcoming in (v.at(row, step + 4, head) + first, out.at(row, step + 4, head) + first):
                     upcoming.prefetch()
@@ -140,7 +144,8 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
                     for array in (q, k):
                         (array.at(row, step + 2, key_head) + column).prefetch()
                     factor = (gate + column).load(lanes) if has_vector_decay else gate.load()
-                    key_part, query_part = (key + column).load(lanes), (query + column).load(lanes)
+                    key_part = (key + column).load(lanes)
+                    query_part = (query + column).load(lanes)
                     for index, total in enumerate(totals):
                         target = block + index * key_width + column
                         new = key_part.multiply_add((updates + index).load(), target.load(lanes) * factor)
@@ -195,7 +200,8 @@ def _compile_conv(size: int, lanes: int) -> CompiledKernel:
         row, first, count, channels = emitter.integers
         x, weight, out = (StridedArray(emitter, index) for index in range(3))
         with emitter.loop(count) as index, emitter.loop(channels, lanes) as channel:
-            taps, total = (weight.at() + channel * size).load(lanes * size), emitter.accumulator(lanes)
+            taps = (weight.at() + channel * size).load(lanes * size)
+            total = emitter.accumulator(lanes)
             for tap in range(size):
                 inputs = (x.at(row, first + index + tap) + channel).load(lanes)
                 total.value = inputs.multiply_add(taps.shuffle(range(tap, lanes * size, size)), total.value)

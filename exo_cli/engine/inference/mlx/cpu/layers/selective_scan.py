@@ -44,9 +44,12 @@ def _process_sequence(
 ) -> tuple[mx.array, tuple[mx.array, mx.array]]:
     """Return the layer's output, and its new convolution history and state."""
     x, gate = mx.split(self.in_proj(x), 2, axis=-1)
-    n_past, rank, size = self.conv_kernel_size - 1, self.time_step_rank, self.ssm_state_size
+    n_past = self.conv_kernel_size - 1
+    rank = self.time_step_rank
+    size = self.ssm_state_size
     x = mx.pad(x, [(0, 0), (n_past, 0), (0, 0)]) if history is None else mx.concatenate([history, x], axis=1)
-    history, x = x[:, -n_past:], nn.silu(self.conv1d(x))
+    history = x[:, -n_past:]
+    x = nn.silu(self.conv1d(x))
     parts: Any = mx.split(self.x_proj(x), [rank, rank + size], axis=-1)
     if _NORMS[0] in self:
         parts = [self[name](part) for name, part in zip(_NORMS, parts, strict=True)]
@@ -73,7 +76,8 @@ class _SelectiveScan(Operation):
         (batch_size, length, channels), size = inputs[0].shape, inputs[2].shape[2]
         self._table = describe_arrays(*inputs, *outputs)
         row, first = index_grid(range(batch_size), range(0, channels, _TASK_CHANNELS))
-        kernel, count = _compile_scan(size, vector_lanes(size, channels)), np.minimum(_TASK_CHANNELS, channels - first)
+        kernel = _compile_scan(size, vector_lanes(size, channels))
+        count = np.minimum(_TASK_CHANNELS, channels - first)
         return [build_tasks(kernel, buffer_address(self._table), row, first, count, length)]
 
 

@@ -122,7 +122,8 @@ class _Selection(_CacheReader):
     ) -> list[Step]:
         rounds = super().plan_attention(queries, extra, outputs, visible, *kv)
         (batch_size, length, width, n_heads), top_k = queries.shape, outputs[0].shape[2]
-        table, n_queries = buffer_address(self.table), batch_size * length
+        table = buffer_address(self.table)
+        n_queries = batch_size * length
         for first in range(0, n_queries, _SELECTING_QUERIES):
             slots = np.arange(min(_SELECTING_QUERIES, n_queries - first))
             n_splits = -(-_TASKS_PER_THREAD * pool.thread_count // len(slots))
@@ -165,9 +166,11 @@ def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
     def kernel(emitter: Emitter) -> None:
         row, position, slot, top_k, split, n_splits = emitter.integers
         query, weights = (StridedArray(emitter, index).at(row, position) for index in (0, 1))
-        scores, keys = StridedArray(emitter, 5, "int32").at(slot), StridedArray(emitter, 6, "float16")
+        scores = StridedArray(emitter, 5, "int32").at(slot)
+        keys = StridedArray(emitter, 6, "float16")
         first, count = _load_key_range(StridedArray(emitter, 4, "int32"), row, position)
-        start, end = count * split // n_splits, count * (split + 1) // n_splits
+        start = count * split // n_splits
+        end = count * (split + 1) // n_splits
         with emitter.when(top_k.less_than(count)), emitter.loop_between(start, end, _TILE_KEYS) as tile:
             indices = [(tile + offset).at_most(end - 1) for offset in range(_TILE_KEYS)]
             rows = [emitter.scratch + offset * width for offset in range(_TILE_KEYS)]
@@ -200,10 +203,8 @@ def _compile_top_k() -> CompiledKernel:
     @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
         row, position, slot, top_k = emitter.integers
-        selected, scores = (
-            StridedArray(emitter, 2, "int32").at(row, position),
-            StridedArray(emitter, 5, "int32").at(slot),
-        )
+        selected = StridedArray(emitter, 2, "int32").at(row, position)
+        scores = StridedArray(emitter, 5, "int32").at(slot)
         _, count = _load_key_range(StridedArray(emitter, 4, "int32"), row, position)
         zeros = emitter.constant([0] * _MAX_LANES, INT)
 
@@ -224,7 +225,8 @@ def _compile_top_k() -> CompiledKernel:
                 candidate = threshold.value + step.value
                 threshold.value = candidate.replace(count_above(candidate - 1).less_than(top_k), threshold.value)
                 step.value >>= 1
-            n_ties, n_selected = Variable(top_k - count_above(threshold.value)), Variable(emitter.integer(0))
+            n_ties = Variable(top_k - count_above(threshold.value))
+            n_selected = Variable(emitter.integer(0))
             with emitter.loop(count) as index:
                 score = (scores + index).load()
                 is_above = threshold.value.less_than(score)
@@ -253,9 +255,13 @@ class _SparseAttention(_CacheReader):
     ) -> list[Step]:
         rounds = super().plan_attention(queries, extra, outputs, visible, *kv)
         (out, partials, _, copies, bounds), kind, length = outputs, self.kind, queries.shape[1]
-        queries, out = queries.reshape(-1, kind.group_size, 1, kind.query_width), out.reshape(-1, 1, *out.shape[2:])
-        top_k, latents, rope_keys = copies.shape[2], copies[..., : kind.key_width], copies[..., kind.key_width :]
-        kernel, table = _compile_copy(kind.key_width, kind.rope_width), buffer_address(self.table)
+        queries = queries.reshape(-1, kind.group_size, 1, kind.query_width)
+        out = out.reshape(-1, 1, *out.shape[2:])
+        top_k = copies.shape[2]
+        latents = copies[..., : kind.key_width]
+        rope_keys = copies[..., kind.key_width :]
+        kernel = _compile_copy(kind.key_width, kind.rope_width)
+        table = buffer_address(self.table)
         self._attentions: list[AttentionOperation] = []  # Their tasks point to their tables.
         for first in range(0, len(queries), len(copies)):
             rows = slice(first, first + len(copies))

@@ -156,7 +156,10 @@ class SocketAllReduce:
 
     def __init__(self, rank: int, size: int, incoming: socket.socket, outgoing: socket.socket) -> None:
         """Take ownership of the non-blocking connections from the previous rank and to the next."""
-        self._rank, self._size, self._incoming, self._outgoing = rank, size, incoming, outgoing
+        self._rank = rank
+        self._size = size
+        self._incoming = incoming
+        self._outgoing = outgoing
         self._status = np.zeros(2, np.int64)  # errno, and nanoseconds waited
         self._scratch = cache(aligned_zeros)
         self._spin_nanoseconds = round(1e9 * tensor_channel.select_spin_seconds())
@@ -252,7 +255,8 @@ class _AllSum(Operation):
     is_collective = True
 
     def __init__(self, all_reduce: SocketAllReduce | None, group: Any) -> None:
-        self._all_reduce, self._group = all_reduce, group
+        self._all_reduce = all_reduce
+        self._group = group
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         [x], [out] = inputs, outputs

@@ -66,9 +66,12 @@ class NativeCipher:
     """Seals or opens messages in turn with a `Cipher`, whose nonce it advances. It lasts as long as the process."""
 
     def __init__(self, library: ctypes.CDLL, cipher: Cipher, *, seals: bool) -> None:
-        self._cipher, self._task, self._context = cipher, _compile(seals=seals), library.EVP_CIPHER_CTX_new()
+        self._cipher = cipher
+        self._task = _compile(seals=seals)
+        self._context = library.EVP_CIPHER_CTX_new()
         self._functions = [ctypes.cast(library[name], ctypes.c_void_p).value or 0 for name in _TASK_FUNCTIONS]
-        context, algorithm = ctypes.c_void_p(self._context), ctypes.c_void_p(library.EVP_aes_256_gcm())
+        context = ctypes.c_void_p(self._context)
+        algorithm = ctypes.c_void_p(library.EVP_aes_256_gcm())
         if not self._context or library.EVP_CipherInit_ex(context, algorithm, None, cipher.key.key, None, seals) != 1:
             raise OSError("OpenSSL cannot set up AES-256-GCM")
 

@@ -259,7 +259,9 @@ class _Worker:
     """A pool thread that sleeps after spinning without finding a task, but not while a program needs it."""
 
     def __init__(self, work: Callable[[Array], None], is_needed: Callable[[], bool]) -> None:
-        self._work, self._is_needed, self._wakeup = work, is_needed, threading.Event()
+        self._work = work
+        self._is_needed = is_needed
+        self._wakeup = threading.Event()
         threading.Thread(target=self._run, daemon=True).start()
 
     def wake(self) -> None:

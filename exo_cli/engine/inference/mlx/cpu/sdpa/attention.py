@@ -45,7 +45,8 @@ class AttentionOperation(Operation):
     accepts_strides = True
 
     def __init__(self, kind: AttentionKind, n_kv_heads: int) -> None:
-        self.kind, self.n_kv_heads = kind, n_kv_heads
+        self.kind = kind
+        self.n_kv_heads = n_kv_heads
         self._n_parts = _round_up_to_power_of_two(_MIN_PARTS / n_kv_heads)
 
     def output_specs(self, queries: mx.array) -> list[ArraySpec]:
@@ -64,7 +65,10 @@ class AttentionOperation(Operation):
         (batch_size, n_heads, length, _), (out, partials, *_) = queries.shape, outputs
         sinks = (_NO_SINKS if sinks is None else sinks)[:, None]
         self.table = describe_arrays(queries, out.swapaxes(1, 2), sinks, partials, *visible, *kv)
-        kind, table, rows, kv_heads = self.kind, buffer_address(self.table), range(batch_size), range(self.n_kv_heads)
+        kind = self.kind
+        table = buffer_address(self.table)
+        rows = range(batch_size)
+        kv_heads = range(self.n_kv_heads)
         min_tasks = _TASKS_PER_THREAD * pool.thread_count
         if length <= MAX_DECODE_POSITIONS:
             n_tasks = min(self._n_parts, _round_up_to_power_of_two(min_tasks / (batch_size * self.n_kv_heads)))

@@ -60,7 +60,8 @@ class Scratch:
     """Divides a thread's scratch buffer into arrays that start on cache lines."""
 
     def __init__(self, emitter: Emitter) -> None:
-        self._start, self._used_words = emitter.scratch, 0
+        self._start = emitter.scratch
+        self._used_words = 0
 
     def allocate(self, words: int) -> Pointer:
         pointer = self._start + self._used_words
@@ -100,12 +101,16 @@ class BlockEmitter:
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind, operands: AttentionOperands, scratch: Scratch) -> None:
-        self._emitter, self._kind, self._operands = emitter, kind, operands
+        self._emitter = emitter
+        self._kind = kind
+        self._operands = operands
         self.is_int16, self.lanes = word_format = WordFormat.select(kind)
         self.per_word = word_format.per_word
         self.key_words, self.strip = kind.query_width // self.per_word, math.gcd(4 * self.lanes, kind.value_width)
-        self.key_scales, self.value_scales = scratch.allocate(KEY_BLOCK), scratch.allocate(KEY_BLOCK)
-        self._value_inverses, self._slots = scratch.allocate(KEY_BLOCK), scratch.allocate(KEY_BLOCK).cast("int32")
+        self.key_scales = scratch.allocate(KEY_BLOCK)
+        self.value_scales = scratch.allocate(KEY_BLOCK)
+        self._value_inverses = scratch.allocate(KEY_BLOCK)
+        self._slots = scratch.allocate(KEY_BLOCK).cast("int32")
 
     def select_block(self, start: Value, first: Value, end: Value) -> None:
         """Locate the block at position `start`. Positions outside `range(first, end)` repeat the nearest one inside."""
@@ -150,7 +155,8 @@ class BlockEmitter:
         (self.key_scales + key).store(self._pack_rows(self.key_rows(key, self.lanes), target, tile, progress))
 
     def _pack_rows(self, parts: RowParts, target: Pointer, tile: int, progress: Progress) -> Value:
-        emitter, lanes = self._emitter, self.lanes
+        emitter = self._emitter
+        lanes = self.lanes
         scales = emitter.constant([1.0] * lanes)
         if self.is_int16:
             squares = [emitter.accumulator(lanes) for _ in range(lanes)]
@@ -182,7 +188,8 @@ class BlockEmitter:
         """Store the `value_scales` of a range of keys, which is a multiple of `lanes`."""
         if not self.is_int16:
             return
-        emitter, lanes = self._emitter, self.lanes
+        emitter = self._emitter
+        lanes = self.lanes
         with emitter.loop_between(low, high, lanes) as key:
             rows = [self.value_row(key + index) for index in range(lanes)]
             largest = [Variable(emitter.constant([0] * 2 * lanes, SHORT)) for _ in rows]
@@ -237,7 +244,8 @@ class BlockEmitter:
         progress: Progress = ignore_progress,
     ) -> list[list[Value]]:
         """Return `sum(vector[k * strides[0]] * scalar[k * strides[1]] for k in range(depth))` by scalar and vector."""
-        emitter, dtype = self._emitter, "int32" if self.is_int16 else "float32"
+        emitter = self._emitter
+        dtype = "int32" if self.is_int16 else "float32"
         zero = emitter.constant([0] * lanes, INT) if self.is_int16 else emitter.constant([0.0] * lanes)
         totals = [[Variable(zero) for _ in vectors] for _ in scalars]
         with emitter.loop(depth) as step:
@@ -247,7 +255,8 @@ class BlockEmitter:
                 word = (scalar.cast(dtype) + step * strides[1]).load().broadcast(lanes)
                 for vector, total in zip(loaded, row, strict=True):
                     if self.is_int16:
-                        left, right = vector.view(SHORT, 2 * lanes), word.view(SHORT, 2 * lanes)
+                        left = vector.view(SHORT, 2 * lanes)
+                        right = word.view(SHORT, 2 * lanes)
                         total.value += left.call(_MULTIPLY_PAIRS[lanes], vector_type(INT, lanes), right)
                     else:
                         total.value = vector.multiply_add(word, total.value)
@@ -310,7 +319,8 @@ def find_blocks(first: Value, end: Value, residue: Value, modulus: Value) -> tup
 
     Return the position at which the first one starts, and their number.
     """
-    first_block, end_block = first // KEY_BLOCK, (end.at_least(0) + (KEY_BLOCK - 1)) // KEY_BLOCK
+    first_block = first // KEY_BLOCK
+    end_block = (end.at_least(0) + (KEY_BLOCK - 1)) // KEY_BLOCK
     block = first_block + ((residue - first_block) & (modulus - 1))
     return block * KEY_BLOCK, (end_block - block + modulus - 1).at_least(0) // modulus
 

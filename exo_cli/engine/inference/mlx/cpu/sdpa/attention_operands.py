@@ -69,7 +69,8 @@ class QuantizedRow:
         levels = (self.data + self.column // (8 // self.kind.bits)).load(count * self.kind.bits // 8)
         if self.kind.bits == 8:
             return levels ^ 0x80
-        levels, order = levels ^ 0x88, [index + half for index in range(count // 2) for half in (0, count // 2)]
+        levels = levels ^ 0x88
+        order = [index + half for index in range(count // 2) for half in (0, count // 2)]
         return (levels << 4).shuffle(order, levels & 0xF0)
 
 
@@ -86,14 +87,17 @@ class AttentionOperands:
 
     def __init__(self, emitter: Emitter, kind: AttentionKind, row: Value, kv_head: Value) -> None:
         self.queries, self.out, self.sinks, self.partials = (StridedArray(emitter, index) for index in range(4))
-        self._bounds, self.bias = StridedArray(emitter, 4, "int32"), StridedArray(emitter, 5)
+        self._bounds = StridedArray(emitter, 4, "int32")
+        self.bias = StridedArray(emitter, 5)
         self._keys, self._values, self._rope_keys = (
             [StridedArray(emitter, index, kind.kv_dtype)] if index < 8 or kind.rope_width else [] for index in (6, 7, 8)
         )
         if kind.bits:
             self._keys += [StridedArray(emitter, 8, "float16")]
             self._values += [StridedArray(emitter, 9, "float16")]
-        self._kind, self._row, self._kv_head = kind, row, kv_head
+        self._kind = kind
+        self._row = row
+        self._kv_head = kv_head
         self._capacity, self._origin = ((self._bounds.at(row) + field).load() for field in (2, 3))
 
     def key_range(self, position: Value) -> tuple[Value, Value]:
@@ -135,7 +139,8 @@ def sum_each(vectors: list[Value]) -> Value:
 
 def reduce_each(vectors: list[Value], combine: Callable[[Value, Value], Value]) -> Value:
     """Return a vector whose lane i combines the lanes of `vectors[i]`, in the same order for each."""
-    lanes, distance = len(vectors), 1
+    lanes = len(vectors)
+    distance = 1
     while len(vectors) > 1:
         pairs = zip(vectors[::2], vectors[1::2], strict=True)
         if distance < min(lanes, _SHUFFLE_LANES):

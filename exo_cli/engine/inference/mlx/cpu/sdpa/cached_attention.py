@@ -43,7 +43,9 @@ def cached_attention(
     the values, and `values` are the RoPE keys. If `is_shared`, an earlier layer has just appended these positions.
     If `is_chunked`, windows do not slide, but start at the multiples of their size.
     """
-    n_kv_heads, key_width, width = keys.shape[1], keys.shape[3], values.shape[3]
+    n_kv_heads = keys.shape[1]
+    key_width = keys.shape[3]
+    width = values.shape[3]
     widths = (key_width, width, key_width) if is_latent else (key_width, 0, width)
     bits = getattr(layer_cache, "level_bits", 0)
     dtype = "int8" if bits else "float16"
@@ -76,7 +78,9 @@ class CachedAttention(AttentionOperation):
         is_chunked: bool = False,
     ) -> None:
         super().__init__(kind, n_kv_heads)
-        self._window, self._is_shared, self._is_chunked = window, is_shared, is_chunked
+        self._window = window
+        self._is_shared = is_shared
+        self._is_chunked = is_chunked
         self._dtypes = (mx.uint32, mx.float16) if kind.bits else (mx.float16,)
         self._buffers: list[Buffers] = []
 
@@ -88,7 +92,8 @@ class CachedAttention(AttentionOperation):
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         (queries, *others), bounds, n_arrays = inputs, outputs[2], 2 * len(self._dtypes)
-        new, sinks = others[:n_arrays], others[n_arrays:]
+        new = others[:n_arrays]
+        sinks = others[n_arrays:]
         self._shape, self._widths, self._buffers = new[0].shape[:3], [array.shape[3] for array in new], []
         batch_size, n_kv_heads, length = self._shape
         # The first new index, the oldest, the number of fillers, the capacity, the window, and each row's
@@ -110,7 +115,8 @@ class CachedAttention(AttentionOperation):
             for index, part in enumerate(parts):
                 key_shape = batch_size, n_kv_heads, length - n_fillers, self._widths[2 * index]
                 reserve_positions(part, key_shape, self._widths[2 * index + 1], self._dtypes[index])
-        cache, buffers = parts[0], parts[0].buffers
+        cache = parts[0]
+        buffers = parts[0].buffers
         if (current := [part.buffers for part in parts]) != self._buffers:
             self._buffers, rows = current, np.concatenate([each.rows for each in current])
             self._append_table[-len(rows) :] = rows

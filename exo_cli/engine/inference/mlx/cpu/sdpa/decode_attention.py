@@ -67,11 +67,14 @@ class _DecodeEmitter:
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind) -> None:
-        self._emitter, self._kind = emitter, kind
+        self._emitter = emitter
+        self._kind = kind
         self._row, kv_head, self._task, self._n_tasks, self._n_parts, self._length = emitter.integers
-        self._operands, scratch = AttentionOperands(emitter, kind, self._row, kv_head), Scratch(emitter)
+        self._operands = AttentionOperands(emitter, kind, self._row, kv_head)
+        scratch = Scratch(emitter)
         self._blocks = blocks = create_block_emitter(emitter, kind, self._operands, scratch)
-        self._first_head, self._lanes = kv_head * kind.group_size, blocks.lanes
+        self._first_head = kv_head * kind.group_size
+        self._lanes = blocks.lanes
         # A tile's accumulators, one for each of its heads and vectors, fill half of the registers at most.
         self._n_head_tiles = math.ceil(kind.group_size / (vector_lanes() // 2))
         self._tile = blocks.lanes * (4 if 4 * kind.group_size <= vector_lanes() else 2)
@@ -79,11 +82,13 @@ class _DecodeEmitter:
         self._queries = scratch.allocate(capacity * blocks.key_words)
         self._keys = scratch.allocate(blocks.key_words * self._tile)
         self._values = scratch.allocate(blocks.strip * KEY_BLOCK // blocks.per_word)
-        self._scores, self._bias = scratch.allocate(capacity * KEY_BLOCK), scratch.allocate(KEY_BLOCK)
+        self._scores = scratch.allocate(capacity * KEY_BLOCK)
+        self._bias = scratch.allocate(KEY_BLOCK)
         self._query_scales, self._corrections, self._weight_scales = (scratch.allocate(capacity) for _ in range(3))
 
     def emit(self) -> None:
-        emitter, blocks = self._emitter, self._blocks
+        emitter = self._emitter
+        blocks = self._blocks
         first, end = _find_keys(emitter, self._operands, self._length)
         first_start, n_blocks = find_blocks(first, end, self._task, self._n_tasks)
         with emitter.when(n_blocks.like(0).less_than(n_blocks)):
@@ -140,7 +145,10 @@ class _DecodeEmitter:
         return self._blocks.prefetch(row, packing_passes + self._n_head_tiles, (self._length - 1) * self._n_head_tiles)
 
     def _multiply_keys(self, low: Value, high: Value) -> None:
-        emitter, blocks, lanes, words = self._emitter, self._blocks, self._lanes, self._blocks.key_words
+        emitter = self._emitter
+        blocks = self._blocks
+        lanes = self._lanes
+        words = self._blocks.key_words
         progress = self._prefetch(blocks.value_row(low), blocks.per_word)
         with emitter.loop_between(low, high, self._tile) as key:
             with emitter.loop(self._tile, lanes) as lane:
@@ -155,26 +163,29 @@ class _DecodeEmitter:
 
     def _compute_weights(self, query: Value, part: Value, start: Value, low: Value, high: Value, end: Value) -> None:
         """Turn a query's products into packed weights, and store the factors for its earlier sums and this block's."""
-        emitter, blocks, lanes = self._emitter, self._blocks, self._lanes
-        partial, scores, (head, position) = (
-            self._partial(query, part),
-            self._scores + query * KEY_BLOCK,
-            self._locate(query),
-        )
+        emitter = self._emitter
+        blocks = self._blocks
+        lanes = self._lanes
+        partial = self._partial(query, part)
+        scores = self._scores + query * KEY_BLOCK
+        (head, position) = self._locate(query)
         visible = [bound.convert("trunc", INT) for bound in self._operands.key_range(position)]
         if self._kind.has_bias:
             source = self._operands.bias.at(self._row, head, position)
             with emitter.loop_between(low, high) as key:
                 (self._bias + key).store((source + (start + key).at_most(end - 1)).load())
-        old_highest, query_scale = partial.load().broadcast(lanes), (self._query_scales + query).load()
+        old_highest = partial.load().broadcast(lanes)
+        query_scale = (self._query_scales + query).load()
         largest = Variable(old_highest)
         with emitter.loop_between(low, high, lanes) as key:
-            products, key_scales = (scores + key).load(lanes), (blocks.key_scales + key).load(lanes)
+            products = (scores + key).load(lanes)
+            key_scales = (blocks.key_scales + key).load(lanes)
             positions = emitter.constant(range(lanes), INT) + (start + key).convert("trunc", INT)
             score = mask_scores(blocks.score(products, query_scale, key_scales, self._bias + key), positions, *visible)
             (scores + key).store(score)
             largest.value = largest.value.at_least(score)
-        highest, sums = largest.value.reduce(Value.at_least), WeightSums(emitter, blocks, lanes)
+        highest = largest.value.reduce(Value.at_least)
+        sums = WeightSums(emitter, blocks, lanes)
         with emitter.loop_between(low, high, lanes) as key:
             (scores + key).store(
                 sums.add((scores + key).load(lanes) - highest, (blocks.value_scales + key).load(lanes))
@@ -193,10 +204,13 @@ class _DecodeEmitter:
 
     def _accumulate_values(self, part: Value, low: Value, high: Value, upcoming: Value) -> None:
         """Update the part's sums to `sums * correction + weights @ values * scale`. Prefetch the `upcoming` keys."""
-        emitter, blocks, lanes = self._emitter, self._blocks, self._lanes
+        emitter = self._emitter
+        blocks = self._blocks
+        lanes = self._lanes
         slot = self._operands.find_slot(upcoming.convert("trunc", INT))
         progress = self._prefetch(self._operands.key_parts([emitter.integer(slot)])[0][0][0], 1)
-        columns, depth = range(0, min(self._tile, blocks.strip), lanes), (high - low) // blocks.per_word
+        columns = range(0, min(self._tile, blocks.strip), lanes)
+        depth = (high - low) // blocks.per_word
         with emitter.loop(self._kind.value_width, blocks.strip) as strip:
             blocks.pack_values(low, high, strip, self._values, progress)
             with emitter.loop(blocks.strip, columns.stop) as first:
@@ -205,7 +219,8 @@ class _DecodeEmitter:
                     weights = [self._scores + query * KEY_BLOCK + low // blocks.per_word for query in queries]
                     products = blocks.multiply(values, weights, lanes, (lanes, 1), depth, progress)
                     for query, vectors in zip(queries, products, strict=True):
-                        correction, scale = (self._corrections + query).load(), (self._weight_scales + query).load()
+                        correction = (self._corrections + query).load()
+                        scale = (self._weight_scales + query).load()
                         target = self._partial(query, part) + PARTIAL_HEADER + strip + first
                         for column, vector in zip(columns, vectors, strict=True):
                             sums = target + column
@@ -214,7 +229,8 @@ class _DecodeEmitter:
 
 def _find_keys(emitter: Emitter, operands: AttentionOperands, length: Value) -> tuple[Value, Value]:
     """Return the range of keys that any position sees."""
-    first, end = Variable(length.like(NO_KEY)), Variable(length.like(0))
+    first = Variable(length.like(NO_KEY))
+    end = Variable(length.like(0))
     with emitter.loop(length) as position:
         bounds = operands.key_range(position)
         first.value, end.value = first.value.at_most(bounds[0]), end.value.at_least(bounds[1])
@@ -232,7 +248,8 @@ def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
         operands = AttentionOperands(emitter, kind, row, row)
         first, end = _find_keys(emitter, operands, length)
         # Only the parts from that of the first block, cyclically, have any keys.
-        first_block, (_, n_blocks) = first // KEY_BLOCK, find_blocks(first, end, row.like(0), row.like(1))
+        first_block = first // KEY_BLOCK
+        (_, n_blocks) = find_blocks(first, end, row.like(0), row.like(1))
         with emitter.loop_between(first_head, end_head) as head:
             out = operands.out.at(row, head, position)
             highest, total = map(Variable, Softmax.from_sink(operands.sinks.at(head).load().broadcast(lanes)))

@@ -44,7 +44,8 @@ def _wrap_updates() -> None:
             self.buffers = None  # MLX may move or share them.
             is_float16 = getattr(self, "is_float16", False) if self.keys is None else self.keys.dtype == mx.float16
             if is_float16 and keys.dtype == mx.float32:
-                keys, values = _to_float16(keys), _to_float16(values)
+                keys = _to_float16(keys)
+                values = _to_float16(values)
             return update(self, keys, values)
 
         return update_and_fetch
@@ -71,9 +72,11 @@ class Buffers:
     """
 
     def __init__(self, keys: mx.array, values: mx.array) -> None:
-        self._keys, self._values = weakref.ref(keys), weakref.ref(values)
+        self._keys = weakref.ref(keys)
+        self._values = weakref.ref(values)
         self.rows = describe_arrays(np.asarray(keys), np.asarray(values))
-        self.capacity, self._is_shared = keys.shape[2], False
+        self.capacity = keys.shape[2]
+        self._is_shared = False
         self.oldest = self.start = 0
 
     def __deepcopy__(self, _memo: object) -> None:
@@ -88,16 +91,21 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
     """Advance a plain, rotating or chunked cache, as if keys of `key_shape` [B, H, L, D] had been appended."""
     buffers = getattr(layer_cache, "buffers", None)
     capacity = buffers.capacity if buffers and buffers.are_owned_by(layer_cache) else 0
-    length, window, has_index = key_shape[2], getattr(layer_cache, "max_size", None), hasattr(layer_cache, "_idx")
+    length = key_shape[2]
+    window = getattr(layer_cache, "max_size", None)
+    has_index = hasattr(layer_cache, "_idx")
     is_batch = hasattr(layer_cache, "left_padding")
     index = layer_cache._idx if has_index else layer_cache.offset
     size = layer_cache.size()
-    oldest, start, dropped = 0, index, 0
+    oldest = 0
+    start = index
+    dropped = 0
     if hasattr(layer_cache, "chunk_size"):
         start = index - layer_cache.start_position
         if start + length > capacity:  # mlx-lm drops old positions in every step, which would copy the rest.
             dropped = max(0, start - layer_cache.chunk_size)
-            spans, start = [(dropped, start)], start - dropped
+            spans = [(dropped, start)]
+            start = start - dropped
             capacity = start + length + -(start + length) % CACHE_GROWTH_TOKENS
             _reallocate(layer_cache, key_shape, value_width, dtype, spans, capacity)
             layer_cache.start_position += dropped
@@ -106,8 +114,10 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
             capacity = index + length + -(index + length) % CACHE_GROWTH_TOKENS
             _reallocate(layer_cache, key_shape, value_width, dtype, [(0, index)], min(capacity, window or capacity))
     elif length == 1 and capacity == window:
-        index, dropped = index % window, 1
-        oldest, start = index + 1, index + window
+        index = index % window
+        dropped = 1
+        oldest = index + 1
+        start = index + window
     else:  # Like mlx-lm, keep the chunk and the window before its first position, in order.
         n_stored = max(index, size)
         dropped = max(0, n_stored - (window - 1))
@@ -137,8 +147,10 @@ def _reallocate(
     """Move the positions in `spans` to the start of new buffers."""
     _wrap_updates()
     for name, width in (("keys", key_shape[3]), ("values", value_width)):
-        old, new = getattr(layer_cache, name), mx.empty((*key_shape[:2], capacity, width), dtype)
-        target, used = _view(new), 0
+        old = getattr(layer_cache, name)
+        new = mx.empty((*key_shape[:2], capacity, width), dtype)
+        target = _view(new)
+        used = 0
         for first, end in spans:
             if first < end:
                 span = old[:, :, first:end]

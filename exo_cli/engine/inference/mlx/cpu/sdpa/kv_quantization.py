@@ -69,7 +69,8 @@ def _compile_quantize(width: int, bits: int) -> CompiledKernel:
 
 def _emit_rotation(emitter: Emitter, source: Pointer, target: Pointer, width: int) -> None:
     """Emit the fast Walsh-Hadamard transform: butterflies within vectors, and then between them."""
-    size, lanes = rotation_size(width), vector_lanes()
+    size = rotation_size(width)
+    lanes = vector_lanes()
     distances = [1 << level for level in range(size.bit_length() - 1)]
     with emitter.loop(width, lanes) as column:
         x = (source + column).load(lanes) * (1 / math.sqrt(size))
@@ -79,18 +80,23 @@ def _emit_rotation(emitter: Emitter, source: Pointer, target: Pointer, width: in
         (target + column).store(x)
     for distance in (each for each in distances if each >= lanes):
         with emitter.loop(width, 2 * distance) as start, emitter.loop(distance, lanes) as column:
-            first, second = target + start + column, target + start + column + distance
-            left, right = first.load(lanes), second.load(lanes)
+            first = target + start + column
+            second = target + start + column + distance
+            left = first.load(lanes)
+            right = second.load(lanes)
             first.store(left + right)
             second.store(left - right)
 
 
 def _select_scale(emitter: Emitter, features: Value, bits: int, candidates: Pointer) -> Value:
     """Return the float16 scale with the least squared error. `candidates` is scratch space."""
-    lowest, highest = features.reduce(Value.at_most), features.reduce(Value.at_least)
-    extreme, levels = highest.replace(highest.less_than(lowest * -1.0), lowest), emitter.constant(EXTREME_LEVELS[bits])
+    lowest = features.reduce(Value.at_most)
+    highest = features.reduce(Value.at_least)
+    extreme = highest.replace(highest.less_than(lowest * -1.0), lowest)
+    levels = emitter.constant(EXTREME_LEVELS[bits])
     candidates.store(levels.like(extreme) / levels)
-    best, least_error = Variable(candidates.load()), Variable(extreme.like(math.inf))
+    best = Variable(candidates.load())
+    least_error = Variable(extreme.like(math.inf))
     with emitter.loop(levels.lanes) as index:
         scale = (candidates + index).load()
         residuals = features - _round_to_levels(features, scale, bits) * scale
@@ -101,6 +107,7 @@ def _select_scale(emitter: Emitter, features: Value, bits: int, candidates: Poin
 
 
 def _round_to_levels(features: Value, scale: Value, bits: int) -> Value:
-    zero, is_nonzero = float(1 << bits - 1), scale.like(0.0).less_than(scale.math("fabs"))
+    zero = float(1 << bits - 1)
+    is_nonzero = scale.like(0.0).less_than(scale.math("fabs"))
     inverse = scale.like(0.0).replace(is_nonzero, scale.like(1.0) / scale)
     return (features * inverse).math("rint").at_least(-zero).at_most(zero - 1)

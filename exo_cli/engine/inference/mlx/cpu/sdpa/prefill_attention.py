@@ -68,9 +68,11 @@ class _PrefillEmitter:
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind) -> None:
-        self._emitter, self._kind = emitter, kind
+        self._emitter = emitter
+        self._kind = kind
         self._row, self._kv_head, self._first_query, self._count, self._n_parts = emitter.integers
-        self._operands, scratch = AttentionOperands(emitter, kind, self._row, self._kv_head), Scratch(emitter)
+        self._operands = AttentionOperands(emitter, kind, self._row, self._kv_head)
+        scratch = Scratch(emitter)
         self._blocks = blocks = create_block_emitter(emitter, kind, self._operands, scratch)
         self._lanes = 2 * vector_lanes()
         self._key_tile = self._lanes // 4  # Accumulators that fill half of the registers.
@@ -119,7 +121,8 @@ class _PrefillEmitter:
 
     def _locate(self, query: Value) -> tuple[Value, Value]:
         """Return the head and position of one of the task's queries. The last one also fills the last tile."""
-        index, group_size = self._first_query + query.at_most(self._count - 1), self._kind.group_size
+        index = self._first_query + query.at_most(self._count - 1)
+        group_size = self._kind.group_size
         return self._kv_head * group_size + index % group_size, index // group_size
 
     def _clear(self, sums: Pointer) -> None:
@@ -128,8 +131,12 @@ class _PrefillEmitter:
 
     def _load_queries(self) -> tuple[Value, Value]:
         """Transpose the queries, start their softmax from the sinks, and return the range of keys that any sees."""
-        emitter, lanes, blocks, operands = self._emitter, self._lanes, self._blocks, self._operands
-        task_first, task_end = Variable(self._row.like(NO_KEY)), Variable(self._row.like(0))
+        emitter = self._emitter
+        lanes = self._lanes
+        blocks = self._blocks
+        operands = self._operands
+        task_first = Variable(self._row.like(NO_KEY))
+        task_end = Variable(self._row.like(0))
         with emitter.loop(self._count, lanes) as tile:
             self._clear(self._sums + tile * self._kind.value_width)
             with emitter.loop(lanes, blocks.lanes) as lane:
@@ -138,7 +145,8 @@ class _PrefillEmitter:
                 (self._query_scales + tile + lane).store(scales)
             with emitter.loop_between(tile, tile + lanes) as query:
                 head, position = self._locate(query)
-                softmax, (first, end) = Softmax.from_sink(operands.sinks.at(head).load()), operands.key_range(position)
+                softmax = Softmax.from_sink(operands.sinks.at(head).load())
+                (first, end) = operands.key_range(position)
                 (self._highest + query).store(softmax.highest)
                 (self._totals + query).store(softmax.total)
                 (self._firsts + query).store(first.convert("trunc", INT))
@@ -147,7 +155,8 @@ class _PrefillEmitter:
         return task_first.value, task_end.value
 
     def _load_block(self, start: Value, first: Value, end: Value) -> None:
-        emitter, blocks = self._emitter, self._blocks
+        emitter = self._emitter
+        blocks = self._blocks
         low, high = self._find_keys(start, first, end)
         blocks.select_block(start, first, end)
         progress = blocks.prefetch(blocks.value_row(low), blocks.per_word)
@@ -185,7 +194,10 @@ class _PrefillEmitter:
 
         Row 0 of the scores [key, lane] belongs to position `start + low`.
         """
-        emitter, lanes, blocks, words = self._emitter, self._lanes, self._blocks, self._blocks.key_words
+        emitter = self._emitter
+        lanes = self._lanes
+        blocks = self._blocks
+        words = self._blocks.key_words
         highest = Variable((self._part_highest + tile).load(lanes))
         with emitter.loop(count, self._key_tile) as key:
             rows = [self._keys + (low + key) * words + index * words for index in range(self._key_tile)]
@@ -193,7 +205,8 @@ class _PrefillEmitter:
                 (self._scores + (key + index) * lanes).store(product)
         firsts, ends, scales = ((each + tile).load(lanes) for each in (self._firsts, self._ends, self._query_scales))
         with emitter.loop(count) as key:
-            row, key_scale = self._scores + key * lanes, (blocks.key_scales + low + key).load()
+            row = self._scores + key * lanes
+            key_scale = (blocks.key_scales + low + key).load()
             scores = blocks.score(row.load(lanes), scales, key_scale, self._bias + key * lanes)
             scores = mask_scores(scores, firsts.like((start + low + key).convert("trunc", INT)), firsts, ends)
             row.store(scores)
@@ -202,14 +215,18 @@ class _PrefillEmitter:
 
     def _compute_weights(self, tile: Value, low: Value, count: Value, highest: Value) -> tuple[Value, Value]:
         """Turn scores into packed weights. Return the factors for the earlier sums and for this block's."""
-        emitter, lanes, blocks, scores = self._emitter, self._lanes, self._blocks, self._scores
+        emitter = self._emitter
+        lanes = self._lanes
+        blocks = self._blocks
+        scores = self._scores
         correction = softmax_weight((self._part_highest + tile).load(lanes) - highest)
         total, scaled_total, largest = (emitter.accumulator(lanes) for _ in range(3))
         # Add the keys in the order of the decode kernel: those of each of its lanes, and then the lanes.
         with emitter.loop(blocks.lanes) as first:
             sums = WeightSums(emitter, blocks, lanes)
             with emitter.loop(count, blocks.lanes) as key:
-                row, value_scale = scores + (first + key) * lanes, (blocks.value_scales + low + first + key).load()
+                row = scores + (first + key) * lanes
+                value_scale = (blocks.value_scales + low + first + key).load()
                 row.store(sums.add(row.load(lanes) - highest, value_scale))
             total.value += sums.total.value
             scaled_total.value += sums.scaled_total.value
@@ -227,7 +244,9 @@ class _PrefillEmitter:
 
     def _accumulate_values(self, sums: Pointer, low: Value, count: Value, correction: Value, scale: Value) -> None:
         """Update a tile's sums to `sums * correction + weights @ values * scale`."""
-        emitter, lanes, blocks = self._emitter, self._lanes, self._blocks
+        emitter = self._emitter
+        lanes = self._lanes
+        blocks = self._blocks
         with (
             emitter.loop(self._kind.value_width, blocks.lanes) as column,
             emitter.loop(blocks.lanes, self._value_tile) as feature,
@@ -245,7 +264,8 @@ class _PrefillEmitter:
         return [low.shuffle(range(self._lanes), high) for low, high in products]
 
     def _merge_part(self, tile: Value, part_sums: Pointer) -> None:
-        lanes, width = self._lanes, self._kind.value_width
+        lanes = self._lanes
+        width = self._kind.value_width
         part = Softmax((self._part_highest + tile).load(lanes), (self._part_totals + tile).load(lanes))
         merged, combine = Softmax((self._highest + tile).load(lanes), (self._totals + tile).load(lanes)).merge(part)
         (self._highest + tile).store(merged.highest)
@@ -255,9 +275,13 @@ class _PrefillEmitter:
             sums.store(combine(sums.load(lanes), (part_sums + feature * lanes).load(lanes)))
 
     def _store_output(self) -> None:
-        emitter, lanes, width = self._emitter, self._lanes, self._kind.value_width
+        emitter = self._emitter
+        lanes = self._lanes
+        width = self._kind.value_width
         with emitter.loop(self._count) as query:
-            tile, out = query & -lanes, self._operands.out.at(self._row, *self._locate(query))
-            sums, inverse = self._sums + tile * width + (query - tile), normalizer((self._totals + query).load())
+            tile = query & -lanes
+            out = self._operands.out.at(self._row, *self._locate(query))
+            sums = self._sums + tile * width + (query - tile)
+            inverse = normalizer((self._totals + query).load())
             with emitter.loop(width) as feature:
                 (out + feature).store((sums + feature * lanes).load() * inverse)

@@ -84,7 +84,8 @@ class _QuantizedBlockEmitter(BlockEmitter):
 
     def _measure(self, rows: Sequence[Row], width: int, limit: float) -> tuple[Value, list[Value]]:
         """Return the scales of `lanes` rows whose packed features are within `limit`, and each group's multipliers."""
-        n_groups, lanes = width // KV_GROUP_SIZE, self.lanes
+        n_groups = width // KV_GROUP_SIZE
+        lanes = self.lanes
         stored = [_as_quantized(row).scales.cast("int16").load(n_groups) for row in rows]
         while len(stored) > 1:
             stored = [a.shuffle(range(2 * a.lanes), b) for a, b in zip(stored[::2], stored[1::2], strict=True)]
