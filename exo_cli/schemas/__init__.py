@@ -1,10 +1,12 @@
 """JSON Schemas for `-o json` output, one file per document kind.
 
 `protocol.rpc`, `documents` and `replay.reports` define the documents, and `generate` renders the files. This module
-only reads the files, so commands avoid importing pydantic.
+only reads the files, so commands avoid importing pydantic. A definition that several schemas share is stored in one
+file, to which the others refer.
 """
 
 import json
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -71,9 +73,28 @@ def list_kinds() -> list[str]:
 
 
 def read_schema(kind: str) -> str:
-    """Return the JSON Schema text for either name of a document kind. Raises KeyError if there is none."""
+    """Return the self-contained JSON Schema for either name of a document kind. Raises KeyError if there is none."""
+    schema, load_other = _load_kind(kind), cache(_load_file)
+    definitions = schema.get("$defs", {})
+    for name, definition in definitions.items():
+        if file_name := definition.get("$ref", "").partition("#")[0]:
+            definitions[name] = load_other(file_name)["$defs"][name]
+    return format_schema(schema)
+
+
+def format_schema(schema: dict[str, Any]) -> str:
+    """Return the text of a schema, as it is stored and printed."""
+    return json.dumps(schema, indent=1) + "\n"
+
+
+def _load_kind(kind: str) -> dict[str, Any]:
     file_kind = {standard_kind(name): name for name in list_kinds()}[standard_kind(kind)]
-    return (SCHEMA_DIR / f"{file_kind}{SCHEMA_SUFFIX}").read_text(encoding="utf-8")
+    return _load_file(f"{file_kind}{SCHEMA_SUFFIX}")
+
+
+def _load_file(file_name: str) -> dict[str, Any]:
+    schema: dict[str, Any] = json.loads((SCHEMA_DIR / file_name).read_text(encoding="utf-8"))
+    return schema
 
 
 def get_command_fields(command: str, *, deprecated: bool = False) -> tuple[str, ...]:
@@ -86,7 +107,7 @@ def get_kind_fields(kind: str, *, deprecated: bool = False) -> tuple[str, ...]:
     """Return the item field names of a kind, with or without the `deprecated` ones, or `()` if any field is allowed."""
     if standard_kind(kind) not in map(standard_kind, list_kinds()):
         return ()
-    properties: dict[str, Any] = json.loads(read_schema(kind))["properties"]
+    properties: dict[str, Any] = _load_kind(kind)["properties"]
     item: dict[str, Any] = properties["items"]["items"] if "items" in properties else properties["item"]
     fields = {} if item.get("additionalProperties") else item["properties"]
     return tuple(name for name, field in fields.items() if deprecated or not field.get("deprecated"))

@@ -15,7 +15,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, kind_fields
 from exo_cli.engine.core.protocol.rpc.validation import to_pydantic
 from exo_cli.engine.core.replay import reports
-from exo_cli.schemas import ERROR_KIND, SCHEMA_SUFFIX, documents
+from exo_cli.schemas import ERROR_KIND, SCHEMA_SUFFIX, documents, format_schema
 
 
 class Replay(reports.Replay):
@@ -59,7 +59,19 @@ def render_schema_files() -> dict[str, str]:
     by_kind[ERROR_KIND] = _build_envelope_schema(rpc.Failure, {}, "error", "An error, printed as one line on stderr.")
     for kind, (adapter, description) in UNWRAPPED_KINDS.items():
         by_kind[kind] = _add_schema_header(description, cast("JsonObject", _simplify_schema(adapter.json_schema())))
-    return {f"{kind}{SCHEMA_SUFFIX}": json.dumps(schema, indent=1) + "\n" for kind, schema in by_kind.items()}
+    _share_definitions(by_kind)
+    return {f"{kind}{SCHEMA_SUFFIX}": format_schema(schema) for kind, schema in by_kind.items()}
+
+
+def _share_definitions(by_kind: dict[str, JsonObject]) -> None:
+    """Keep each definition in the last schema that has it, and refer to that file from the others."""
+    owners: dict[tuple[str, str], str] = {}
+    for kind, schema in reversed(by_kind.items()):
+        definitions = schema.get("$defs", {})
+        for name, definition in definitions.items():
+            owner = owners.setdefault((name, json.dumps(definition)), kind)
+            if owner != kind:
+                definitions[name] = {"$ref": f"{owner}{SCHEMA_SUFFIX}#/$defs/{name}"}
 
 
 def _build_document_schema(item_type: type, key: str) -> JsonObject:
