@@ -248,6 +248,9 @@ class PlacementResolver:
                 if error.code == "hashing":
                     raise
                 return resolved._replace(request=replace(resolved.request, formats=resolved.request.formats[:1]))
+        if resolved.command.model_card.projector_bytes and resolved.command.engine == "mlx":
+            limit = "images need the llamacpp engine, so the first image will load the model again there"
+            note = f"{note}; {limit}" if note else limit
         if note:
             resolved.notes["format_note"] = note
         return resolved
