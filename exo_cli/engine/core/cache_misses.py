@@ -63,16 +63,20 @@ def classify_miss(
     """Return a request's miss, or None if it lost too little. Of two causes, the one that cost more tokens wins."""
     unchanged_tokens = round(previous.prompt_tokens * previous.checksums.measure_shared_prefix(checksums))
     min_lost_tokens = max(MIN_LOST_TOKENS, MIN_LOST_FRACTION * max(prompt_tokens, previous.prompt_tokens))
-    reusable_tokens = min(prompt_tokens, unchanged_tokens if previous.is_branch else previous.prompt_tokens)
+    earlier_tokens = unchanged_tokens if previous.is_branch else previous.prompt_tokens
+    reusable_tokens = min(prompt_tokens, earlier_tokens)
     if reusable_tokens - unchanged_tokens >= min_lost_tokens:  # Text that a change removed is not prefilled again.
-        history_tokens = round(prompt_tokens * (1 - previous.new_chars / max(1, checksums.n_chars)))
+        history_fraction = 1 - previous.new_chars / max(1, checksums.n_chars)
+        history_tokens = round(prompt_tokens * history_fraction)
         reusable_tokens = max(unchanged_tokens, min(reusable_tokens, history_tokens))
     lost_tokens = reusable_tokens - cached_tokens
     if lost_tokens < min_lost_tokens:
         return None
 
-    is_mostly_changed = reusable_tokens - unchanged_tokens >= unchanged_tokens - cached_tokens
-    # Such a model goes back to the last checkpoint before a changed message, so the change costs that distance too.
+    changed_tokens = reusable_tokens - unchanged_tokens
+    uncached_tokens = unchanged_tokens - cached_tokens
+    is_mostly_changed = changed_tokens >= uncached_tokens
+    # A model with checkpoints rewinds to the last one before a changed message, so the change costs that distance too.
     is_rewound = previous.needs_checkpoints and previous.client_change == "message_changed"
     cause: MissCause
     if is_mostly_changed or (is_rewound and previous.runner_change is None):

@@ -103,8 +103,9 @@ class ModelCard(FrozenModel):
 
     @model_validator(mode="after")
     def _check_layout(self) -> Self:
-        if any(each is not None and len(each.pattern) != self.n_layers for each in (self.layout, self.gguf_layout)):
-            raise ValueError(f"the layout must have {self.n_layers} layers")
+        for layout in (self.layout, self.gguf_layout):
+            if layout is not None and len(layout.pattern) != self.n_layers:
+                raise ValueError(f"the layout must have {self.n_layers} layers")
         if self.native_bytes is not None and len(self.native_bytes) != self.n_layers + 1:
             raise ValueError(f"native_bytes must have {self.n_layers + 1} sizes")
         if not all(0 < cut < self.n_layers for cut in self.cuts or ()):
@@ -138,7 +139,9 @@ class ModelCard(FrozenModel):
         """Return what each of the ranks that share a layer holds of it."""
         if len(shares) == 1:
             return [WHOLE]
-        return self.tensor_units.split(shares) if self.tensor_units else [TensorSlice.even(len(shares))] * len(shares)
+        if self.tensor_units:
+            return self.tensor_units.split(shares)
+        return [TensorSlice.even(len(shares))] * len(shares)
 
     def kv_bytes(self, tokens: int, n_layers: int, bytes_per_number: int = 4) -> int:
         """Return the size of the KV cache for `tokens` positions in `n_layers` layers."""
@@ -259,13 +262,17 @@ def _limit_embedding_context(card: ModelCard, fields: Mapping[str, object]) -> i
 
 def _module_bits(quantization: object, name: str) -> int | None:
     """Return the width that a mixed quantization gives the module with this name, if it lists one."""
-    overrides = (value for path, value in as_mapping(quantization).items() if path.rpartition(".")[2] == name)
-    return parse_optional_size(as_mapping(next(overrides, None)).get("bits"))
+    for path, override in as_mapping(quantization).items():
+        if path.rpartition(".")[2] == name:
+            return parse_optional_size(as_mapping(override).get("bits"))
+    return None
 
 
 def _group_size(quantization: object) -> int | None:
     """Return the quantization group size (default 64, as in MLX), or None for an unquantized model."""
-    return (parse_optional_size(quantization.get("group_size")) or 64) if isinstance(quantization, dict) else None
+    if not isinstance(quantization, dict):
+        return None
+    return parse_optional_size(quantization.get("group_size")) or 64
 
 
 def parse_optional_size(value: object) -> int | None:

@@ -4,6 +4,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
+from itertools import takewhile
 from typing import NamedTuple
 
 from exo_cli.engine.core.cache_misses import ClientChange, PreviousTurn, RunnerChange
@@ -61,14 +62,15 @@ def digest_conversation(request: ChatParams) -> Conversation:
     replies = list[tuple[int, bytes | None]]()
     for index, message in enumerate(messages[:-1]):
         if message.role == "assistant":
-            replies.append((index, _digest_reply(message.content, message.calls[0].id if message.calls else "")))
-    is_system = [message.role in {"system", "developer"} for message in messages]
+            first_call_id = message.calls[0].id if message.calls else ""
+            replies.append((index, _digest_reply(message.content, first_call_id)))
+    leading_system = list(takewhile(lambda message: message.role in {"system", "developer"}, messages))
     return Conversation(
         tools=_digest(repr(request.listed_tools)),
         options=_digest(repr(request.model_dump(include=_TEMPLATE_OPTIONS))),
         messages=tuple(_digest(message.model_dump_json()) for message in messages),
         sizes=tuple(len(message.content) + sum(len(call.arguments) for call in message.calls) for message in messages),
-        n_system=[*is_system, False].index(False),
+        n_system=len(leading_system),
         replies=tuple(replies),
     )
 
@@ -106,6 +108,7 @@ def _describe_destination(state: State, instance: Instance) -> Destination:
 
 
 def _needs_checkpoints(card: ModelCard) -> bool:
+    """Return whether a model has recurrent or sliding-window layers, whose cache cannot rewind to any token."""
     if card.gguf_layout is not None:
         return not card.gguf_layout.is_trimmable
     layers = card.layout.specs if card.layout else ()
@@ -163,17 +166,17 @@ class ConversationHistory:
         return Turn(conversation, destination, self._find_previous(conversation, destination))
 
     def _find_previous(self, conversation: Conversation, destination: Destination) -> PreviousTurn | None:
+        """Return the finished request that best matches the conversation, and what has changed since."""
         if not conversation.replies:
             return None
         digests = set(conversation.messages)
         reply_indexes = {digest: index for index, digest in conversation.replies}
-        candidates = [
-            (match, turn)
-            for turn in reversed(self._turns.values())  # The most recent one wins a tie.
-            if turn.destination.model_id == destination.model_id
-            and _has_overlap(turn, digests, reply_indexes)
-            and (match := _match(turn, conversation, reply_indexes))
-        ]
+        candidates = list[tuple[_Match, _FinishedTurn]]()
+        for turn in reversed(self._turns.values()):  # The most recent one wins a tie.
+            if turn.destination.model_id != destination.model_id or not _has_overlap(turn, digests, reply_indexes):
+                continue
+            if match := _match(turn, conversation, reply_indexes):
+                candidates.append((match, turn))
         if not candidates:
             return None
         match, turn = max(candidates, key=lambda candidate: candidate[0].rank)
@@ -228,12 +231,15 @@ def _match(turn: _FinishedTurn, conversation: Conversation, reply_indexes: dict[
         n_common += 1
     reply_index = reply_indexes.get(turn.reply, -1) if turn.reply else -1
     recurring = _find_recurring(earlier[n_common:], conversation.messages, n_common)
-    first_new_index = max(n_common, reply_index, max(recurring, default=-1) + 1)
+    last_recurring_index = max(recurring, default=-1)
+    first_new_index = max(n_common, reply_index, last_recurring_index + 1)
     if reply_index >= n_common:
         recurring.add(reply_index)
     # After an answer was generated again, the user may well repeat the same questions, which are half of the messages.
     is_new_answer = any(index == n_common for index, _ in conversation.replies)
-    is_branch = n_common < len(earlier) and 2 * len(recurring) < len(earlier) - n_common + is_new_answer
+    n_diverged = len(earlier) - n_common
+    is_mostly_repeated = 2 * len(recurring) >= n_diverged + int(is_new_answer)
+    is_branch = n_diverged > 0 and not is_mostly_repeated
     if is_branch and n_common <= conversation.n_system:
         return None
     has_same_tools = turn.conversation.tools == conversation.tools

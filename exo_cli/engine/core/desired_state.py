@@ -38,8 +38,10 @@ def placement_id_of(state: State, instance_id: str) -> str:
         return instance.placement_id
     if (tombstone := state.endings.get(instance_id)) is not None:
         return tombstone.placement_id or instance_id
-    pending = state.pending_placements.items()
-    return next((key for key, entry in pending if entry.instance.instance_id == instance_id), instance_id)
+    for placement_id, pending in state.pending_placements.items():
+        if pending.instance.instance_id == instance_id:
+            return placement_id
+    return instance_id
 
 
 def placement_instances(state: State, placement_id: str) -> list[Instance]:
@@ -71,7 +73,8 @@ def describe_pending(state: State, pending: PendingPlacement) -> str:
     nodes = zip(pending.instance.node_ids, pending.node_names, strict=False)
     absent: dict[str, str] = {node_id: name for node_id, name in nodes if node_id not in state.nodes}
     reason = describe_pending_reason(pending.reason, pending.missing_bytes)
-    if pending.reason is PendingReason.INSUFFICIENT_MEMORY and (placement := pending.instance.placement):
+    placement = pending.instance.placement
+    if pending.reason is PendingReason.INSUFFICIENT_MEMORY and placement:
         if not placement.default_context_tokens:
             reason += f" for {pending.instance.context_tokens} tokens of context"
         elif not pending.is_paused:
@@ -84,11 +87,17 @@ def describe_pending(state: State, pending: PendingPlacement) -> str:
 
 def _describe_absence(state: State, names_by_id: Mapping[str, str]) -> str:
     """Name the absent nodes, or the logged condition that explains why one is absent."""
-    kept_out = {ConditionKind.VERSION_MISMATCH, ConditionKind.LINK_REFUSED}
-    conditions = (each for each in state.conditions if impact_of(each) is Impact.DISABLE or each.kind in kept_out)
-    causes = {each.node_id: describe_condition(each) for each in conditions if each.node_id in names_by_id}
-    lost = ", ".join(name for node_id, name in names_by_id.items() if node_id not in causes)
-    return "; ".join([*([f"lost {lost}"] if lost else []), *causes.values()])
+    blocking_kinds = {ConditionKind.VERSION_MISMATCH, ConditionKind.LINK_REFUSED}
+    causes: dict[str, str] = {}
+    for condition in state.conditions:
+        explains_absence = impact_of(condition) is Impact.DISABLE or condition.kind in blocking_kinds
+        if explains_absence and condition.node_id in names_by_id:
+            causes[condition.node_id] = describe_condition(condition)
+    lost_names = ", ".join(name for node_id, name in names_by_id.items() if node_id not in causes)
+    clauses = list(causes.values())
+    if lost_names:
+        clauses.insert(0, f"lost {lost_names}")
+    return "; ".join(clauses)
 
 
 def describe_pending_reason(reason: PendingReason, missing_bytes: int) -> str:

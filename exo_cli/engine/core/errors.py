@@ -181,4 +181,5 @@ def rejection_to_error(rejection: RejectionLike) -> ExoError:
 def format_validation_error(error: "ValidationError") -> str:
     """Format the first pydantic validation error as `FIELD: problem`."""
     problem = error.errors()[0]
-    return f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}"[:300].removeprefix(": ")
+    field_path = ".".join(map(str, problem["loc"]))
+    return f"{field_path}: {problem['msg']}"[:300].removeprefix(": ")

@@ -22,13 +22,17 @@ DECODE_SECONDS_PER_PREFILL_SECOND = 0.5
 T = TypeVar("T")
 
 
+def _get_account(client: ClientId) -> ClientId:
+    return client[:1]
+
+
 def _list_levels(client: ClientId) -> tuple[ClientId, ClientId]:
-    return client[:1], client
+    return _get_account(client), client
 
 
 def is_background(client: ClientId) -> bool:
     """Return whether a client gets only the seats that nobody else wants."""
-    return client[:1] == (BACKGROUND_ACCOUNT,)
+    return _get_account(client) == (BACKGROUND_ACCOUNT,)
 
 
 def _count_by_level(clients: Iterable[ClientId]) -> Counter[ClientId]:
@@ -37,11 +41,12 @@ def _count_by_level(clients: Iterable[ClientId]) -> Counter[ClientId]:
 
 def select_excess(holders: Mapping[T, ClientId]) -> T:
     """Return the last item of the client that holds the most items. Of equal clients, the one with the later item."""
-    counts, items = _count_by_level(holders.values()), list(holders)
-    account = holders[max(reversed(items), key=lambda item: counts[holders[item][:1]])][:1]
-    return max(
-        (item for item in reversed(items) if holders[item][:1] == account), key=lambda item: counts[holders[item]]
-    )
+    counts = _count_by_level(holders.values())
+    newest_first = list(holders)[::-1]
+    accounts = (_get_account(holders[item]) for item in newest_first)
+    largest_account = max(accounts, key=lambda account: counts[account])
+    candidates = (item for item in newest_first if _get_account(holders[item]) == largest_account)
+    return max(candidates, key=lambda item: counts[holders[item]])
 
 
 class ClientRotation:
@@ -53,20 +58,21 @@ class ClientRotation:
 
     def update(self, clients: Iterable[ClientId], served: ClientId | None = None) -> None:
         """Forget all but `clients`. New ones go to the end of the order, and `served` goes behind them."""
-        self._turns = {
-            level: self._turns[level] if level in self._turns else next(self._next_turn)
-            for client in clients
-            for level in _list_levels(client)
-        }
-        for level in () if served is None else self._turns.keys() & _list_levels(served):
-            self._turns[level] = next(self._next_turn)
+        turns: dict[ClientId, int] = {}
+        for client in clients:
+            for level in _list_levels(client):
+                turns[level] = self._turns[level] if level in self._turns else next(self._next_turn)
+        if served is not None:
+            for level in turns.keys() & _list_levels(served):
+                turns[level] = next(self._next_turn)
+        self._turns = turns
 
     def __contains__(self, client: ClientId) -> bool:
         return client in self._turns
 
     def rank(self, client: ClientId) -> tuple[int, int]:
         """Return a client's sort key: the turn of its account, and its own."""
-        return self._turns[client[:1]], self._turns[client]
+        return self._turns[_get_account(client)], self._turns[client]
 
 
 class FairQueue(Generic[T]):
@@ -89,7 +95,8 @@ class FairQueue(Generic[T]):
         return task_id in self._waiting
 
     def add(self, task_id: str, client: ClientId, value: T) -> None:
-        self._waiting[task_id], self._values[task_id] = client, value
+        self._waiting[task_id] = client
+        self._values[task_id] = value
         self._update_rotation()
 
     def select_excess(self) -> str:
@@ -103,10 +110,14 @@ class FairQueue(Generic[T]):
         """
         client = self._waiting[self._select_next()]
         if is_background(client):
-            return n_free > (1 if self._seated else 0)
-        return n_free > (0 if client in self._seated.values() else -n_spare)
+            n_kept_free = 1 if self._seated else 0
+            return n_free > n_kept_free
+        if client in self._seated.values():
+            return n_free > 0
+        return n_free + n_spare > 0
 
     def _select_next(self) -> str:
+        """Return the task to seat next: by the seats and turn of its account, then by those of its user."""
         n_seats = _count_by_level(self._seated.values())
 
         def rank(task_id: str) -> tuple[bool, list[tuple[int, int]]]:
@@ -127,8 +138,9 @@ class FairQueue(Generic[T]):
         """Free a task's seat or its place in the queue. Unknown IDs are ignored."""
         self._waiting.pop(task_id, None)
         self._values.pop(task_id, None)
+        served = self._seated.pop(task_id, None)
         # A turn ends only here, so that even a single seat passes to a client that arrived meanwhile.
-        self._update_rotation(self._seated.pop(task_id, None))
+        self._update_rotation(served)
 
     def _update_rotation(self, served: ClientId | None = None) -> None:
         self._rotation.update((*self._seated.values(), *self._waiting.values()), served)

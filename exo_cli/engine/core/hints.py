@@ -24,7 +24,8 @@ class Hint(str):
         explanation = "; ".join(filter(None, [earlier, explanation]))
         if not explanation:
             return super().__new__(cls, command)
-        return super().__new__(cls, command + (_SEPARATOR if command else _ADVICE_PREFIX) + explanation)
+        separator = _SEPARATOR if command else _ADVICE_PREFIX
+        return super().__new__(cls, command + separator + explanation)
 
     @classmethod
     def advice(cls, explanation: str) -> Self:
@@ -49,7 +50,7 @@ def split_hint(hint: str) -> tuple[str, str]:
     for match in re.finditer(_SEPARATOR, hint):
         try:
             shlex.split(hint[: match.start()])
-        except ValueError:
+        except ValueError:  # A quote is still open, so this separator is part of the command.
             continue
         return hint[: match.start()], hint[match.end() :]
     return str(hint), ""

@@ -52,8 +52,12 @@ def instance_id_from_runner_id(runner_id: str) -> InstanceId:
 def extract_ids(text: str) -> set[str]:
     """Return all candidate IDs in `text`. A download name (`node/org/model`) also yields its node and model IDs."""
     words = {word.rstrip(".:") for word in _ID_CANDIDATE_PATTERN.findall(text)}
-    parts = (word.partition("/") for word in words if "/" in word)
-    return words.union(*((node_id, model_id) for node_id, _, model_id in parts))
+    ids = set(words)
+    for word in words:
+        if "/" in word:
+            node_id, _, model_id = word.partition("/")
+            ids.update((node_id, model_id))
+    return ids
 
 
 def validate_model_name(name: str) -> str | None:

@@ -13,9 +13,11 @@ def replace_images(params: ChatParams, to_text: Callable[[InputImage], str]) -> 
         parts = list[str]()
         start = 0
         for image in sorted(message.images, key=lambda image: image.offset):
-            parts += message.content[start : image.offset], to_text(image)
+            parts.append(message.content[start : image.offset])
+            parts.append(to_text(image))
             start = image.offset
-        return message.model_copy(update={"content": "".join(parts) + message.content[start:], "images": ()})
+        parts.append(message.content[start:])
+        return message.model_copy(update={"content": "".join(parts), "images": ()})
 
     return params.model_copy(update={"messages": tuple(map(convert, params.messages))})
 

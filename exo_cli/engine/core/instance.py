@@ -80,7 +80,11 @@ class TunableOptions(FrozenModel):
     def format(self) -> str:
         """Return the flags of `exo place` that set these options."""
         options = options_of(InstanceOptions)
-        return " ".join(" ".join(options[key].format(display_value(value))) for key, value in self if value is not None)
+        flags = list[str]()
+        for key, value in self:
+            if value is not None:
+                flags += options[key].format(display_value(value))
+        return " ".join(flags)
 
 
 class Tuning(FrozenModel):
@@ -131,14 +135,17 @@ class Shard(FrozenModel):
     @property
     def uses_cpu(self) -> bool:
         """Whether any layer or expert is outside the GPUs."""
-        return bool(self.split_layers_by_device()[0] or (self.offload and self.offload.cpu_expert_layers))
+        cpu_layers = self.split_layers_by_device()[0]
+        return bool(cpu_layers or (self.offload and self.offload.cpu_expert_layers))
 
     def split_layers_by_device(self) -> list[range]:
         """Return the layers on the CPU, followed by those on each of `devices`."""
         # llama.cpp counts the output head as one more layer.
-        end = self.end_layer + (self.offload is not None and self.offload.has_gpu_head)
+        has_gpu_head = self.offload is not None and self.offload.has_gpu_head
+        end = self.end_layer + int(has_gpu_head)
         counts = [device.n_layers for device in self.devices]
-        starts = accumulate(counts, initial=max(self.start_layer, end - sum(counts)))
+        first_gpu_layer = max(self.start_layer, end - sum(counts))
+        starts = accumulate(counts, initial=first_gpu_layer)
         bounds = [self.start_layer, *(min(start, self.end_layer) for start in starts)]
         return [range(start, stop) for start, stop in pairwise(bounds)]
 

@@ -48,7 +48,10 @@ _INTEGER_BOUND = 10**MAX_INTEGER_DIGITS
 
 
 def find_violation(document: object, *, allow_nan: bool = False) -> str | None:
-    """Describe the limit that parsed JSON or TOML exceeds, as the predicate of a sentence; None if there is none."""
+    """Return the limit that parsed JSON or TOML exceeds, as a phrase such as `contains NaN`, or None.
+
+    The document is walked breadth first, one nesting level at a time.
+    """
     level = [document]
     depth = 0
     count = 1
@@ -67,7 +70,7 @@ def find_violation(document: object, *, allow_nan: bool = False) -> str | None:
             elif isinstance(value, float) and math.isnan(value) and not allow_nan:
                 return "contains NaN"
         level = children
-        depth = depth + 1
+        depth += 1
     return None
 
 
@@ -96,7 +99,8 @@ def check_generation(params: "GenerationParams") -> None:
     fields = params.model_dump(exclude_defaults=True)
     check_structure(fields)
     check_size(len(params.model_dump_json(exclude_defaults=True).encode()))
-    if sum(len(message.get("images", ())) for message in fields.get("messages", ())) > MAX_INPUT_IMAGES:
+    n_images = sum(len(message.get("images", ())) for message in fields.get("messages", ()))
+    if n_images > MAX_INPUT_IMAGES:
         raise limit_error(f"has more than {MAX_INPUT_IMAGES} images")
     if "json_schema" in fields:
         check_schema(fields["json_schema"])

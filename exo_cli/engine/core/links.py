@@ -56,17 +56,26 @@ def rank_addresses(state: State, source: str, sink: str, addresses: Iterable[str
 def find_better_address(state: State, node_id: str) -> str | None:
     """Return an address of a node that all its peers reach, if one of them never reached the advertised one."""
     working = [edge for edge in state.edges.values() if edge.sink == node_id and not edge.is_broken]
-    if not working or node_id not in state.nodes or not (addresses := state.nodes[node_id].facts.all_addresses):
+    if not working or node_id not in state.nodes:
         return None
+    addresses = state.nodes[node_id].facts.all_addresses
+    if not addresses:
+        return None
+    advertised, *alternatives = addresses
 
     def never_reached(source: str) -> bool:
-        edge = state.edges.get(edge_key(source, node_id, addresses[0]))
-        is_shared = source in state.nodes and addresses[0] in state.nodes[source].facts.all_addresses[1:]
+        edge = state.edges.get(edge_key(source, node_id, advertised))
+        # An address that the source also has, such as a container bridge's, leads back to the source.
+        is_shared = source in state.nodes and advertised in state.nodes[source].facts.all_addresses[1:]
         return is_shared or (edge is not None and edge.is_broken and edge.rtt_seconds is None)
 
     sources = {edge.source for edge in working}
-    common = (new for new in addresses[1:] if sources == {edge.source for edge in working if edge.address == new})
-    return next(common, None) if any(map(never_reached, sources)) else None
+    if not any(never_reached(source) for source in sources):
+        return None
+    for address in alternatives:
+        if sources == {edge.source for edge in working if edge.address == address}:
+            return address
+    return None
 
 
 def diagnose_link(edge: Edge, source: str, sink: str) -> Diagnostic:
@@ -75,18 +84,23 @@ def diagnose_link(edge: Edge, source: str, sink: str) -> Diagnostic:
     if edge.blocked_port and not edge.is_broken:
         ports = f"{RING_PORTS[0]}-{RING_PORTS[-1]}"
         return PORT_BLOCKED.fill(peer=source, host=sink, link=host, port=edge.blocked_port, ports=ports)
-    return LINK_LOST.fill(peer=source, host=sink, link=", ".join(filter(None, (edge.interface, host))))
+    link = ", ".join(filter(None, (edge.interface, host)))
+    return LINK_LOST.fill(peer=source, host=sink, link=link)
+
+
+def _get_node_name(state: State, node_id: str) -> str:
+    return state.nodes[node_id].facts.name if node_id in state.nodes else node_id
 
 
 def describe_blocked_port(state: State, edge: Edge) -> str:
     """Name the host, port and likely firewall of an edge with a `blocked_port`."""
-    source, sink = (state.nodes[key].facts.name if key in state.nodes else key for key in (edge.source, edge.sink))
-    return diagnose_link(edge, source, sink).cause
+    return diagnose_link(edge, _get_node_name(state, edge.source), _get_node_name(state, edge.sink)).cause
 
 
 def describe_impairment(state: State, edge: Edge) -> str:
     """Name the hosts and the fault of an edge with an `impairment`, in the words of its condition."""
-    source, sink = (state.nodes[key].facts.name if key in state.nodes else key for key in (edge.source, edge.sink))
+    source = _get_node_name(state, edge.source)
+    sink = _get_node_name(state, edge.sink)
     template = CONDITION_TYPES[ConditionKind(f"link_{edge.impairment}")].template
     return template.fill(peer=source, host=f"{sink} ({address_host(edge.address)})").cause
 
@@ -105,10 +119,10 @@ def candidate_endpoints(state: State, source: str, sink: str) -> list[Endpoint]:
     endpoints = state.nodes[sink].facts.endpoints
     own_hosts = {entry.host for entry in own}
     own_addresses = {entry.address for entry in own}
-    return [
-        *(endpoint for endpoint in endpoints[:1] if endpoint.address not in own_addresses),  # may share the machine
-        *(endpoint for endpoint in endpoints[1:] if endpoint.host not in own_hosts),
-    ]
+    # The two nodes may share a machine, so the advertised endpoint is excluded only if its port is the same too.
+    advertised = [endpoint for endpoint in endpoints[:1] if endpoint.address not in own_addresses]
+    others = [endpoint for endpoint in endpoints[1:] if endpoint.host not in own_hosts]
+    return [*advertised, *others]
 
 
 def ring_link(state: State, instance: Instance, rank: int) -> Edge | None:
@@ -132,11 +146,16 @@ def should_move_ring(state: State, instance: Instance, rank: int, ring_endpoint:
     if best is None or address_host(best.address) == host:
         return False
     endpoints = candidate_endpoints(state, best.source, best.sink)
-    if (address := next((endpoint.address for endpoint in endpoints if endpoint.host == host), None)) is None:
+    address = next((endpoint.address for endpoint in endpoints if endpoint.host == host), None)
+    if address is None:  # The node no longer has the ring's address.
         return bool(endpoints)
-    if (current := state.edges.get(edge_key(best.source, best.sink, address))) is None:
+    current = state.edges.get(edge_key(best.source, best.sink, address))
+    if current is None:  # Not measured yet.
         return False
+    avoids_blocked_port = best.carries_ring and not current.carries_ring
+    avoids_impairment = current.impairment is not None and best.impairment is None
+    if current.is_broken or avoids_blocked_port or avoids_impairment:
+        return True
     is_much_faster = _transfer_seconds(current) > _RESTART_SPEEDUP * _transfer_seconds(best) + _RESTART_GAIN_SECONDS
-    is_unusable = current.is_broken or best.carries_ring > current.carries_ring
-    is_unusable |= current.impairment is not None and best.impairment is None
-    return is_unusable or (is_idle and (is_much_faster or best.is_preferred > current.is_preferred))
+    gains_preference = best.is_preferred and not current.is_preferred
+    return is_idle and (is_much_faster or gains_preference)

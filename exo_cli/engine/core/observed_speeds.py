@@ -93,8 +93,12 @@ class SlowdownEstimate(FrozenModel):
         median = median_low(samples)
         if value is None:
             value = median if len(samples) >= _MIN_SAMPLES else None
-        elif median < value / _TOLERANCE or min(median, *samples[-2:]) > value * _TOLERANCE:
-            value = median  # A single slow request must not tip the median.
+        else:
+            is_faster = median < value / _TOLERANCE
+            # The last two samples must both be slow, so that a single slow request cannot tip the median.
+            is_slower = min(median, *samples[-2:]) > value * _TOLERANCE
+            if is_faster or is_slower:
+                value = median
         return SlowdownEstimate(value=value, samples=samples)
 
 
@@ -108,17 +112,18 @@ class ObservedSpeed(FrozenModel):
 
 
 def add_sample(speeds: tuple[ObservedSpeed, ...], sample: SpeedSample, at: datetime) -> tuple[ObservedSpeed, ...]:
-    """Return `speeds`, least recently updated first, with one more sample."""
+    """Return `speeds`, least recently updated first, with one more sample. Changed rates restart its estimate."""
     others = list[ObservedSpeed]()
     entry = ObservedSpeed(basis=sample.basis, last_at=at)
-    for each in speeds:
-        if not each.basis.has_same_subject(sample.basis):
-            others.append(each)
-        elif each.basis.bytes_per_second == sample.basis.bytes_per_second:
-            entry = each
+    for speed in speeds:
+        if not speed.basis.has_same_subject(sample.basis):
+            others.append(speed)
+        elif speed.basis.bytes_per_second == sample.basis.bytes_per_second:
+            entry = speed
     prefill = entry.prefill.add(sample.prefill)
     decode = entry.decode.add(sample.decode)
-    return (*others, ObservedSpeed(basis=sample.basis, prefill=prefill, decode=decode, last_at=at))[-MAX_ENTRIES:]
+    updated = ObservedSpeed(basis=sample.basis, prefill=prefill, decode=decode, last_at=at)
+    return (*others, updated)[-MAX_ENTRIES:]
 
 
 def drop_expired(speeds: tuple[ObservedSpeed, ...], now: datetime) -> tuple[ObservedSpeed, ...]:

@@ -245,19 +245,19 @@ _HINT_ORDER = (
 @cache
 def options_of(scope: type) -> Mapping[str, Option]:
     """Return the options that a class declares or inherits, by field name."""
-    options = {
-        key: _complete_option(annotation.__origin__, option)
-        for base in reversed(scope.__mro__)
-        for key, annotation in get_annotations(base).items()
-        for option in getattr(annotation, "__metadata__", ())
-        if isinstance(option, Option)
-    }
+    options: dict[str, Option] = {}
+    for base in reversed(scope.__mro__):
+        for key, annotation in get_annotations(base).items():
+            for metadata in getattr(annotation, "__metadata__", ()):
+                if isinstance(metadata, Option):
+                    options[key] = _complete_option(annotation.__origin__, metadata)
     return {key: options[key] for key in (*_HINT_ORDER, *options) if key in options}
 
 
 def _complete_option(annotation: Any, option: Option) -> Option:
+    """Fill in an option's `value_type` and `choices` from its type annotation."""
     if get_origin(annotation) in {Union, UnionType}:
-        annotation = get_args(annotation)[0]
+        annotation = get_args(annotation)[0]  # The `T` of `T | None`.
     if get_origin(annotation) is Literal:
         choices = get_args(annotation)
         return replace(option, value_type=type(choices[0]), choices=choices)
@@ -266,4 +266,9 @@ def _complete_option(annotation: Any, option: Option) -> Option:
 
 def option_values(source: EngineOptions, scope: type) -> dict[str, Any]:
     """Return the options of `scope` that are set in a command, instance or preset."""
-    return {key: value for key, option in options_of(scope).items() if option.is_set(value := getattr(source, key))}
+    values: dict[str, Any] = {}
+    for key, option in options_of(scope).items():
+        value = getattr(source, key)
+        if option.is_set(value):
+            values[key] = value
+    return values

@@ -25,8 +25,12 @@ def rdma_links(nodes: Mapping[str, NodeFacts]) -> dict[str, dict[str, str]]:
     # Of parallel cables, both ends must choose the same one.
     for uuid, peer_uuid, os_version in sorted(ports, key=lambda key: sorted(key[:2])):
         node_id, device = ports[uuid, peer_uuid, os_version]
-        if (peer := ports.get((peer_uuid, uuid, os_version))) and peer[0] != node_id:
-            links[node_id].setdefault(peer[0], device)
+        peer_port = ports.get((peer_uuid, uuid, os_version))
+        if peer_port is None:
+            continue
+        peer_id, _ = peer_port
+        if peer_id != node_id:
+            links[node_id].setdefault(peer_id, device)
     return links
 
 
@@ -37,12 +41,13 @@ def explain_incomplete_mesh(nodes: Mapping[str, NodeFacts]) -> str | None:
     if not gaps:
         return None
     # Nodes that opted in are the ones that the user means to connect.
-    pair = first, second = max(gaps, key=lambda gap: sum(facts.rdma is not None for facts in gap))
-    for facts in pair:
+    first, second = max(gaps, key=lambda gap: sum(facts.rdma is not None for facts in gap))
+    for facts in (first, second):
         if facts.rdma and facts.rdma.problem:
             return f"{facts.name}: {facts.rdma.problem}"
     if first.rdma is None or second.rdma is None:
-        return f"{(second if first.rdma else first).name} was not started with --rdma"
+        without_rdma = second if first.rdma else first
+        return f"{without_rdma.name} was not started with --rdma"
     if first.rdma.os_version != second.rdma.os_version:
         return f"{first.name} has macOS {first.rdma.os_version}, but {second.name} has {second.rdma.os_version}"
     return f"no Thunderbolt 5 cable connects {first.name} and {second.name}"

@@ -88,8 +88,10 @@ FAILURES_MAX = 5
 def clear_terminal_failure(state: State, runner_id: str) -> None:
     """Allow an instance to restart if `runner_id`, which just shut down, caused its terminal or held failure."""
     instance = state.instance_of_runner(runner_id)
-    failures = state.failures.get(instance.instance_id) if instance is not None else None
-    if instance is not None and failures is not None and failures.blocks_restart and failures.runner_id == runner_id:
+    if instance is None:
+        return
+    failures = state.failures.get(instance.instance_id)
+    if failures is not None and failures.blocks_restart and failures.runner_id == runner_id:
         del state.failures[instance.instance_id]
         if failures.terminal:
             _forget_failed_plans(state, instance)
@@ -106,21 +108,24 @@ def record_runner_failure(
     if _has_served(state.runners.get(runner_id), at):
         _forget_failed_plans(state, instance)
     siblings = [state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id]
-    failed = [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
+    sibling_failures = [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
     previous = state.failures.get(instance_id)
     # A failure reported by several ranks counts once.
-    is_repeat = failed and (status.is_network_error or not all(other.is_network_error for other in failed))
+    has_sibling_crashed = any(not failure.is_network_error for failure in sibling_failures)
+    is_repeat = sibling_failures and (status.is_network_error or has_sibling_crashed)
     if is_repeat and not _supersedes(status, previous):
         return
     count, network_count = _count_earlier_failures(previous, at)
     if is_repeat:
         count = max(count, 1)
-    elif failed and network_count:
+    elif sibling_failures and network_count:
         network_count -= 1  # this crash caused the network error that a sibling reported first
     else:
-        count = count + 1
-        network_count = network_count + bool(status.is_network_error)
+        count += 1
+        if status.is_network_error:
+            network_count += 1
     is_held = status.cause is not None and instance.placement is not None
+    is_out_of_retries = count - network_count >= FAILURES_MAX
     state.failures[instance_id] = Failures(
         count=count,
         last_index=index,
@@ -128,7 +133,7 @@ def record_runner_failure(
         last_error=status.error_message,
         runner_id=runner_id,
         phase=status.phase,
-        terminal=not is_held and (bool(status.is_permanent) or count - network_count >= FAILURES_MAX),
+        terminal=not is_held and (bool(status.is_permanent) or is_out_of_retries),
         network_count=network_count or None,
         cause=status.cause,
         path=status.path,
@@ -151,18 +156,20 @@ def _supersedes(status: RunnerFailed, previous: Failures | None) -> bool:
 
 
 def _forget_failed_plans(state: State, instance: Instance) -> None:
-    """Give the placement of an instance that has served, or was restarted by hand, all its nodes and tries back."""
+    """Clear a placement's failed plans, which restores its nodes and retries after it has served or been restarted."""
     if instance.placement is not None and instance.failed_plans:
         placement = copy_with(instance.placement, {"failed_plans": ()})
         _update_instance(state, instance.instance_id, {"placement": placement})
 
 
 def _on_recovery_decided(state: State, event: RecoveryDecided, index: int, at: datetime | None) -> None:
+    """Store the learned memory limits, and release the held failure unless the instance is being replaced."""
     if event.limits:
         limits = {limit.key: limit for limit in state.memory_limits}
         limits |= {limit.key: copy_with(limit, {"since": at}) for limit in event.limits}
         state.memory_limits = tuple(limits.values())[-MAX_MEMORY_LIMITS:]
-    if (failures := state.failures.get(event.instance_id)) is not None and event.action is not RecoveryAction.REPLACE:
+    failures = state.failures.get(event.instance_id)
+    if failures is not None and event.action is not RecoveryAction.REPLACE:
         updates = {"is_held": False, "terminal": event.action is RecoveryAction.STOP}
         state.failures[event.instance_id] = copy_with(failures, updates)
 
@@ -170,7 +177,7 @@ def _on_recovery_decided(state: State, event: RecoveryDecided, index: int, at: d
 def _expire_memory_limits(state: State, at: datetime | None) -> None:
     if at is not None:
         limits = state.memory_limits
-        state.memory_limits = tuple(each for each in limits if not each.since or at - each.since < LIMIT_LIFETIME)
+        state.memory_limits = tuple(limit for limit in limits if not limit.since or at - limit.since < LIMIT_LIFETIME)
 
 
 def track_recovery(state: State, instance: Instance, status: RunnerStatus, at: datetime | None) -> None:
@@ -215,7 +222,8 @@ _INTERNED_STATUSES: dict[type[RunnerStatus], RunnerStatus] = {
 
 def apply(state: State, record: Record) -> None:
     """Apply a record to the state in place."""
-    state.index, state.term = record.index, record.term
+    state.index = record.index
+    state.term = record.term
     event = record.event
     if state.speeds and record.at is not None:
         state.speeds = drop_expired(state.speeds, record.at)
@@ -252,8 +260,11 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
     if type(status) is RunnerFailed:
         if (instance := state.instance_of_runner(runner_id)) is not None:
             record_runner_failure(state, instance, runner_id, status, index, at)
-    elif state.failures and (instance := state.instance_of_runner(runner_id)) is not None:
-        track_recovery(state, instance, status, at)
+    elif state.failures:
+        instance = state.instance_of_runner(runner_id)
+        if instance is not None:
+            track_recovery(state, instance, status, at)
+    # Within one attempt, a runner keeps what earlier statuses reported, and a repeated status keeps its start.
     endpoint = device_bytes = None
     if previous is not None and previous.attempt == event.attempt:
         endpoint = previous.ring_endpoint
@@ -299,12 +310,12 @@ def _update_instance(state: State, instance_id: str, updates: Mapping[str, objec
         state.instances[instance_id] = copy_with(instance, updates)
     for placement_id, pending in state.pending_placements.items():
         if pending.instance.instance_id == instance_id:
-            state.pending_placements[placement_id] = copy_with(
-                pending, {"instance": copy_with(pending.instance, updates)}
-            )
+            updated = copy_with(pending.instance, updates)
+            state.pending_placements[placement_id] = copy_with(pending, {"instance": updated})
 
 
 def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
+    """Remove an instance. If it was the last of its placement, that placement pauses, awaits rescheduling or ends."""
     if (instance := state.instances.pop(event.instance_id, None)) is not None:
         _record_tombstone(state, instance, event.reason)
         if instance.placement is not None and not placement_instances(state, instance.placement_id):
@@ -317,8 +328,12 @@ def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: d
     state.failures.pop(event.instance_id, None)
     state.used_at.pop(event.instance_id, None)
     state.past_instances[event.instance_id] = index
-    if len(state.past_instances) > MAX_OUTCOMES:
-        del state.past_instances[next(iter(state.past_instances))]
+    _evict_oldest(state.past_instances, MAX_OUTCOMES)
+
+
+def _evict_oldest(entries: dict[str, Any], max_entries: int) -> None:
+    if len(entries) > max_entries:
+        del entries[next(iter(entries))]
 
 
 def _record_tombstone(state: State, instance: Instance, reason: DeleteReason) -> None:
@@ -329,8 +344,7 @@ def _record_tombstone(state: State, instance: Instance, reason: DeleteReason) ->
         node_ids=instance.node_ids,
         placement_id=instance.placement_id if instance.placement else None,
     )
-    if len(state.endings) > MAX_TOMBSTONES:
-        del state.endings[next(iter(state.endings))]
+    _evict_oldest(state.endings, MAX_TOMBSTONES)
 
 
 def _mark_pending(
@@ -340,7 +354,9 @@ def _mark_pending(
     incarnations: tuple[int, ...] = (),
     reason: PendingReason = PendingReason.RESCHEDULING,
 ) -> None:
-    names = tuple(node.facts.name if (node := state.nodes.get(node_id)) else node_id for node_id in instance.node_ids)
+    names = tuple(
+        state.nodes[node_id].facts.name if node_id in state.nodes else node_id for node_id in instance.node_ids
+    )
     state.pending_placements[instance.placement_id] = PendingPlacement(
         instance=instance, node_names=names, since=at, reason=reason, incarnations=incarnations
     )
@@ -349,8 +365,7 @@ def _mark_pending(
 def _end_placement(state: State, placement_id: str, reason: DeleteReason) -> None:
     state.pending_placements.pop(placement_id, None)
     state.ended_placements[placement_id] = reason
-    if len(state.ended_placements) > MAX_ENDED_PLACEMENTS:
-        del state.ended_placements[next(iter(state.ended_placements))]
+    _evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
 
 
 def _on_placement_adopted(state: State, event: PlacementAdopted, index: int, at: datetime | None) -> None:
@@ -381,16 +396,21 @@ def _on_task_created(state: State, event: TaskCreated, index: int, at: datetime 
 
 
 def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, at: datetime | None) -> None:
+    """Store a task's status, results and speed sample. A completed task can clear its instance's failures."""
     task = state.tasks.get(event.task_id)
     if task is None:
         return
     updates: dict[str, object] = {"task_status": event.task_status}
     if type(task) in GENERATION_TYPES:
-        updates |= {name: value for name in _TASK_RESULT_FIELDS if (value := getattr(event, name)) is not None}
+        for name in _TASK_RESULT_FIELDS:
+            if (value := getattr(event, name)) is not None:
+                updates[name] = value
     state.tasks[event.task_id] = copy_with(task, updates)
     if event.timing is not None and event.timing.speed is not None and at is not None:
         state.speeds = add_sample(state.speeds, event.timing.speed, at)
-    if event.task_status is TaskStatus.COMPLETE and (instance := state.instances.get(task.instance_id)) is not None:
+    if event.task_status is not TaskStatus.COMPLETE:
+        return
+    if (instance := state.instances.get(task.instance_id)) is not None:
         _clear_failures_after_request(state, instance, getattr(task, "migration", None))
 
 
@@ -400,7 +420,8 @@ def _clear_failures_after_request(state: State, instance: Instance, migration: M
     A request that had to be resumed proves nothing: a runner that crashes in every answer would still finish them all.
     """
     failures = state.failures.get(instance.instance_id)
-    if migration is not None and migration.cause == "runner_failed" and (failures is None or failures.cause):
+    was_resumed = migration is not None and migration.cause == "runner_failed"
+    if was_resumed and (failures is None or failures.cause):
         return
     _forget_failed_plans(state, instance)
     if failures is None or failures.terminal or instance.placement is None:
@@ -437,7 +458,8 @@ def _on_node_timed_out(state: State, event: NodeTimedOut, index: int, at: dateti
     """
     state.nodes.pop(event.node_id, None)
     state.downloads.pop(event.node_id, None)
-    state.successor = "" if state.successor == event.node_id else state.successor
+    if state.successor == event.node_id:
+        state.successor = ""
     stale_edges = [key for key, edge in state.edges.items() if event.node_id in (edge.source, edge.sink)]
     for key in stale_edges:
         del state.edges[key]
@@ -471,7 +493,9 @@ def _on_edge_deleted(state: State, event: TopologyEdgeDeleted, index: int, at: d
 
 
 def _on_term_started(state: State, event: TermStarted, index: int, at: datetime | None) -> None:
-    state.master, state.cluster_id, state.successor = event.master, event.cluster_id, ""
+    state.master = event.master
+    state.cluster_id = event.cluster_id
+    state.successor = ""
 
 
 def _on_voters_changed(state: State, event: VotersChanged, index: int, at: datetime | None) -> None:
@@ -528,15 +552,19 @@ _CHANGE_BY_EVENT: Final[Mapping[type, str]] = {
 
 
 def _record_outcome(state: State, command_id: str, record: Record) -> None:
+    """Store a command's outcome for retries. Of several records, the first with a subject describes the command."""
     event = record.event
-    subject = event.instance.instance_id if isinstance(event, InstanceCreated) else None
-    subject = event.instance_id if isinstance(event, InstanceDeleted | PlacementAdopted) else subject
-    subject = event.placement_id if isinstance(event, PlacementDeleted) else subject
+    subject = None
+    if isinstance(event, InstanceCreated):
+        subject = event.instance.instance_id
+    elif isinstance(event, InstanceDeleted | PlacementAdopted):
+        subject = event.instance_id
+    elif isinstance(event, PlacementDeleted):
+        subject = event.placement_id
     changed = _CHANGE_BY_EVENT.get(type(event), "changed")
     previous = state.outcomes.pop(command_id, None)
     if previous is not None and previous.subject is not None:
         subject = previous.subject
         changed = previous.changed
     state.outcomes[command_id] = Outcome(index=record.index, subject=subject, changed=changed)
-    if len(state.outcomes) > MAX_OUTCOMES:
-        del state.outcomes[next(iter(state.outcomes))]
+    _evict_oldest(state.outcomes, MAX_OUTCOMES)

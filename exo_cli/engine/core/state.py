@@ -196,8 +196,12 @@ class State:
     def copy(self) -> "State":
         """Return an independent copy of the state that shares only immutable values."""
         clone = State(self.index, self.term, self.cluster_id, self.master, self.voters)
-        clone.successor, clone.is_strict, clone.conditions = self.successor, self.is_strict, self.conditions
-        clone.speeds, clone.tunings, clone.memory_limits = self.speeds, self.tunings, self.memory_limits
+        clone.successor = self.successor
+        clone.is_strict = self.is_strict
+        clone.conditions = self.conditions
+        clone.speeds = self.speeds
+        clone.tunings = self.tunings
+        clone.memory_limits = self.memory_limits
         for name in _DICT_FIELDS:
             setattr(clone, name, dict(cast("dict[str, object]", getattr(self, name))))
         clone.downloads = {node: dict(models) for node, models in self.downloads.items()}
@@ -217,6 +221,7 @@ class State:
         return not (self.nodes.keys() | set(self.voters)) - {node_id}
 
     def instance_of_runner(self, runner_id: str) -> Instance | None:
+        """Return a runner's instance, or None. It is looked up by the ID's prefix before all are searched."""
         instance_id = instance_id_from_runner_id(runner_id)
         instance = self.instances.get(instance_id)
         if instance is not None and instance.shard_for_runner(runner_id):
@@ -236,12 +241,16 @@ class State:
             return shard.node_id
         instance_id = instance_id_from_runner_id(runner_id)
         tombstone = self.endings.get(instance_id)
-        nodes = enumerate(tombstone.node_ids if tombstone else ())
-        return next((node_id for rank, node_id in nodes if runner_id == make_runner_id(instance_id, rank)), None)
+        if tombstone is None:
+            return None
+        for rank, node_id in enumerate(tombstone.node_ids):
+            if runner_id == make_runner_id(instance_id, rank):
+                return node_id
+        return None
 
     def incarnations_of(self, instance: Instance) -> tuple[int, ...]:
         """Return the incarnation of each of an instance's nodes in rank order, or -1 for one that is not a member."""
-        return tuple(node.incarnation if (node := self.nodes.get(key)) else -1 for key in instance.node_ids)
+        return tuple(self.nodes[node_id].incarnation if node_id in self.nodes else -1 for node_id in instance.node_ids)
 
     def instance_components(self) -> list[Instance]:
         """Return the components of all instances: one entry for each use of a model's files."""
@@ -249,12 +258,12 @@ class State:
 
     def downloads_of(self, instance: Instance) -> list[DownloadProgress]:
         """Return the reported downloads of an instance in rank order, then those of its draft model and adapter."""
-        return [
-            progress
-            for component in instance.components
-            for node_id in component.node_ids
-            if (progress := self.downloads.get(node_id, {}).get(component.model_card.model_id))
-        ]
+        downloads = list[DownloadProgress]()
+        for component in instance.components:
+            for node_id in component.node_ids:
+                if progress := self.downloads.get(node_id, {}).get(component.model_card.model_id):
+                    downloads.append(progress)
+        return downloads
 
     def was_deleted_automatically(self, instance_id: str) -> bool:
         """Return whether an instance was deleted without a user request, so that it may be placed again on demand."""

@@ -193,12 +193,12 @@ def is_significant_change(old: NodeFacts, new: NodeFacts) -> bool:
     """Return whether the use of RAM, a device or the disk changed by more than 1/16, or any other field changed."""
     if _without_usage(old) != _without_usage(new):
         return True
-    less, more = sorted(facts.free_disk_bytes or 0 for facts in (old, new))
-    if more - less > max(more // 16, _MIN_DISK_CHANGE_BYTES):
+    smaller_disk, larger_disk = sorted(facts.free_disk_bytes or 0 for facts in (old, new))
+    if larger_disk - smaller_disk > max(larger_disk // 16, _MIN_DISK_CHANGE_BYTES):
         return True
+    usages = zip(_list_usage(old), _list_usage(new), strict=True)
     return any(
-        abs(old_bytes - new_bytes) * 16 > max(1, total_bytes)
-        for (old_bytes, _), (new_bytes, total_bytes) in zip(_list_usage(old), _list_usage(new), strict=True)
+        abs(old_bytes - new_bytes) * 16 > max(1, total_bytes) for (old_bytes, _), (new_bytes, total_bytes) in usages
     )
 
 
