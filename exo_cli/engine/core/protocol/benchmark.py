@@ -54,7 +54,8 @@ def summarize_runs(
     speculates: bool = False,
 ) -> rpc.Benchmark:
     """Report the run with the median throughput, so that all figures describe the same run."""
-    run = sorted(runs, key=lambda each: (_throughput(test, each) or 0, -_duration(each)))[(len(runs) - 1) // 2]
+    slowest_first = sorted(runs, key=lambda run: (_throughput(test, run) or 0, -_duration(run)))
+    run = slowest_first[(len(runs) - 1) // 2]
     intervals = [request.decode_seconds / (request.usage.tokens - 1) for request in run if request.usage.tokens > 1]
     times = _sum_rank_times(run, len(instance.shards))
     draft = instance.effective_draft if speculates else "none"
@@ -69,7 +70,7 @@ def summarize_runs(
         output_tokens=sum(request.usage.tokens for request in run),
         seconds=_duration(run),
         tokens_per_second=_throughput(test, run),
-        samples=[_throughput(test, each) for each in runs],
+        samples=[_throughput(test, sample) for sample in runs],
         first_token_seconds=median(request.first_token_seconds for request in run),
         inter_token_seconds=median(intervals) if intervals else None,
         draft=draft if isinstance(draft, str) else draft.model_id,
@@ -94,6 +95,7 @@ def _duration(run: Run) -> float:
 
 
 def _throughput(test: Phase, run: Run) -> float | None:
+    """Return a run's tokens per second. The `edit` and `prose` tests time only the decoding of their one request."""
     if test == "prefill":
         tokens = sum(request.usage.prompt_tokens - request.usage.cached_tokens for request in run)
         seconds = max(request.first_token_seconds for request in run)
@@ -119,5 +121,6 @@ def _sum_rank_times(run: Run, n_ranks: int) -> list[RankTime | None]:
             compute_seconds=sum(time.compute_seconds for time in times),
             wait_seconds=sum(time.wait_seconds for time in times),
         )
-        totals.append(total if times and len(times) == len(periods) else None)
+        is_fully_timed = bool(times) and len(times) == len(periods)
+        totals.append(total if is_fully_timed else None)
     return totals

@@ -7,11 +7,16 @@ from exo_cli.engine.core.protocol import rpc
 
 def device_item(device: Device) -> rpc.Device:
     """Return the JSON view of a GPU, without the budget that `placement.device_budgets` adds."""
+    engines = list[str]()
+    if device.runs_mlx:
+        engines.append("mlx")
+    if device.llamacpp_name:
+        engines.append("llamacpp")
     return {
         "device_id": device.device_id,
         "name": device.name,
         "backend": device.backend,
-        "engines": [name for name, runs in (("mlx", device.runs_mlx), ("llamacpp", device.llamacpp_name)) if runs],
+        "engines": engines,
         "llamacpp_name": device.llamacpp_name,
         "memory_bytes": device.memory_bytes,
         "free_bytes": device.free_bytes,

@@ -13,14 +13,18 @@ def describe_device(device: rpc.Device) -> str:
         parts.append(f"{format_bytes(device['reserved_bytes'])} reserved")
     if device["engines"] and "usable_bytes" in device:
         parts.append(f"{format_bytes(device['usable_bytes'])} usable")
-    return ", ".join([*parts, f"used by {' and '.join(device['engines'])}" if device["engines"] else "idle"])
+    parts.append(f"used by {' and '.join(device['engines'])}" if device["engines"] else "idle")
+    return ", ".join(parts)
 
 
 def describe_capacity(device: rpc.Device) -> str:
     """Describe a GPU's memory: `12.0 GiB`, or `24.0 GiB of RAM capped at 8.0 GiB`."""
-    size = format_bytes(device["memory_bytes"]) if device["memory_bytes"] else "unknown memory"
-    cap = f" capped at {format_bytes(limit)}" if (limit := device["max_memory_bytes"]) else ""
-    return f"{size}{' of RAM' * device['shares_ram']}{cap}"
+    text = format_bytes(device["memory_bytes"]) if device["memory_bytes"] else "unknown memory"
+    if device["shares_ram"]:
+        text += " of RAM"
+    if limit := device["max_memory_bytes"]:
+        text += f" capped at {format_bytes(limit)}"
+    return text
 
 
 def describe_reservations(reservations: Iterable[rpc.Reservation]) -> str:

@@ -11,14 +11,19 @@ from exo_cli.engine.core.state import State
 def fallback_items(state: State, instance: Instance, shard: Shard) -> list[rpc.Fallback]:
     """Return the fallbacks of a shard's runner, each with its cause, cost and remedy."""
     runner = state.runners.get(shard.runner_id)
+    if runner is None:
+        return []
     node = state.nodes.get(shard.node_id)
     host = node.facts.name if node else shard.node_id
     items = list[rpc.Fallback]()
     model = instance.served_card.model_id
-    for fallback in get_fallbacks(runner.status) if runner else ():
+    for fallback in get_fallbacks(runner.status):
         meaning = FALLBACK_TYPES[fallback.kind]
         diagnostic = meaning.template.fill(runner=shard.runner_id, model=model)
         remedy = fallback.remedy or diagnostic.remedy
+        command, _ = split_hint(remedy)
+        if command and len(state.nodes) > 1:
+            remedy = Hint(remedy, f"on {host}")
         items.append(
             {
                 "kind": fallback.kind.value,
@@ -26,7 +31,7 @@ def fallback_items(state: State, instance: Instance, shard: Shard) -> list[rpc.F
                 "message": f"{model} on {host} {diagnostic.cause}",
                 "cause": fallback.cause,
                 "cost": meaning.cost,
-                "remedy": Hint(remedy, f"on {host}") if len(state.nodes) > 1 and split_hint(remedy)[0] else remedy,
+                "remedy": remedy,
             }
         )
     return items

@@ -59,18 +59,16 @@ def pending_runner_items(state: State) -> list[rpc.Runner]:
 
 
 def paused_runner_items(state: State) -> list[rpc.Runner]:
-    """Return the processes that pauses retain: those on members that have not restarted since."""
-    return [
-        {
-            **runner_item(state, shard.runner_id, pending.instance),
-            "since": format_rfc3339(pending.since),
-            "process": "paused",
-        }
-        for pending in state.pending_placements.values()
-        for shard, incarnation in zip(pending.instance.shards, pending.incarnations, strict=False)
-        if (node := state.nodes.get(shard.node_id)) and node.incarnation == incarnation
-        if shard.runner_id not in state.runners
-    ]
+    """Return a row for each process that a pause keeps loaded: those on members that have not restarted since."""
+    items: list[rpc.Runner] = []
+    for pending in state.pending_placements.values():
+        for shard, incarnation in zip(pending.instance.shards, pending.incarnations, strict=False):
+            node = state.nodes.get(shard.node_id)
+            has_same_process = node is not None and node.incarnation == incarnation
+            if has_same_process and shard.runner_id not in state.runners:
+                item = runner_item(state, shard.runner_id, pending.instance)
+                items.append({**item, "since": format_rfc3339(pending.since), "process": "paused"})
+    return items
 
 
 def add_process_findings(items: list[rpc.Runner], conditions: Iterable[Condition]) -> None:
@@ -84,7 +82,8 @@ def add_process_findings(items: list[rpc.Runner], conditions: Iterable[Condition
         elif condition.kind is ConditionKind.RUNNER_MISSING:
             for item in items:
                 if item["runner_id"] == condition.subject and item["status"]:
-                    item["error"], item["process"] = error, "missing"
+                    item["error"] = error
+                    item["process"] = "missing"
 
 
 def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.Runner:
@@ -159,8 +158,12 @@ def _find_runner_error(
     runner = state.runners.get(runner_id)
     if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.error_message:
         return runner.status.error_message, runner.status.cause
-    for progress in state.downloads_of(instance) if instance else ():
-        if progress.node_id == state.node_of_runner(runner_id) and (error := _download_error(state, progress)):
+    if instance is None:
+        return None, None
+    for progress in state.downloads_of(instance):
+        if progress.node_id != state.node_of_runner(runner_id):
+            continue
+        if error := _download_error(state, progress):
             return error, progress.cause
     return None, None
 
@@ -197,7 +200,7 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         item["replaced_because"] = _describe_failed_plan(state, instance.failed_plans[-1])
     if not pending:
         _add_layout_fields(item, instance)
-    fallbacks = [each for shard in instance.shards for each in fallback_items(state, instance, shard)]
+    fallbacks = [fallback for shard in instance.shards for fallback in fallback_items(state, instance, shard)]
     if fallbacks and status == "ready":
         item["fallbacks"] = fallbacks
     if instance.adapter:
@@ -225,7 +228,8 @@ def _find_instance_error(state: State, instance: Instance) -> str | None:
 
 
 def _describe_failed_plan(state: State, failed: FailedPlan) -> str:
-    host = node.facts.name if (node := state.nodes.get(failed.node_id)) else failed.node_id
+    node = state.nodes.get(failed.node_id)
+    host = node.facts.name if node else failed.node_id
     memory = {FailureCause.HOST_MEMORY: "RAM", FailureCause.DEVICE_MEMORY: "GPU memory"}.get(failed.cause)
     return f"it ran out of {memory} on {host}" if memory else f"it kept failing on {host}"
 

@@ -120,8 +120,9 @@ class InvitationManager:
         """Replace the active invitation with a new one whose ID was not used recently."""
         if (previous := self.get_active(now)) is not None:
             self._close(previous, "old")
-        while (code := generate_code()).invitation_id in self._closed:
-            pass
+        code = generate_code()
+        while code.invitation_id in self._closed:
+            code = generate_code()
         self._active = Invitation(code, now + INVITATION_TTL_SECONDS)
         return self._active
 

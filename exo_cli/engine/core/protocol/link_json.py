@@ -40,19 +40,24 @@ def link_items(state: State) -> list[rpc.Link]:
 def _link_state(state: State, edge: Edge, endpoint: Endpoint) -> str:
     """Classify an edge. `unreachable` is normal: an extra address on a network that the source is not attached to."""
     if not edge.is_broken:
-        return "blocked" if edge.blocked_port else edge.impairment or "up"
+        if edge.blocked_port:
+            return "blocked"
+        return edge.impairment or "up"
     if edge.impairment:
         return edge.impairment
     source = state.nodes[edge.source].facts
     sink = state.nodes[edge.sink].facts
     is_advertised = edge.address in sink.addresses
-    if not is_advertised and edge.interface not in {None, *(own.interface for own in source.endpoints)}:
+    has_lost_interface = edge.interface not in {None, *(own.interface for own in source.endpoints)}
+    if has_lost_interface and not is_advertised:
         return "unreachable"  # the source was unplugged, and the sink kept its address
     aliases = (other for other in sink.endpoints if other.interface == endpoint.interface)
     is_interface_reachable = any(_working_edge(state, edge.source, edge.sink, alias) for alias in aliases)
-    reverse_edges = (_working_edge(state, edge.sink, edge.source, own) for own in source.endpoints)
-    if not is_interface_reachable and any(each and each.interface == endpoint.interface for each in reverse_edges):
-        return "one-way"
+    if not is_interface_reachable:
+        for own in source.endpoints:
+            reverse_edge = _working_edge(state, edge.sink, edge.source, own)
+            if reverse_edge and reverse_edge.interface == endpoint.interface:
+                return "one-way"
     return "broken" if edge.rtt_seconds or is_advertised else "unreachable"
 
 
@@ -68,20 +73,27 @@ def link_problem_items(state: State) -> Iterator[rpc.BrokenLink]:
     links = link_items(state)
     selected = {(link["source"], link["sink"]): link["address"] for link in links if link["selected"]}
     for link in links:
-        fallback = selected.get((link["source"], link["sink"]))
-        has_client = any(state.nodes[end].facts.is_client for end in (link["source"], link["sink"]))
-        if link["state"] == "blocked" and not has_client:  # no ring passes through a client
-            edge = state.edges[edge_key(link["source"], link["sink"], link["address"])]
-            what = describe_blocked_port(state, edge).replace(link["source_name"], f"({link['source_name']})", 1)
-        elif link["state"] in get_args(Impairment):
-            edge = state.edges[edge_key(link["source"], link["sink"], link["address"])]
-            what = f"({link['source_name']}) reports that {describe_impairment(state, edge)}"
-        elif link["state"] in {"broken", "one-way"}:
-            what = (
-                f"({link['source_name']}) cannot reach {link['sink_name']} at {link['address']}: {link['state']} link"
-            )
-            what += f" (check the firewall on {link['sink_name']})" if link["state"] == "one-way" else ""
-        else:
+        problem = _describe_problem(state, link)
+        if problem is None:
             continue
-        what += f", using {fallback}" if fallback not in {None, link["address"]} else ""
-        yield {"id": link["source"], "what": what, "fallback": fallback}
+        fallback = selected.get((link["source"], link["sink"]))
+        if fallback not in {None, link["address"]}:
+            problem += f", using {fallback}"
+        yield {"id": link["source"], "what": problem, "fallback": fallback}
+
+
+def _describe_problem(state: State, link: rpc.Link) -> str | None:
+    """Describe a link's fault, starting with its source's name in parentheses, or return None if it has none."""
+    source_label = f"({link['source_name']})"
+    key = edge_key(link["source"], link["sink"], link["address"])
+    has_client = any(state.nodes[end].facts.is_client for end in (link["source"], link["sink"]))
+    if link["state"] == "blocked" and not has_client:  # no ring passes through a client
+        return describe_blocked_port(state, state.edges[key]).replace(link["source_name"], source_label, 1)
+    if link["state"] in get_args(Impairment):
+        return f"{source_label} reports that {describe_impairment(state, state.edges[key])}"
+    if link["state"] not in {"broken", "one-way"}:
+        return None
+    text = f"{source_label} cannot reach {link['sink_name']} at {link['address']}: {link['state']} link"
+    if link["state"] == "one-way":
+        text += f" (check the firewall on {link['sink_name']})"
+    return text

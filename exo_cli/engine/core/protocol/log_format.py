@@ -173,7 +173,8 @@ def _parse_header_or_footer(body: bytes) -> SegmentHeader | SegmentFooter:
         if isinstance(document, dict):
             fields = cast("dict[str, object]", document)
             if fields.get("kind") == "exo-log":
-                if isinstance(version := fields.get("format"), int) and version > LOG_FORMAT_VERSION:
+                version = fields.get("format")
+                if isinstance(version, int) and version > LOG_FORMAT_VERSION:
                     raise NewerFormatError(
                         f"unsupported log format {version} (this version reads up to {LOG_FORMAT_VERSION})"
                     )

@@ -484,9 +484,9 @@ class InvalidMessageError(ValueError):
 def encode_envelope(envelope: Envelope) -> bytes:
     """Serialize an envelope as JSON, followed by the binary payload for a `FileChunk`."""
     json_bytes = envelope.model_dump_json(exclude_none=True).encode()
-    return (
-        json_bytes + _PAYLOAD_SEPARATOR + envelope.body.content if isinstance(envelope.body, FileChunk) else json_bytes
-    )
+    if isinstance(envelope.body, FileChunk):
+        return json_bytes + _PAYLOAD_SEPARATOR + envelope.body.content
+    return json_bytes
 
 
 def decode_envelope(payload: bytes) -> Envelope:
@@ -506,7 +506,10 @@ def decode_envelope(payload: bytes) -> Envelope:
         raise _protocol_mismatch_error(envelope.v, envelope.source, envelope.incarnation)
     if isinstance(envelope.body, FileChunk) != bool(separator):
         raise InvalidMessageError("malformed", "unexpected or missing binary payload")
-    return copy_with(envelope, {"body": copy_with(envelope.body, {"content": content})}) if separator else envelope
+    if not separator:
+        return envelope
+    body = copy_with(envelope.body, {"content": content})
+    return copy_with(envelope, {"body": body})
 
 
 def decode_peer_envelope(payload: bytes) -> Envelope:
@@ -528,9 +531,9 @@ def _protocol_mismatch_error(peer_version: object, source: object, incarnation: 
     remedy = f"upgrade exo on {'the peer' if is_older else 'this machine'} and restart its node"
     detail = f"peer uses {describe_protocol(peer_version)}, this node uses {PROTOCOL_VERSION}; {remedy}"
     # A client has no incarnation.
-    sender = (
-        (source, peer_version) if incarnation and isinstance(source, str) and isinstance(peer_version, int) else None
-    )
+    sender = None
+    if incarnation and isinstance(source, str) and isinstance(peer_version, int):
+        sender = (source, peer_version)
     return InvalidMessageError("protocol", detail, sender)
 
 

@@ -83,18 +83,19 @@ class DownloadCoordinator:
 
         Ties go to the faster link, and among similar links rendezvous hashing spreads the load.
         """
-        candidates = {
-            node_id: size
-            for node_id, inventory in self._inventories.items()
-            if (size := inventory.available_bytes.get(file, 0)) > local_bytes
-            and self._failures[node_id, file] < _MAX_ATTEMPTS
-        }
+        candidates = dict[str, int]()
+        for node_id, inventory in self._inventories.items():
+            size = inventory.available_bytes.get(file, 0)
+            if size > local_bytes and self._failures[node_id, file] < _MAX_ATTEMPTS:
+                candidates[node_id] = size
         if not candidates:
             return None
         max_bytes = max(candidates.values())
         rates = {node_id: self._link_rate(node_id) for node_id, size in candidates.items() if size == max_bytes}
-        best = [node_id for node_id, rate in rates.items() if 2 * rate >= max(rates.values())]
-        return max(best, key=lambda node_id: derive_id("s", self._node_id, node_id, file)), max_bytes
+        max_rate = max(rates.values())
+        fast_peers = [node_id for node_id, rate in rates.items() if 2 * rate >= max_rate]
+        source = max(fast_peers, key=lambda node_id: derive_id("s", self._node_id, node_id, file))
+        return source, max_bytes
 
     def record_failure(self, node_id: str, file: str) -> None:
         """Count a failed or corrupt transfer. After `_MAX_ATTEMPTS` failures the peer is skipped for that file."""
@@ -112,15 +113,13 @@ class DownloadCoordinator:
 
     def _filter_overlapping_peers(self, node_ids: set[str], missing_files: Collection[str]) -> set[str]:
         """Return the peers that may download any of `missing_files`. An empty collection matches every peer."""
-        inventories = {node_id: self._inventories.get(node_id) for node_id in node_ids}
-        return {
-            node_id
-            for node_id, inventory in inventories.items()
-            if not missing_files
-            or inventory is None
-            or inventory.needed_files is None
-            or not inventory.needed_files.isdisjoint(missing_files)
-        }
+        overlapping = set[str]()
+        for node_id in node_ids:
+            inventory = self._inventories.get(node_id)
+            needed_files = None if inventory is None else inventory.needed_files
+            if not missing_files or needed_files is None or not needed_files.isdisjoint(missing_files):
+                overlapping.add(node_id)
+        return overlapping
 
     def _active_peers(self, status: FetchStatus, now: float) -> set[str]:
         """Return the peers in `status` that have not stalled.

@@ -91,13 +91,17 @@ def compare_logprobs(
             raise FailedError("wrong logits: the model did not generate the forced tokens")
         for entry, expected in zip(logprobs, reference, strict=True):
             tokens = (entry, *entry["top_logprobs"])
-            rows.append(([each["logprob"] for each in tokens], [expected[each["token_id"]] for each in tokens]))
+            actual_logprobs = [token["logprob"] for token in tokens]
+            expected_logprobs = [expected[token["token_id"]] for token in tokens]
+            rows.append((actual_logprobs, expected_logprobs))
     return compare(rows, Tolerance(RMS, limit))
 
 
 def combine_statuses(statuses: Collection[rpc.SelfTestStatus]) -> rpc.SelfTestStatus:
     """Return the overall status: any failure fails it, and it needs one pass."""
-    return "failed" if "failed" in statuses else "ok" if "ok" in statuses else "skipped"
+    if "failed" in statuses:
+        return "failed"
+    return "ok" if "ok" in statuses else "skipped"
 
 
 def plan_splits(node_ids: Sequence[str], models: Sequence[str]) -> list[tuple[tuple[str, str], str]]:

@@ -48,11 +48,13 @@ def finished_task_item(
         "tokens_per_second": None,
     }
     if migration is not None:
-        item["resumes"], item["pause_seconds"] = migration.task_id, migration.pause_seconds
+        item["resumes"] = migration.task_id
+        item["pause_seconds"] = migration.pause_seconds
     if timing is not None:
         phases = (timing.load_seconds, timing.queue_seconds, timing.prefill_seconds, timing.decode_seconds)
         item["seconds"] = round(sum(phases) + item.get("pause_seconds", 0), 3)
-        if timing.decode_seconds and (n_steps := count_decode_steps(task, end)):
+        n_steps = count_decode_steps(task, end)
+        if timing.decode_seconds and n_steps:
             item["tokens_per_second"] = round(n_steps / timing.decode_seconds, 1)
         if (miss := timing.cache_miss) is not None:
             lost_share = miss.lost_tokens / max(1, timing.prompt_tokens - timing.cached_tokens)
@@ -70,4 +72,5 @@ def cache_miss_item(miss: CacheMiss) -> rpc.CacheMiss:
 
 def count_decode_steps(task: GenerationTask, end: TaskStatusUpdated) -> int:
     """Count the tokens of the decode phase. Prefill yields the first one, and those that a migration carried over."""
-    return max(0, (end.tokens or 0) - (task.migration.tokens if task.migration else 0) - 1)
+    carried_tokens = task.migration.tokens if task.migration else 0
+    return max(0, (end.tokens or 0) - carried_tokens - 1)
