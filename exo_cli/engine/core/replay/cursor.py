@@ -82,9 +82,11 @@ class LogCursor:
             if text in entry.event.model_dump_json() or text in description or text in display(description):
                 matches.append(candidate)
             state = self.log.apply_event(state, entry)
-        before = [candidate for candidate in matches if candidate < position]
-        after = [candidate for candidate in matches if candidate > position]
-        return next(iter([*after, *matches] if direction > 0 else [*reversed(before), *reversed(matches)]), None)
+        if not matches:
+            return None
+        if direction > 0:
+            return next((match for match in matches if match > position), matches[0])
+        return next((match for match in reversed(matches) if match < position), matches[-1])
 
     def _get_active_findings(self, index: int) -> list[Finding]:
         return [finding for finding in self.findings if finding.is_active_at(index)]

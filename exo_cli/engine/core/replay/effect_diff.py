@@ -17,7 +17,7 @@ def diff_decisions(recorded: dict[str, Any], actual: dict[str, Any]) -> tuple[Js
     if recorded == actual:
         return ()
     paths = {path for path, _, _ in diff_json(_mask_text(recorded), _mask_text(actual))}
-    return tuple(change for change in diff_json(recorded, actual) if change[0] in paths)
+    return tuple((path, old, new) for path, old, new in diff_json(recorded, actual) if path in paths)
 
 
 def _mask_text(value: object) -> object:

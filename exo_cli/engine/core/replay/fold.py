@@ -92,11 +92,13 @@ class LogFold:
             BadLineError: A header contains an invalid state.
         """
         self._line_bytes = size
-        if type(line) is Record and not self.is_done:
+        if self.is_done:
+            return
+        if type(line) is Record:
             self._apply_record(line)
-        elif isinstance(line, SegmentHeader) and not self.is_done:
+        elif isinstance(line, SegmentHeader):
             self._handle_header(line)
-        elif isinstance(line, SegmentFooter) and not self.is_done:
+        elif isinstance(line, SegmentFooter):
             self._handle_closing(line)
 
     def skip_line(self, *, unknown: bool) -> None:
@@ -129,14 +131,17 @@ class LogFold:
 
     def resume(self, state: State, checkpoint: Mapping[str, Any], incidents: IncidentTracker) -> None:
         """Continue from a saved state, its checkpoint and the incidents up to it."""
-        self.format, self.incidents, self.on_signal = checkpoint["format"], incidents, incidents.observe
-        self.state, self._has_header, self.is_done = state, True, state.index >= self._stop_index
-        self.events, self.first_index = checkpoint["events"], checkpoint["first_index"]
-        self.diverged, self._is_complete, self.timed = (
-            checkpoint["diverged"],
-            checkpoint["is_whole"],
-            checkpoint["timed"],
-        )
+        self.format = checkpoint["format"]
+        self.incidents = incidents
+        self.on_signal = incidents.observe
+        self.state = state
+        self._has_header = True
+        self.is_done = state.index >= self._stop_index
+        self.events = checkpoint["events"]
+        self.first_index = checkpoint["first_index"]
+        self.diverged = checkpoint["diverged"]
+        self._is_complete = checkpoint["is_whole"]
+        self.timed = checkpoint["timed"]
         self.last_at = datetime.fromisoformat(checkpoint["last_at"]) if checkpoint["last_at"] else None
         for finding in checkpoint["findings"]:
             self.findings.add(Finding(**finding))
@@ -151,8 +156,8 @@ class LogFold:
     def result(self) -> FoldResult:
         """Finish the checks and return the result."""
         if self._check:
-            self._checker = self._checker or self._create_checker()
-            self._checker.finish(self.state)
+            checker = self._checker or self._start_checker()
+            checker.finish(self.state)
             check_deadlocks(self.findings, self.state, self.last_at, timed=self.timed)
         return {
             "format": self.format,
@@ -173,6 +178,7 @@ class LogFold:
         return finding.to_dict()
 
     def _apply_record(self, record: Record) -> None:
+        """Apply a record, unless it is past the stop index or time. Signals and observers see the state before it."""
         state = self.state
         index = record.index
         if index != state.index + 1 or record.term < state.term:
@@ -190,7 +196,9 @@ class LogFold:
             self.is_done = index == self._stop_index
             return
         self.last_at = record.at
-        if (extract := SIGNAL_EXTRACTORS.get(type(record.event))) and (signal := extract(state, record.event)):
+        extract = SIGNAL_EXTRACTORS.get(type(record.event))
+        signal = extract(state, record.event) if extract else None
+        if signal:
             self.on_signal(signal, index, record.at)
         if self._observers:
             indexed_event = IndexedEvent(index, record.event, record.at, record.term, record.by, record.cause)
@@ -198,7 +206,7 @@ class LogFold:
         if not self._check:
             apply(state, record)
         else:
-            checker = self._checker = self._checker or self._create_checker()
+            checker = self._checker or self._start_checker()
             touched = checker.before_apply(state, record.event, index, record.at)
             apply(state, record)
             checker.after_apply(state, touched, record.event, index, record.at)
@@ -208,14 +216,16 @@ class LogFold:
 
     def _apply_untimed_event(self, event: Event, index: int, size: int) -> None:
         """Apply an event that has no timestamp or author."""
-        if (extract := SIGNAL_EXTRACTORS.get(type(event))) and (signal := extract(self.state, event)):
+        extract = SIGNAL_EXTRACTORS.get(type(event))
+        signal = extract(self.state, event) if extract else None
+        if signal:
             self.on_signal(signal, index, None)
         if self._observers:
             self._notify_observers(IndexedEvent(index, event), size)
         if not self._check:
             fold_event(self.state, event, index, None)
         else:
-            checker = self._checker = self._checker or self._create_checker()
+            checker = self._checker or self._start_checker()
             touched = checker.before_apply(self.state, event, index, None)
             fold_event(self.state, event, index, None)
             checker.after_apply(self.state, touched, event, index, None)
@@ -223,6 +233,7 @@ class LogFold:
         self.events += 1
 
     def _notify_observers(self, indexed_event: IndexedEvent, size: int) -> None:
+        """Pass an event to the observers, marked with `is_back` if its runner had already shut down."""
         event = indexed_event.event
         if type(event) is RunnerStatusUpdated:
             if type(event.runner_status) is RunnerShutdown:
@@ -234,8 +245,9 @@ class LogFold:
         for observer in self._observers:
             observer(self.state, indexed_event, size)
 
-    def _create_checker(self) -> InvariantChecker:
-        return InvariantChecker(self.state, self.findings, timed=self.timed)
+    def _start_checker(self) -> InvariantChecker:
+        self._checker = InvariantChecker(self.state, self.findings, timed=self.timed)
+        return self._checker
 
     def _report_out_of_order(self, record: Record) -> None:
         for finding in check_record_order(self.state, record):
@@ -243,6 +255,7 @@ class LogFold:
         self._is_complete = self._is_complete and record.index == self.state.index + 1
 
     def _handle_header(self, header: SegmentHeader) -> None:
+        """Adopt a header's state at the start of the log or after a gap. Otherwise, verify the state against it."""
         self.format = f"{header.kind}/{header.format}"
         if not self._has_header and self.first_index is None:
             self._restore_from_header(header)
@@ -285,7 +298,10 @@ class LogFold:
 
     def _verify_state_hash(self, recorded: str, index: int, version: str | None) -> None:
         """Report the first state hash mismatch only, since later ones follow from it."""
-        if not recorded or self.diverged or recorded == (computed := self.state.hash()):
+        if not recorded or self.diverged:
+            return
+        computed = self.state.hash()
+        if computed == recorded:
             return
         self.diverged = True
         message = f"state hash mismatch at record {index}: computed {computed}, recorded {recorded}"
@@ -312,10 +328,12 @@ class LogFold:
     def _dominant_entity_note(self) -> dict[str, object]:
         """Return a note if one entity accounts for a large share of a long log, which may indicate an event flood."""
         longest = self._checker.find_longest_trace() if self._checker is not None else None
-        if longest is None or longest[1] < max(DOMINANT_MIN_EVENTS, DOMINANT_MIN_SHARE * self.events):
+        if longest is None:
             return {}
-        (kind, entity_id), events = longest
-        return {"dominant_entity": {"entity_type": kind, "id": entity_id, "events": events}}
+        (entity_type, entity_id), events = longest
+        if events < max(DOMINANT_MIN_EVENTS, DOMINANT_MIN_SHARE * self.events):
+            return {}
+        return {"dominant_entity": {"entity_type": entity_type, "id": entity_id, "events": events}}
 
 
 UPSTREAM_FORMAT = "exo-explore/events"

@@ -314,7 +314,10 @@ def _describe_cluster_event(event: _ClusterEvent) -> str:
 
 def _describe_runner_update(state: State, event: RunnerStatusUpdated, is_revived: bool) -> str:
     runner = state.runners.get(event.runner_id)
-    old_status = runner.status.type if runner is not None else "RunnerShutdown" if is_revived else "none"
+    if runner is not None:
+        old_status: str = runner.status.type
+    else:
+        old_status = "RunnerShutdown" if is_revived else "none"
     attempt = f" (attempt {event.attempt})" if event.attempt is not None else ""
     revived_note = "; revived after shutdown" if is_revived else ""
     orphan_note = "" if state.instance_of_runner(event.runner_id) is not None else "; its instance does not exist"
@@ -373,6 +376,7 @@ class EntityHistory:
         self.entities.update(dict.fromkeys(entities))
         self._rows.append((frozenset(entity_id for _, entity_id in entities), event_row))
         if len(self._rows) > MAX_HISTORY_ROWS:
+            # Drop the second quarter, so that the start and the end of the history remain.
             self.n_omitted += MAX_HISTORY_ROWS // 4
             del self._rows[MAX_HISTORY_ROWS // 4 : MAX_HISTORY_ROWS // 2]
 
@@ -424,9 +428,11 @@ def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool 
             return f"it is {state.tasks[entity_id].task_status}"
         case "node" if entity_id in state.nodes:
             return "it is a cluster member" + (" and the master" if entity_id == state.master else "")
-        case "download" if progress := state.downloads.get(entity_id.partition("/")[0], {}).get(
-            entity_id.partition("/")[2]
-        ):
+        case "download":
+            node_id, _, model_id = entity_id.partition("/")
+            progress = state.downloads.get(node_id, {}).get(model_id)
+            if progress is None:
+                return "it is not in the state"
             return f"it is {progress.kind}" + (f": {progress.error_message}" if progress.error_message else "")
         case "model":
             instances = [instance for instance in state.instances.values() if instance.model_card.model_id == entity_id]
@@ -440,15 +446,10 @@ def _describe_final_runner_state(state: State, runner_id: str, shutdown_suffix: 
     instance = state.instance_of_runner(runner_id)
     if runner is None:
         return "it is not in the state" + (", but its instance is" if instance is not None else "")
-    since = f"since record {runner.since_index}"
+    status = f"it has been {runner.status.type} since record {runner.since_index}"
     if instance is None:
-        return (
-            f"it has been {runner.status.type} {since}, its instance is gone, and no RunnerShutdown {shutdown_suffix}"
-        )
+        return f"{status}, its instance is gone, and no RunnerShutdown {shutdown_suffix}"
     shard = instance.shard_for_runner(runner_id)
     if shard is not None and shard.node_id not in state.nodes:
-        return (
-            f"it has been {runner.status.type} {since}, "
-            f"its node {shard.node_id} is gone, and no RunnerShutdown {shutdown_suffix}"
-        )
-    return f"it has been {runner.status.type} {since}"
+        return f"{status}, its node {shard.node_id} is gone, and no RunnerShutdown {shutdown_suffix}"
+    return status

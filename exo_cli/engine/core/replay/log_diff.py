@@ -39,7 +39,10 @@ AlignedRecords = Mapping[int, ComparableRecord]
 
 def align_by_index(logs: Sequence[Iterator[ComparableRecord]]) -> Iterator[AlignedRecords]:
     """Yield the records at each index in ascending order, keyed by their log's position in `logs`."""
-    heads = {log_number: first for log_number, log in enumerate(logs) if (first := next(log, None)) is not None}
+    heads: dict[int, ComparableRecord] = {}
+    for log_number, log in enumerate(logs):
+        if (first := next(log, None)) is not None:
+            heads[log_number] = first
     while heads:
         index = min(record.index for record in heads.values())
         row = {log_number: record for log_number, record in heads.items() if record.index == index}
@@ -80,7 +83,9 @@ class LogSummary:
             self.first_index = record.index
         else:
             self.n_missing += max(0, record.index - self.last_index - 1)
-        self.last_index, self.last_term, self.last_at = record.index, record.term, record.at
+        self.last_index = record.index
+        self.last_term = record.term
+        self.last_at = record.at
 
     def to_dict(self, head_index: int) -> ComparedLog:
         """Serialize the summary. "lag" is the number of records behind `head_index`."""
@@ -202,7 +207,10 @@ class UnreportedFailures:
             key = _get_failure_key(record.event)
             if key in self._journal_keys:
                 is_authoritative = authoritative is not None and record.content == authoritative.content
-                (self._reported if is_authoritative else self._in_abandoned_records).add(key)
+                if is_authoritative:
+                    self._reported.add(key)
+                else:
+                    self._in_abandoned_records.add(key)
 
     def iter_findings(self, state: State) -> Iterable[Finding]:
         """Yield a finding for each unreported failure, with a remedy based on the final state."""

@@ -44,7 +44,8 @@ class InMemoryLog:
 
     def apply_event(self, state: State, placed: IndexedEvent) -> State:
         """Apply an event and return the result: `state` mutated in place, or a copy of an intervening snapshot."""
-        if (snapshot := self.adopted.get(placed.index)) is not None and state.index < placed.index:
+        snapshot = self.adopted.get(placed.index)
+        if snapshot is not None and state.index < placed.index:
             state = snapshot.copy()
         fold_event(state, placed.event, placed.index, placed.at if self.timed else None)
         state.index = placed.index
@@ -56,7 +57,8 @@ class InMemoryLog:
         findings = Findings()
         checker = InvariantChecker(state, findings, timed=self.timed)
         for entry in placed:
-            if (snapshot := self.adopted.get(entry.index)) is not None and state.index < entry.index:
+            snapshot = self.adopted.get(entry.index)
+            if snapshot is not None and state.index < entry.index:
                 state = snapshot.copy()
                 checker.install_snapshot(state)
             # An event keeps its index unless an insertion has shifted it.
@@ -85,7 +87,8 @@ class InMemoryLog:
             result += [IndexedEvent(entry.index, event, entry.at) for event in insertions.get(entry.index, ())]
             if entry.index not in removed_indexes:
                 result.append(entry)
-        end, at = (self.placed[-1].index + 1, self.placed[-1].at) if self.placed else (self.base.index + 1, None)
+        end = (self.placed[-1].index if self.placed else self.base.index) + 1
+        at = self.placed[-1].at if self.placed else None
         return result + [IndexedEvent(end, event, at) for event in insertions.get(end, ())]
 
 
@@ -146,18 +149,20 @@ def _iter_candidate_subsets(log: InMemoryLog, subject_id: str) -> Iterator[list[
     ids_by_entry: list[tuple[IndexedEvent, list[str]]] = []
     for entry in log.placed:
         entities = list(iter_related_entities(state, entry.event))
-        ids_by_entry.append((entry, [entity_id for _, entity_id in entities]))
-        if subject_id in ids_by_entry[-1][1]:
+        ids = [entity_id for _, entity_id in entities]
+        ids_by_entry.append((entry, ids))
+        if subject_id in ids:
             related_ids.update(entity_id for entity_type, entity_id in entities if entity_type in {"instance", "node"})
         fold_event(state, entry.event, entry.index, entry.at)
     yield [entry for entry, ids in ids_by_entry if subject_id in ids]
-    yield [entry for entry, ids in ids_by_entry if subject_id in ids or (ids[:1] and ids[0] in related_ids)]
+    yield [entry for entry, ids in ids_by_entry if subject_id in ids or (ids and ids[0] in related_ids)]
     yield [entry for entry, ids in ids_by_entry if not related_ids.isdisjoint(ids)]
 
 
 def _delta_debug(
     entries: Sequence[IndexedEvent], reproduces: Callable[[Sequence[IndexedEvent]], bool]
 ) -> list[IndexedEvent]:
+    """Remove chunks of entries while the rest still reproduces, halving the chunks whenever none can be removed."""
     remaining = list(entries)
     n_chunks = 2
     for _ in range(MAX_SHRINK_ROUNDS):

@@ -80,21 +80,22 @@ def explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
     if cause.condition is None:
         if cause.kind == "version_mismatch" and symptom.kind == "node_stopped" and symptom.cleared is not None:
             # The upgraded node's own log, in which it is the others that have the wrong version.
-            return symptom.cleared.index <= cause.start.index and cause.start.is_within(
-                DETECTION_SECONDS, symptom.cleared
-            )
+            is_after_restart = symptom.cleared.index <= cause.start.index
+            return is_after_restart and cause.start.is_within(DETECTION_SECONDS, symptom.cleared)
         return symptom.condition is not None and _explains_condition(cause, symptom, symptom.condition)
     if not _overlaps(cause, symptom):
         return False
     if symptom.condition is not None:
-        return _is_same_impairment(cause, symptom, cause.condition, symptom.condition) or (
+        if _is_same_impairment(cause, symptom, cause.condition, symptom.condition):
+            return True
+        return (
             symptom.condition.kind in _SYMPTOM_CONDITIONS
             and rank_condition(cause.condition) < rank_condition(symptom.condition)
             and _obstructs(cause, cause.condition, symptom, instances)
         )
-    return not _explains_condition(symptom, cause, cause.condition) and _explains_fault(
-        cause, cause.condition, symptom, instances
-    )
+    if _explains_condition(symptom, cause, cause.condition):
+        return False  # It is the other way round.
+    return _explains_fault(cause, cause.condition, symptom, instances)
 
 
 def _is_mismatch(fault: Incident) -> bool:
@@ -111,7 +112,8 @@ def _is_upgrade_step(mismatch: Incident, fault: Incident) -> bool:
             and mismatch.start.index < fault.start.index <= mismatch.cleared.index
             and mismatch.cleared.is_within(CONDITION_DETECTION_SECONDS, fault.cleared)
         )
-    if _is_mismatch(fault) and (fault.node_id == mismatch.node_id or fault.detected.index < mismatch.detected.index):
+    is_same_or_earlier = fault.node_id == mismatch.node_id or fault.detected.index < mismatch.detected.index
+    if _is_mismatch(fault) and is_same_or_earlier:
         return False
     # A changed package, another upgraded node, or the other side's view of the same mismatch.
     return (
@@ -141,29 +143,32 @@ def _are_close(first: Position, second: Position, seconds: float) -> bool:
 def _is_same_impairment(first: Incident, second: Incident, one: Condition, other: Condition) -> bool:
     """Return whether two conditions are views of one fault: from two observers, directions, peers or ranks."""
     if (rank_condition(one), first.detected.index) >= (rank_condition(other), second.detected.index):
-        return False
+        return False  # Of two views, only the one that comes first in this order explains the other.
     began_together = _are_close(first.start, second.start, CONDITION_DETECTION_SECONDS)
     is_same_kind = one.kind is other.kind
-    if first.peer_id and second.peer_id:
-        shared = {one.node_id, one.peer_id} & {other.node_id, other.peer_id}
-        if len(shared) == 2:
+    is_same_node = one.node_id == other.node_id
+    if first.peer_id and second.peer_id:  # Both concern links.
+        shared_ends = {one.node_id, one.peer_id} & {other.node_id, other.peer_id}
+        if len(shared_ends) == 2:
             return is_same_kind or began_together
         is_concurrent = is_same_kind and _lasts_until(first.cleared, second.start, 0)
-        return is_concurrent and (one.node_id == other.node_id or (bool(shared) and began_together))
-    return is_same_kind and (one.node_id == other.node_id or not first.exposed.keys().isdisjoint(second.exposed))
+        return is_concurrent and (is_same_node or (bool(shared_ends) and began_together))
+    shares_instance = not first.exposed.keys().isdisjoint(second.exposed)
+    return is_same_kind and (is_same_node or shares_instance)
 
 
 def _obstructs(cause: Incident, condition: Condition, symptom: Incident, instances: Instances) -> bool:
     """Return whether a condition can hold up the node or the instance that shows a symptom."""
-    if not (cause.peer_id or cause.runner_id or impact_of(condition) is not Impact.NONE):
+    can_obstruct = cause.peer_id or cause.runner_id or impact_of(condition) is not Impact.NONE
+    if not can_obstruct or cause.root_cause == "version":
         return False
-    if cause.root_cause == "version":
-        return False
-    is_of_node = symptom.kind in {"node_lost", "master_changed", "download_failed"}
-    if is_of_node or (symptom.condition is not None and not symptom.runner_id):
+    is_node_fault = symptom.kind in {"node_lost", "master_changed", "download_failed"}
+    is_node_condition = symptom.condition is not None and not symptom.runner_id
+    if is_node_fault or is_node_condition:
         return not cause.runner_id and symptom.node_id in {cause.node_id, cause.peer_id}
     if symptom.kind in _LINK_KINDS:
-        return not cause.runner_id and {cause.node_id, cause.peer_id} - {""} <= {symptom.node_id, symptom.peer_id}
+        impaired_ids = {cause.node_id, cause.peer_id} - {""}
+        return not cause.runner_id and impaired_ids <= {symptom.node_id, symptom.peer_id}
     instance_ids = [*symptom.exposed, *(outage.instance_ids[0] for outage in symptom.outages)]
     return any(bears_on(cause, instances[key]) for key in instance_ids if key in instances)
 
@@ -199,7 +204,8 @@ def _explains_by_resource(cause: Incident, condition: Condition, fault: Incident
     if condition.kind is not ConditionKind.DISK_SLOW or fault.kind != "runner_crashed" or fault.count > 1:
         return False
     # The disk was slow before the crash, but only the reload shows that.
-    return fault.start.index < cause.detected.index and (fault.end is None or fault.end.index > cause.detected.index)
+    was_still_reloading = fault.end is None or fault.end.index > cause.detected.index
+    return fault.start.index < cause.detected.index and was_still_reloading
 
 
 def _explains_restart(cause: Incident, condition: Condition, restart: Incident) -> bool:

@@ -112,7 +112,12 @@ class SpanTracker:
     def _on_instance_created(self, instance: Instance, at: datetime) -> None:
         if (pause := self._open.get(("pause", instance.placement_id))) is not None:
             self.add(replace(pause, node_ids=(*pause.node_ids, *instance.node_ids), end=at))
-        verb = "resuming" if instance.is_resumed else "moving here" if instance.replaces or pause else "loading"
+        if instance.is_resumed:
+            verb = "resuming"
+        elif instance.replaces or pause:
+            verb = "moving here"
+        else:
+            verb = "loading"
         self._begin_load(instance, verb, at)
 
     def _begin_load(self, instance: Instance, verb: str, at: datetime) -> None:
@@ -128,7 +133,8 @@ class SpanTracker:
             self.begin(Span("pause", instance.placement_id, what, instance.node_ids, at))
 
     def _on_runner_status(self, state: State, instance: Instance, event: RunnerStatusUpdated, at: datetime) -> None:
-        if isinstance(status := event.runner_status, RunnerFailed):
+        status = event.runner_status
+        if isinstance(status, RunnerFailed):
             what = f"runner {event.runner_id} failed: {summarize_error(status.error_message)}"
             self.add(Span("runner_failed", event.runner_id, what, instance.node_ids, at, at))
         elif status.type == "RunnerIdle":

@@ -84,6 +84,7 @@ class RecordedScheduler(Scheduler):
     # Commands
 
     def decide(self, state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:
+        """Decide a command. One that was rejected earlier in this step gets the same rejection again."""
         if command_id in self._rejections:
             return self._rejections[command_id]
         decision = self._decide_once(state, command, command_id, busy)
@@ -143,13 +144,17 @@ class RecordedScheduler(Scheduler):
         self, state: State, is_reachable: Callable[[str], bool], now: float
     ) -> Iterator[ReconcilePlacement]:
         previous_index = None
-        while state.index != previous_index and (events := _match_reconciliation(state, self._next_events(state))):
+        while state.index != previous_index:  # The caller applies the events of each command before it asks again.
+            events = _match_reconciliation(state, self._next_events(state))
+            if not events:
+                return
             previous_index = state.index
             yield ReconcilePlacement(placement_id=_find_placement_id(state, events))
 
     def due_moves(
         self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
     ) -> list[MoveInstance]:
+        """Return a command for each move in the step's next records, and for each move that it rejected."""
         instance_ids: list[str] = []
         remaining = self._next_events(state)
         while events := _match_move(remaining):
@@ -163,7 +168,8 @@ class RecordedScheduler(Scheduler):
 
     def must_unload(self, state: State, shard: Shard) -> bool:
         actions = _list_objects(self._effects.get("act"))
-        return any(each.get("type") == "Shutdown" and each.get("runner_id") == shard.runner_id for each in actions)
+        shutdowns = (action for action in actions if action.get("type") == "Shutdown")
+        return any(shutdown.get("runner_id") == shard.runner_id for shutdown in shutdowns)
 
     # The current step
 
@@ -184,11 +190,11 @@ class RecordedScheduler(Scheduler):
         records = self._next_records(state)
         for n_records, record in enumerate(records, 1):
             if record.by.command_id == command_id:
-                return tuple(each.event for each in records[:n_records])
+                return tuple(earlier.event for earlier in records[:n_records])
         return ()
 
     def _find_result(self, command_id: str) -> dict[str, Any] | None:
-        return next((each for each in _list_results(self._effects) if each.get("command_id") == command_id), None)
+        return next((result for result in _list_results(self._effects) if result.get("command_id") == command_id), None)
 
 
 def _is_infeasible(decision: Decision | None) -> bool:
@@ -199,11 +205,16 @@ def _is_infeasible(decision: Decision | None) -> bool:
 
 
 def _match_reconciliation(state: State, events: tuple[Event, ...]) -> tuple[Event, ...]:
-    if events and isinstance(events[0], PlacementAdopted | PlacementBlocked | PlacementDeleted):
-        return events[:1]
-    if events and isinstance(decision := events[0], RecoveryDecided):
-        is_replaced = decision.action is RecoveryAction.REPLACE
-        return (decision, *(_match_reconciliation(state, events[1:]) if is_replaced else ()))
+    """Match one placement event, a recovery with any replacement, or the creation of a rescheduled instance."""
+    if not events:
+        return ()
+    first = events[0]
+    if isinstance(first, PlacementAdopted | PlacementBlocked | PlacementDeleted):
+        return (first,)
+    if isinstance(first, RecoveryDecided):
+        if first.action is RecoveryAction.REPLACE:
+            return (first, *_match_reconciliation(state, events[1:]))
+        return (first,)
     creation = _match_creation(events)
     if not creation:
         return ()
@@ -247,7 +258,7 @@ def _find_placement_id(state: State, reconciliation: Sequence[Event]) -> str:
         case PlacementAdopted(placement=placement):
             return placement.placement_id
         case _:
-            return next(each.instance.placement_id for each in reconciliation if isinstance(each, InstanceCreated))
+            return next(event.instance.placement_id for event in reconciliation if isinstance(event, InstanceCreated))
 
 
 def _find_moved_instance_id(move: Sequence[Event]) -> str:
@@ -279,8 +290,10 @@ def _list_rejections(effects: JsonObject) -> Iterator[Rejection]:
 
 def _list_results(effects: JsonObject) -> Iterator[dict[str, Any]]:
     """Yield the command results that a step sends to local clients and to peers."""
-    yield from _list_objects([response.get("answer") for response in _list_objects(effects.get("answer"))])
-    for message in _list_objects([effect.get("message") for effect in _list_objects(effects.get("send"))]):
+    local_results = [response.get("answer") for response in _list_objects(effects.get("answer"))]
+    yield from _list_objects(local_results)
+    messages = [effect.get("message") for effect in _list_objects(effects.get("send"))]
+    for message in _list_objects(messages):
         yield from _list_objects(message.get("answers"))
 
 

@@ -153,8 +153,10 @@ class RecordingHeader(FrozenModel):
 
         The build does not count, because a rerun exists to show what a change to the source decides differently.
         """
-        is_older_protocol = (self.facts.protocol or 1) < PROTOCOL_VERSION
-        return is_older_protocol or () < _parse_release(self.version) < _parse_release(version)
+        if (self.facts.protocol or 1) < PROTOCOL_VERSION:
+            return True
+        release = _parse_release(self.version)
+        return bool(release) and release < _parse_release(version)
 
 
 def _parse_release(version: str) -> tuple[int, ...]:
@@ -234,9 +236,11 @@ def to_json_value(value: object, handle_ids: ReplyHandleIds) -> object:
 
 def serialize_effects(effects: Effects, handle_ids: ReplyHandleIds) -> JsonObject:
     """Serialize the non-empty fields of `effects`."""
-    return {
-        key: to_json_value(part, handle_ids) for name, key in EFFECT_KEYS.items() if (part := getattr(effects, name))
-    }
+    serialized: JsonObject = {}
+    for name, key in EFFECT_KEYS.items():
+        if part := getattr(effects, name):
+            serialized[key] = to_json_value(part, handle_ids)
+    return serialized
 
 
 def serialize_exception(error: Exception) -> JsonObject:
@@ -260,7 +264,9 @@ def encode_step(
     }
     if open_streams is not None:
         fields["open_streams"] = open_streams
-    return f'{_dump_json(fields)[:-1]},"effects":{_dump_json(effects, sort_keys=True)}}}\n'.encode()
+    # Only the effects have sorted keys, so they are serialized separately and spliced in.
+    head = _dump_json(fields).removesuffix("}")
+    return f'{head},"effects":{_dump_json(effects, sort_keys=True)}}}\n'.encode()
 
 
 def _dump_json(value: JsonObject, *, sort_keys: bool = False) -> str:
@@ -278,7 +284,8 @@ def decode_recording_header(line: bytes) -> tuple[RecordingHeader, State]:
         fields = _JSON_OBJECT_ADAPTER.validate_json(line)
         if fields.get("kind") != "exo-record":
             raise BadLineError("not a recording from exo node start --record")
-        if isinstance(format_version := fields.get("format"), int) and format_version > RECORD_FORMAT:
+        format_version = fields.get("format")
+        if isinstance(format_version, int) and format_version > RECORD_FORMAT:
             raise NewerFormatError(f"unsupported format {format_version} (this version reads up to {RECORD_FORMAT})")
         header = RecordingHeader.model_validate_json(line)
         return header, load(header.state)
@@ -307,7 +314,8 @@ def _decode_input(serialized: JsonObject) -> StepInput:
         raise BadLineError("input has no type")
     if tag not in INPUT_TYPES:
         raise NewerFormatError(f"unknown input {tag!a:.60}, possibly from a newer version")
-    if unknown := fields.keys() - ENCODINGS[INPUT_TYPES[tag]].keys.values():
+    known_keys = ENCODINGS[INPUT_TYPES[tag]].keys.values()
+    if unknown := fields.keys() - known_keys:
         raise BadLineError(f"unknown field {min(unknown)!a:.60} of {tag}")
     return _input_adapter(tag).validate_python(fields)
 

@@ -30,26 +30,39 @@ def merge_recurrences(incidents: Iterable[Incident]) -> list[Incident]:
     """Return the incidents, oldest first, with each series of one fault as one incident."""
     chains: list[list[Incident]] = []
     for incident in incidents:
-        if chain := next((chain for chain in reversed(chains) if _extends(chain, incident)), None):
-            chain.append(incident)
+        for chain in reversed(chains):
+            if _extends(chain, incident):
+                chain.append(incident)
+                break
         else:
             chains.append([incident])
-    merged = [item for chain in chains for item in ([_merge(chain)] if _is_series(chain) else chain)]
+    merged: list[Incident] = []
+    for chain in chains:
+        if _is_series(chain):
+            merged.append(_merge(chain))
+        else:
+            merged += chain
     return sorted(merged, key=lambda incident: incident.start.index)
 
 
 def measure_pattern(incident: Incident) -> Pattern:
     """Return the pattern of an incident's root cause. Its count is 1 if that occurred once."""
-    repeats = [fault for occurrence in incident.occurrences or [incident] for fault in _list_repeats(occurrence)]
+    occurrences = incident.occurrences or [incident]
+    repeats = [fault for occurrence in occurrences for fault in _list_repeats(occurrence)]
     count = sum(fault.count for fault in repeats)
-    origins = (fault.first_start or (fault.detected if fault.count == 1 else fault.start) for fault in repeats)
-    origin = min(origins, key=lambda position: position.index)
+    origin = min(map(_find_first_occurrence, repeats), key=lambda position: position.index)
     first = origin.earliest(incident.start)
     last = max((fault.detected for fault in repeats), key=lambda at: at.index)
     span = None if last.has_clock_step_since(origin) else last.seconds_since(origin)
     lengths = [length for fault in repeats if (length := _measure_length(fault)) is not None]
     period = span / (count - 1) if span and count > 1 else None
     return Pattern(count, first, last, period, median(lengths) if lengths else None)
+
+
+def _find_first_occurrence(fault: Incident) -> Position:
+    if fault.first_start:
+        return fault.first_start
+    return fault.detected if fault.count == 1 else fault.start
 
 
 def _list_repeats(incident: Incident) -> list[Incident]:
@@ -63,10 +76,14 @@ def _count(incident: Incident) -> int:
 
 
 def _measure_length(fault: Incident) -> float | None:
+    """Return how many seconds a fault lasted, or None if that is unknown or zero."""
     end = fault.cleared if fault.condition is not None or fault.kind == "node_lost" else fault.end
-    if end is None or end.has_clock_step_since(fault.start) or (fault.count > 1 and fault.first_start is None):
+    spans_repeats = fault.count > 1 and fault.first_start is None
+    if end is None or end.has_clock_step_since(fault.start) or spans_repeats:
         return None
-    if (seconds := end.seconds_since(fault.start)) is not None and fault.reason == "silent":
+    seconds = end.seconds_since(fault.start)
+    if seconds is not None and fault.reason == "silent":
+        # The node had been silent for a whole timeout when its loss was detected.
         return max(seconds, (end.seconds_since(fault.detected) or 0.0) + LOST_SECONDS)
     return seconds or None
 
@@ -85,13 +102,16 @@ def _is_still_silent(incident: Incident) -> bool:
 
 
 def _is_same_fault(old: Incident, new: Incident) -> bool:
+    """Return whether `new` repeats `old`: as a network dropout, as a condition, or with the same node and cause."""
     if not (old.can_recur and new.can_recur):
         return False
     is_same_pair = {old.node_id, old.peer_id} == {new.node_id, new.peer_id}
     if _is_dropout(old) and (_is_dropout(new) or _is_still_silent(new)):
         return is_same_pair or old.node_id == new.node_id
+    if old.condition is not None and new.condition is not None:
+        return is_same_pair and old.condition.kind is new.condition.kind
     if old.condition is not None or new.condition is not None:
-        return is_same_pair and (old.condition and old.condition.kind) is (new.condition and new.condition.kind)
+        return False
     if (old.node_id, old.root_cause, old.downed_ids) != (new.node_id, new.root_cause, new.downed_ids):
         return False
     is_same_failure = (old.kind, old.failure_cause) == (new.kind, new.failure_cause)
@@ -103,12 +123,14 @@ def _list_models(incident: Incident) -> set[str]:
 
 
 def _extends(chain: Sequence[Incident], incident: Incident) -> bool:
+    """Return whether an incident repeats a fault of a chain soon after the chain's last one ended."""
     end = chain[-1].end or chain[-1].cleared
     is_recent = end is not None and incident.start.at is not None and incident.start.is_within(RECURRENCE_SECONDS, end)
     return is_recent and any(_is_same_fault(old, incident) for old in chain)
 
 
 def _is_series(chain: Sequence[Incident]) -> bool:
+    """Return whether a chain has enough occurrences to merge, or just two in quick succession."""
     if len(chain) != 2:
         return len(chain) >= MIN_OCCURRENCES
     first, second = chain
@@ -117,7 +139,7 @@ def _is_series(chain: Sequence[Incident]) -> bool:
 
 
 def _merge(chain: Sequence[Incident]) -> Incident:
-    """Let the latest of the most telling occurrences stand for a series."""
+    """Merge a series under its most specific occurrence, or the latest of several that are equally specific."""
     root = max(
         reversed(chain),
         key=lambda item: (item.condition is not None, not _is_still_silent(item), item.kind == "node_lost"),

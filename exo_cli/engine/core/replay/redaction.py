@@ -88,7 +88,8 @@ def _iter_schema_constants(schema: Any) -> Iterator[str]:
             yield from _iter_schema_constants(item)
     elif isinstance(schema, dict):
         fields = cast("dict[str, Any]", schema)
-        yield from (item for item in (fields.get("const"), *fields.get("enum", ())) if isinstance(item, str))
+        constants = (fields.get("const"), *fields.get("enum", ()))
+        yield from (constant for constant in constants if isinstance(constant, str))
         for item in fields.values():
             yield from _iter_schema_constants(item)
 
@@ -161,7 +162,9 @@ class Redactor:
             return self._redact_string(key, value)
         if isinstance(value, list):
             return [self._redact_value(key, item) for item in cast("list[object]", value)]
-        return self._redact_fields(cast("dict[str, object]", value)) if isinstance(value, dict) else value
+        if isinstance(value, dict):
+            return self._redact_fields(cast("dict[str, object]", value))
+        return value
 
     def _redact_string(self, key: str, text: str) -> str:
         if key == "runner_id":
@@ -171,7 +174,9 @@ class Redactor:
             return self._get_alias("d", text).encode().hex().zfill(_SHA256_HEX_CHARS)
         if (prefix := _ALIAS_PREFIXES.get(key)) is not None:
             return self._get_alias(prefix, text)
-        return text if key in _TIMESTAMP_FIELDS or text in allowed_strings() else self._get_alias("x", text)
+        if key in _TIMESTAMP_FIELDS or text in allowed_strings():
+            return text
+        return self._get_alias("x", text)
 
     def _redact_runner_id(self, runner_id: str) -> str:
         """Alias a runner ID, preserving its `INSTANCE-RANK` form if it has one."""
@@ -180,13 +185,13 @@ class Redactor:
         is_derived_id = instance_id in self.aliases and rank.isdecimal() and len(rank) <= _MAX_RANK_DIGITS
         if runner_id in self.aliases or not is_derived_id:
             return self._get_alias("r", runner_id)
-        alias = self.aliases[runner_id] = f"{self._get_alias('i', instance_id)}-{rank}"
-        return alias
+        self.aliases[runner_id] = f"{self._get_alias('i', instance_id)}-{rank}"
+        return self.aliases[runner_id]
 
     def _get_alias(self, prefix: str, text: str) -> str:
         if not text:
             return text
-        if (alias := self.aliases.get(text)) is None:
+        if text not in self.aliases:
             self._alias_counts[prefix] += 1
-            alias = self.aliases[text] = f"{prefix}{self._alias_counts[prefix]}"
-        return alias
+            self.aliases[text] = f"{prefix}{self._alias_counts[prefix]}"
+        return self.aliases[text]

@@ -48,8 +48,12 @@ class ReducerDiff:
         custom_state = self._apply_custom_reducer(_copy_for_mutation(state), record)
         builtin_state = state.copy()
         apply(builtin_state, record)
-        if custom_state != builtin_state and (paths := diff_states(builtin_state, custom_state)):
-            self._custom_state, self.event, self.paths = custom_state, build_event_row(state, entry), paths
+        if custom_state == builtin_state:
+            return
+        if paths := diff_states(builtin_state, custom_state):
+            self.event = build_event_row(state, entry)
+            self.paths = paths
+            self._custom_state = custom_state
 
     def to_dict(self, state: State) -> ReducerDivergence:
         """Serialize the first divergence and the differences from the final built-in state."""

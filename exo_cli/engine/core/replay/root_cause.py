@@ -37,8 +37,9 @@ _MEMBERSHIP_SYMPTOMS: Final = frozenset({"master_changed", "address_changed", "p
 def group_by_root_cause(faults: Iterable[Incident], instances: Instances) -> list[Incident]:
     """Return one incident per cause, oldest first. The faults that it explains are its `consequences`."""
     ordered = sorted(faults, key=lambda fault: fault.start.index)
-    incidents = [*_group_outages([fault for fault in ordered if fault.condition is None])]
-    incidents = _attach_symptoms([*incidents, *(fault for fault in ordered if fault.condition)], instances)
+    conditions = [fault for fault in ordered if fault.condition]
+    other_faults = [fault for fault in ordered if fault.condition is None]
+    incidents = _attach_symptoms([*_group_outages(other_faults), *conditions], instances)
     incidents = [part for incident in incidents for part in _split_off_outages(incident, incidents)]
     return sorted(incidents, key=lambda incident: incident.start.index)
 
@@ -48,11 +49,10 @@ def combine(root: Incident, others: Iterable[Incident]) -> Incident:
     incident = replace(root)
     parts = sorted([root, *others], key=lambda part: part.start.index)
     outages: dict[str, Outage] = {}
-    for outage in (outage for part in parts for outage in part.outages):
-        first = outages.get(outage.placement_id, outage)
-        last = max(outage, first, key=lambda item: float("inf") if item.end is None else item.end.index)
-        instance_ids = list(dict.fromkeys([first.instance_ids[0], last.instance_ids[-1]]))
-        outages[outage.placement_id] = replace(last, instance_ids=instance_ids, blocker=last.blocker or first.blocker)
+    for part in parts:
+        for outage in part.outages:
+            earlier = outages.get(outage.placement_id, outage)
+            outages[outage.placement_id] = _merge_outages(earlier, outage)
     incident.outages = list(outages.values())
     incident.consequences = [fault for part in parts for fault in part.faults if fault is not root]
     for part in parts:
@@ -61,13 +61,23 @@ def combine(root: Incident, others: Iterable[Incident]) -> Incident:
     return incident
 
 
+def _merge_outages(first: Outage, second: Outage) -> Outage:
+    """Return the one of a placement's outages that ends later, extended back to the first one's instance."""
+    last = max(second, first, key=lambda outage: float("inf") if outage.end is None else outage.end.index)
+    instance_ids = list(dict.fromkeys([first.instance_ids[0], last.instance_ids[-1]]))
+    return replace(last, instance_ids=instance_ids, blocker=last.blocker or first.blocker)
+
+
 def _group_outages(faults: Sequence[Incident]) -> Iterator[Incident]:
     """Group the faults of one outage, such as a power cut."""
     groups: list[list[Incident]] = []
     for unit in _pair_elections(faults):
-        candidates = (group for group in reversed(groups) if not any(are_independent(unit[-1], old) for old in group))
-        if group := next((group for group in candidates if any(_belongs_to(fault, group) for fault in unit)), None):
-            group += unit
+        for group in reversed(groups):
+            if any(are_independent(unit[-1], earlier) for earlier in group):
+                continue
+            if any(_belongs_to(fault, group) for fault in unit):
+                group.extend(unit)
+                break
         else:
             groups.append(unit)
     for group in groups:
@@ -84,7 +94,8 @@ def _select_root(group: Sequence[Incident]) -> Incident:
     start = min((fault.start for fault in group), key=lambda position: position.index)
     root = min((fault for fault in group if fault.may_precede(start)), key=_causal_rank)
     # A node with another version looks absent until a peer refuses it, however much later it starts.
-    return next((new for new in group if (new.kind, new.node_id) == ("version_mismatch", root.node_id)), root)
+    mismatches = (fault for fault in group if fault.kind == "version_mismatch" and fault.node_id == root.node_id)
+    return next(mismatches, root)
 
 
 def _pair_elections(faults: Sequence[Incident]) -> Iterator[list[Incident]]:
@@ -93,8 +104,11 @@ def _pair_elections(faults: Sequence[Incident]) -> Iterator[list[Incident]]:
     for number, fault in enumerate(faults):
         if number in paired:
             continue
+        if fault.kind != "master_changed":
+            yield [fault]
+            continue
         unit = [fault]
-        for later in range(number + 1, len(faults)) if fault.kind == "master_changed" else ():
+        for later in range(number + 1, len(faults)):
             loss = faults[later]
             is_of_master = (loss.kind, loss.node_id) == ("node_lost", fault.node_id) and later not in paired
             if is_of_master and loss.start.is_within(DETECTION_SECONDS, fault.start):
@@ -105,6 +119,7 @@ def _pair_elections(faults: Sequence[Incident]) -> Iterator[list[Incident]]:
 
 
 def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
+    """Return whether a fault only hits models that a group already has down, or is part of the same host event."""
     outages = [outage for earlier in group for outage in earlier.outages]
     unavailable = {item.placement_id for item in outages if item.end is None or item.end.index >= fault.start.index}
     recovered = {outage.placement_id for outage in outages} - unavailable
@@ -138,16 +153,19 @@ def _is_same_host_event(earlier: Incident, later: Incident) -> bool:
 
 def _causal_rank(fault: Incident) -> tuple[int, bool]:
     went_down = fault.kind in HOST_KINDS and fault.root_cause != "partition"
-    return -1 if went_down else _CAUSAL_ORDER.index(fault.kind), not fault.outages
+    order = -1 if went_down else _CAUSAL_ORDER.index(fault.kind)
+    return order, not fault.outages
 
 
 def _attach_symptoms(incidents: Sequence[Incident], instances: Instances) -> list[Incident]:
     """Merge each incident into the one that explains it, directly or through others."""
+    # Incidents are identified by their position. `roots` maps each to the root of its tree, at first itself.
     causes = sorted(range(len(incidents)), key=lambda number: _rank_cause(incidents[number]))
     roots = list(range(len(incidents)))
     for number, symptom in enumerate(incidents):
         tree = [incident for incident, root in zip(incidents, roots, strict=True) if root == number]
-        for cause in sorted(causes, key=lambda cause: _are_disjoint(incidents[cause], symptom)):
+        overlapping_first = sorted(causes, key=lambda cause: _are_disjoint(incidents[cause], symptom))
+        for cause in overlapping_first:
             is_candidate = roots[cause] != number and explains(incidents[cause], symptom, instances)
             if is_candidate and _is_in_time(incidents[roots[cause]], tree):
                 roots = [roots[cause] if root == number else root for root in roots]
@@ -174,7 +192,8 @@ def _are_disjoint(first: Incident, second: Incident) -> bool:
 
 
 def _rank_cause(incident: Incident) -> tuple[int, int]:
-    return -1 if incident.condition is None else rank_condition(incident.condition), -incident.start.index
+    order = -1 if incident.condition is None else rank_condition(incident.condition)
+    return order, -incident.start.index
 
 
 def _select_view(root: Incident, group: Sequence[Incident]) -> Incident:
@@ -213,14 +232,16 @@ def _find_successor(outage: Outage, cleared: Position, incidents: Sequence[Incid
     """Return the first incident that kept a model down after the fault behind its outage had ended."""
     if outage.end is not None and outage.end.index <= cleared.index:
         return None
-    successors = (
-        other
-        for other in incidents
-        if (outage.end is None or other.start.index < outage.end.index)
-        and any(
-            item.placement_id == outage.placement_id and (item.end is None or item.end.index > cleared.index)
-            for item in other.outages
-        )
-        and ((end := _find_clearance(other)) is None or end.index > cleared.index)
-    )
+
+    def outlasts_fault(end: Position | None) -> bool:
+        return end is None or end.index > cleared.index
+
+    successors: list[Incident] = []
+    for other in incidents:
+        began_after_outage = outage.end is not None and other.start.index >= outage.end.index
+        if began_after_outage:
+            continue
+        same_placement = (item for item in other.outages if item.placement_id == outage.placement_id)
+        if any(outlasts_fault(item.end) for item in same_placement) and outlasts_fault(_find_clearance(other)):
+            successors.append(other)
     return min(successors, key=lambda other: other.start.index, default=None)

@@ -15,11 +15,12 @@ def explain_routing(routing: Routing | None, hosts: Mapping[str, list[str]]) -> 
     if routing.n_excluded:
         excluded = format_count(routing.n_excluded, "other replica")
         reasons.append(f"{excluded} could not take it: silent, impaired, draining or without image input")
-    replicas = [_describe_replica(each, hosts[each.instance_id]) for each in routing.predictions]
+    replicas = [_describe_replica(prediction, hosts[prediction.instance_id]) for prediction in routing.predictions]
     return {"why": "; ".join(reasons), "replicas": replicas} if reasons else None
 
 
 def _compare(chosen: ReplicaPrediction, next_best: ReplicaPrediction) -> str:
+    """Explain a choice between two replicas by the phase in which the chosen one was predicted to gain the most."""
     if chosen.seconds == next_best.seconds:
         return f"it was predicted to be as quick as {next_best.instance_id}"
     if chosen.seconds > next_best.seconds:

@@ -130,7 +130,7 @@ SignalSink = Callable[[Signal, int, datetime | None], None]
 def summarize_error(message: str | None) -> str:
     """Shorten an error to its first and last lines. After a crash, the last line of output names the exception."""
     lines = [line.strip() for line in (message or "").strip().splitlines()] or ["no reason given"]
-    text = " ".join([lines[0], *lines[1:][-1:]])
+    text = lines[0] if len(lines) == 1 else f"{lines[0]} {lines[-1]}"
     return text if len(text) <= MAX_ERROR_CHARS else f"{text[: MAX_ERROR_CHARS - 3]}..."
 
 
@@ -196,11 +196,13 @@ def _make_pending_signal(instance: Instance, cause: str) -> Signal:
 
 
 def _make_failure_signal(state: State, instance: Instance, runner_id: str, status: RunnerFailed) -> Signal:
+    """Describe a runner's failure, with nodes in place of ranks. A blocked ring port explains a network error."""
     message = status.error_message or ""
     node_id = state.node_of_runner(runner_id) or ""
     is_network = status.is_network_error or bool(_FORMAT_1_NETWORK_ERROR.search(message))
-    if is_network and (edge := find_blocked_hop(state, instance)) is not None:
-        return _make_link_signal("port_blocked", edge, (instance.instance_id,))
+    blocked_edge = find_blocked_hop(state, instance) if is_network else None
+    if blocked_edge is not None:
+        return _make_link_signal("port_blocked", blocked_edge, (instance.instance_id,))
     hosts = {str(rank): host for rank, host in enumerate(instance.node_ids)}
     detail = summarize_error(_RANK.sub(lambda match: hosts.get(match[1], match[0]), message))
     cause = status.cause or (FailureCause.HOST_MEMORY if _OUT_OF_MEMORY.search(message) else None)
@@ -278,6 +280,7 @@ def _list_active_requests(state: State, instance_id: str) -> tuple[str, ...]:
 
 
 def _on_runner_status(state: State, event: RunnerStatusUpdated) -> Signal | None:
+    """Signal a runner's failure, or the status change that makes its instance start or stop serving."""
     status = event.runner_status
     previous = state.runners.get(event.runner_id)
     was_serving = previous is not None and previous.status.type in SERVING
@@ -313,7 +316,10 @@ def _on_placement_blocked(_state: State, event: PlacementBlocked) -> Signal:
 
 def _on_task_created(_state: State, event: TaskCreated) -> Signal | None:
     task = event.task
-    if (type(task) is not TextGeneration and type(task) is not TextEmbedding) or (migration := task.migration) is None:
+    if type(task) is not TextGeneration and type(task) is not TextEmbedding:
+        return None
+    migration = task.migration
+    if migration is None:
         return None
     return Signal(
         "task_migrated",
@@ -334,7 +340,8 @@ def _on_task_status(state: State, event: TaskStatusUpdated) -> Signal | None:
 
 
 def _on_node_timed_out(state: State, event: NodeTimedOut) -> Signal | None:
-    if (node := state.nodes.get(event.node_id)) is not None and node.facts.is_client:
+    node = state.nodes.get(event.node_id)
+    if node is not None and node.facts.is_client:
         return None  # a client may come and go
     return Signal("node_lost", event.node_id, detail=event.reason, peer_id=state.master)
 
@@ -346,7 +353,8 @@ def _on_node_info(state: State, event: NodeGatheredInfo) -> Signal | None:
         return Signal("node_lost", event.node_id, detail="stopped")
     node = state.nodes.get(event.node_id)
     signal = _make_node_signal(event.node_id, event.facts, node.incarnation if node is not None else 0)
-    return None if node and signal == _make_node_signal(event.node_id, node.facts, node.incarnation) else signal
+    is_unchanged = node is not None and signal == _make_node_signal(event.node_id, node.facts, node.incarnation)
+    return None if is_unchanged else signal
 
 
 def _on_node_refused(_state: State, event: NodeRefused) -> Signal:
@@ -356,6 +364,7 @@ def _on_node_refused(_state: State, event: NodeRefused) -> Signal:
 
 
 def _on_edge_changed(state: State, event: TopologyEdgeCreated | TopologyEdgeDeleted) -> Signal | None:
+    """Signal a link that works again, or one that an instance needs and that was lost or has a blocked port."""
     edge = event.edge
     is_deleted = type(event) is TopologyEdgeDeleted
     old = state.edges.get(edge_key(edge.source, edge.sink, edge.address))
@@ -365,17 +374,21 @@ def _on_edge_changed(state: State, event: TopologyEdgeCreated | TopologyEdgeDele
     if is_lost and (old is None or old.is_broken or old.rtt_seconds is None):
         return None  # it did not work before either
     affected = tuple(key for key, instance in state.instances.items() if _needs_link(state, instance, edge, is_lost))
-    return _make_link_signal("link_lost" if is_lost else "port_blocked", edge, affected) if affected else None
+    if not affected:
+        return None
+    return _make_link_signal("link_lost" if is_lost else "port_blocked", edge, affected)
 
 
 def _needs_link(state: State, instance: Instance, edge: Edge, is_lost: bool) -> bool:
     """Return whether an instance's ring runs over a link, or may try to. A firewall spares an established ring."""
     if edge.source not in instance.node_ids or edge.sink not in instance.node_ids:
         return False
-    runner = state.runners.get(instance.runner_ids[instance.node_ids.index(edge.sink)])
+    sink_rank = instance.node_ids.index(edge.sink)
+    runner = state.runners.get(instance.runner_ids[sink_rank])
+    link_host = address_host(edge.address)
     if not is_serving(state, instance):
-        return runner is None or address_host(runner.ring_endpoint or edge.address) == address_host(edge.address)
-    return is_lost and runner is not None and address_host(runner.ring_endpoint or "") == address_host(edge.address)
+        return runner is None or not runner.ring_endpoint or address_host(runner.ring_endpoint) == link_host
+    return is_lost and runner is not None and address_host(runner.ring_endpoint or "") == link_host
 
 
 def _on_term_started(state: State, event: TermStarted) -> Signal | None:

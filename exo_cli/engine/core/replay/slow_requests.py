@@ -50,9 +50,8 @@ class LoggedRequest:
     def started_at(self) -> datetime:
         """When its client began to wait for it."""
         load_seconds = self.end.timing.load_seconds if self.end and self.end.timing else 0
-        return _subtract(
-            self.admitted_at, load_seconds + (self.task.migration.pause_seconds if self.task.migration else 0)
-        )
+        pause_seconds = self.task.migration.pause_seconds if self.task.migration else 0
+        return _subtract(self.admitted_at, load_seconds + pause_seconds)
 
     def name_candidate_hosts(self, format_host: Callable[[str], str]) -> dict[str, list[str]]:
         """Return the hosts of each instance that the router considered."""
@@ -122,29 +121,36 @@ class RequestAnalyzer:
         return task_id == self.id_prefix or (task_id.startswith(self.id_prefix) and self.id_prefix not in self.matches)
 
     def _admit(self, state: State, task: GenerationTask, at: datetime) -> None:
-        request = LoggedRequest(task, *find_model_and_nodes(state, task.instance_id), at)
+        """Begin to track a request. One that matches the ID prefix also gets the details that its report needs."""
+        model, node_ids = find_model_and_nodes(state, task.instance_id)
+        request = LoggedRequest(task, model, node_ids, at)
         if task.task_id == self.id_prefix:
             self.matches.clear()
             self._spans.period = None
         if self._is_subject(task.task_id) and len(self.matches) < _MAX_MATCHES:
-            candidate_ids = [each.instance_id for each in task.routing.predictions] if task.routing else []
-            request = self.matches[task.task_id] = replace(
+            candidate_ids = [prediction.instance_id for prediction in task.routing.predictions] if task.routing else []
+            request = replace(
                 request,
                 candidate_node_ids=tuple((key, find_model_and_nodes(state, key)[1]) for key in candidate_ids),
                 neighbor_ids=_find_neighbors(state, request.node_ids),
                 saves_prefixes=_saves_prefixes(state, request.node_ids),
             )
+            self.matches[task.task_id] = request
         if task.migration and task.migration.task_id in self.matches:
             self._successor_id = task.task_id
         self._running[task.task_id] = request
         self._spans.begin(request.to_span())
 
     def _finish(self, end: TaskStatusUpdated, at: datetime) -> None:
+        """End a request's span. Keep it if it is a match, and otherwise as a sample of its model's usual times."""
         request = self._running.pop(end.task_id)
         timing = end.timing
+        seconds = end.seconds or 0
+        if timing:
+            seconds = timing.queue_seconds + timing.prefill_seconds + timing.decode_seconds
         # A task is first logged after a second, or when it ends.
-        seconds = timing.queue_seconds + timing.prefill_seconds + timing.decode_seconds if timing else end.seconds or 0
-        request = replace(request, admitted_at=min(request.admitted_at, _subtract(at, seconds)), end=end, ended_at=at)
+        admitted_at = min(request.admitted_at, _subtract(at, seconds))
+        request = replace(request, admitted_at=admitted_at, end=end, ended_at=at)
         self._spans.add(request.to_span())
         if end.tokens and request.task.instance_id in self._cold_instance_ids:
             self._cold_instance_ids.remove(request.task.instance_id)
@@ -157,6 +163,23 @@ class RequestAnalyzer:
             if self._spans.period is None or len(samples) < BASELINE_REQUESTS:
                 samples.append(_Sample(timing, count_decode_steps(request.task, end)))
 
+    def _list_overlaps(self, request: LoggedRequest, start: datetime, stop: datetime) -> tuple[list[Overlap], int]:
+        """Return what overlapped a request, longest first but with other requests last, and the number of those."""
+        task = request.task
+        resumed_id = task.migration.task_id if task.migration else None
+        overlaps = list[Overlap]()
+        n_requests = 0
+        spans = self._spans.find_overlaps(request.neighbor_ids, start, stop)
+        for span, seconds in sorted(spans, key=lambda pair: (pair[0].kind == "request", -pair[1])):
+            if span.kind == "request":
+                if span.subject in (task.task_id, resumed_id):
+                    continue
+                n_requests += 1
+            if n_requests <= _MAX_LISTED_REQUESTS:
+                at = format_rfc3339(span.start)
+                overlaps.append({"kind": span.kind, "what": span.what, "at": at, "seconds": round(seconds, 3)})
+        return overlaps, n_requests
+
     def build_report(self, format_host: Callable[[str], str]) -> RequestReport:
         """Describe the one request in `matches`."""
         [request] = self.matches.values()
@@ -166,16 +189,7 @@ class RequestAnalyzer:
         phases = _compare_phases(request, end, samples)
         start = request.started_at
         stop = request.ended_at or self._last_at
-        overlaps = list[Overlap]()
-        n_requests = 0
-        spans = self._spans.find_overlaps(request.neighbor_ids, start, stop)
-        for span, seconds in sorted(spans, key=lambda pair: (pair[0].kind == "request", -pair[1])):
-            if span.kind == "request" and span.subject in (task.task_id, task.migration and task.migration.task_id):
-                continue
-            n_requests += span.kind == "request"
-            if n_requests <= _MAX_LISTED_REQUESTS:
-                at = format_rfc3339(span.start)
-                overlaps.append({"kind": span.kind, "what": span.what, "at": at, "seconds": round(seconds, 3)})
+        overlaps, n_requests = self._list_overlaps(request, start, stop)
         item = finished_task_item(task, end, request.ended_at, request.model, [*map(format_host, request.node_ids)])
         miss = end.timing.cache_miss if end.timing else None
         return {
@@ -221,18 +235,23 @@ def _compare_phases(request: LoggedRequest, end: TaskStatusUpdated, samples: Seq
     if (timing := end.timing) is None:
         return phases
     own = _Sample(timing, count_decode_steps(task, end))
-    add("load", timing.load_seconds, [each.timing.load_seconds for each in samples], "waiting for a ready instance")
-    add("queue", timing.queue_seconds, [each.timing.queue_seconds for each in samples], "waiting for the engine")
+    timings = [sample.timing for sample in samples]
+    add("load", timing.load_seconds, [other.load_seconds for other in timings], "waiting for a ready instance")
+    add("queue", timing.queue_seconds, [other.queue_seconds for other in timings], "waiting for the engine")
+
     # The time per token depends on the prompt's length, so only the most similar prompts are compared.
-    similar = sorted(samples, key=lambda each: abs(math.log(each.n_prefilled / own.n_prefilled)))[:_SIMILAR_PROMPTS]
+    similar = sorted(samples, key=lambda sample: abs(math.log(sample.n_prefilled / own.n_prefilled)))[:_SIMILAR_PROMPTS]
     n_new = own.n_prefilled - (timing.cache_miss.lost_tokens if timing.cache_miss else 0)
-    scaled = [each.timing.prefill_seconds * n_new / each.n_prefilled for each in similar]
+    scaled = [sample.timing.prefill_seconds * n_new / sample.n_prefilled for sample in similar]
     add("prefill", timing.prefill_seconds, scaled, _describe_prompt(request, timing))
-    step_seconds = [each.timing.decode_seconds / each.n_steps for each in samples if each.n_steps]
+
+    step_seconds = [sample.timing.decode_seconds / sample.n_steps for sample in samples if sample.n_steps]
     detail = format_count(end.tokens or 0, "token")
     if own.n_steps and timing.decode_seconds:
         detail += f" at {own.n_steps / timing.decode_seconds:.1f}/s"
-        detail += f" (usually {1 / usual:.1f}/s)" if step_seconds and (usual := median(step_seconds)) else ""
+        usual_step_seconds = median(step_seconds) if step_seconds else 0
+        if usual_step_seconds:
+            detail += f" (usually {1 / usual_step_seconds:.1f}/s)"
     add("decode", timing.decode_seconds, [seconds * own.n_steps for seconds in step_seconds], detail)
     return phases
 

@@ -48,10 +48,12 @@ class LogStatistics:
             self.nodes[entry.by.node] += 1
         at = format_rfc3339(entry.at)
         if at is not None:
-            self.hours[at[:13] + ":00Z"] += 1
+            hour = at[: len("YYYY-MM-DDTHH")]
+            self.hours[f"{hour}:00Z"] += 1
         entity = next(iter_related_entities(state, entry.event), None)
         if entity is not None:
-            self._count_entity_event(entity, event_type, entry, size, at and at[:16])
+            minute = at[: len("YYYY-MM-DDTHH:MM")] if at else None
+            self._count_entity_event(entity, event_type, entry, size, minute)
 
     def count_type(self, event_type: str, size: int) -> None:
         """Count an event by type and size only."""
@@ -66,7 +68,8 @@ class LogStatistics:
         if counters is None:
             if len(self._entity_counters) >= MAX_TRACKED_ENTITIES:
                 self._evict_quiet_entities()
-            counters = self._entity_counters[*entity, event_type] = _EntityCounters(first_index=entry.index)
+            counters = _EntityCounters(first_index=entry.index)
+            self._entity_counters[*entity, event_type] = counters
         counters.events += 1
         counters.bytes += size
         counters.last_index = entry.index
@@ -94,11 +97,10 @@ class LogStatistics:
 
     def _counters_to_dict(self, key: tuple[str, str, str], counters: _EntityCounters) -> EntityCount:
         entity_type, entity_id, event_type = key
-        is_flood = (
-            counters.peak_per_minute > FLOOD_PER_MINUTE
-            if counters.minute is not None
-            else self.events >= FLOOD_MIN_LOG_EVENTS and counters.events >= FLOOD_SHARE * self.events
-        )
+        if counters.minute is not None:
+            is_flood = counters.peak_per_minute > FLOOD_PER_MINUTE
+        else:
+            is_flood = self.events >= FLOOD_MIN_LOG_EVENTS and counters.events >= FLOOD_SHARE * self.events
         return {
             "entity_type": entity_type,
             "id": entity_id,

@@ -69,10 +69,13 @@ class Span:
             "to_at": format_rfc3339(self.to_at),
             "findings": [
                 FindingRange(
-                    kind=each["kind"], id=each["id"], since_index=each["since_index"], until_index=each["until_index"]
+                    kind=finding["kind"],
+                    id=finding["id"],
+                    since_index=finding["since_index"],
+                    until_index=finding["until_index"],
                 )
-                for each in findings
-                if _overlaps_finding(self, each)
+                for finding in findings
+                if _overlaps_finding(self, finding)
             ],
         }
 
@@ -113,6 +116,7 @@ class TimelineBuilder:
         """Update the spans for an event. `state` is the state before the event."""
         if self.from_index is not None and entry.index < self.from_index:
             if type(entry.event) is NodeTimedOut:
+                # The state does not list lost nodes, so they are remembered for the first spans.
                 self._absences.pop(entry.event.node_id, None)
                 if status := _ABSENCES.get(entry.event.reason, LOST):
                     self._absences[entry.event.node_id] = Span(status, entry.index, entry.at)
@@ -154,16 +158,16 @@ class TimelineBuilder:
         """Serialize the lanes: nodes first, then each instance followed by its runners. `state` is the final state."""
         if self.first_index is None:
             self._open_initial_spans(state, state.index)
-        is_truncated = self.to_index is not None and self.to_index < state.index
-        last = self.to_index if is_truncated and self.to_index is not None else state.index
+        last = state.index if self.to_index is None else min(self.to_index, state.index)
+        is_truncated = last < state.index
         first = min(self.first_index or 0, last)
         # Most journal entries have a timestamp but no index, so they cannot be positioned on a truncated timeline.
-        indexed_rejections = ((rejection, rejection.get("index")) for rejection in rejections)
-        rejections_in_range = [
-            rejection
-            for rejection, index in indexed_rejections
-            if (first <= index <= last if isinstance(index, int) else not is_truncated)
-        ]
+        rejections_in_range = list[Mapping[str, Any]]()
+        for rejection in rejections:
+            index = rejection.get("index")
+            is_in_range = first <= index <= last if isinstance(index, int) else not is_truncated
+            if is_in_range:
+                rejections_in_range.append(rejection)
         all_findings = list(findings)
         rejections_by_runner = self._group_rejections_by_runner(rejections_in_range, last)
         return {
@@ -222,7 +226,9 @@ class TimelineBuilder:
         key = ("node", node_id)
         if status is None:
             self._close_span(key, entry)
-        elif (span := self._get_open_span(key)) is not None and span.status != status:
+            return
+        span = self._get_open_span(key)
+        if span is not None and span.status != status:
             self._start_span(key, status, state, entry)
 
     def _on_condition(self, state: State, entry: IndexedEvent, condition: Condition) -> None:
@@ -264,29 +270,15 @@ class TimelineBuilder:
 
     def _close_span(self, key: Key, entry: IndexedEvent) -> None:
         if (span := self._get_open_span(key)) is not None:
-            span.to_index, span.to_at = entry.index, entry.at
+            span.to_index = entry.index
+            span.to_at = entry.at
             self._n_closed += 1
             if self._n_closed > MAX_CLOSED_SPANS:
                 self._evict_oldest_spans()
 
     def _evict_oldest_spans(self) -> None:
-        """Evict the oldest quarter of the closed spans and drop empty lanes. Instances outlast their runners."""
-        latest_runner_start: dict[str, float] = {}
-        for (entity_type, name), spans in self._lanes.items():
-            if entity_type == "runner" and (instance_id := self._instance_by_runner.get(name)) is not None:
-                newest = math.inf if spans[-1].to_index is None else spans[-1].from_index
-                latest_runner_start[instance_id] = max(latest_runner_start.get(instance_id, newest), newest)
-        closed_spans = [
-            (
-                max(span.from_index, latest_runner_start.get(name, -1) if entity_type == "instance" else -1),
-                entity_type == "instance",
-                id(span),
-            )
-            for (entity_type, name), spans in self._lanes.items()
-            for span in spans
-            if span.to_index is not None
-        ]
-        evicted_ids = {span_id for *_, span_id in sorted(closed_spans)[: MAX_CLOSED_SPANS // 4]}
+        """Evict the oldest quarter of the closed spans and drop empty lanes."""
+        evicted_ids = set(self._sort_closed_span_ids()[: MAX_CLOSED_SPANS // 4])
         for key, spans in list(self._lanes.items()):
             spans[:] = [span for span in spans if id(span) not in evicted_ids]
             if not spans:
@@ -300,16 +292,42 @@ class TimelineBuilder:
         self._n_closed -= len(evicted_ids)
         self.n_omitted += len(evicted_ids)
 
+    def _sort_closed_span_ids(self) -> list[int]:
+        """Return the `id` of each closed span, oldest first. An instance's span comes after those of its runners."""
+        latest_runner_start: dict[str, float] = {}
+        for (entity_type, name), spans in self._lanes.items():
+            instance_id = self._instance_by_runner.get(name)
+            if entity_type == "runner" and instance_id is not None:
+                newest = math.inf if spans[-1].to_index is None else spans[-1].from_index
+                latest_runner_start[instance_id] = max(latest_runner_start.get(instance_id, newest), newest)
+        sort_keys = list[tuple[float, bool, int]]()
+        for (entity_type, name), spans in self._lanes.items():
+            is_instance = entity_type == "instance"
+            min_start = latest_runner_start.get(name, -1) if is_instance else -1
+            for span in spans:
+                if span.to_index is not None:
+                    sort_keys.append((max(span.from_index, min_start), is_instance, id(span)))
+        return [span_id for _, _, span_id in sorted(sort_keys)]
+
+    def _list_lane_ids(self, entity_type: str) -> list[str]:
+        return [entity_id for lane_type, entity_id in self._lanes if lane_type == entity_type]
+
     def _sort_lane_keys(self) -> list[Key]:
-        nodes = sorted(key for key in self._lanes if key[0] == "node")
+        """Order the lanes: nodes, each instance followed by its runners, and then the runners without an instance."""
         runners_by_instance: dict[str, list[Key]] = {}
-        for key in sorted(key for key in self._lanes if key[0] == "runner"):
-            runners_by_instance.setdefault(self._instance_by_runner.get(key[1], ""), []).append(key)
-        instances = sorted(
-            (key for key in self._lanes if key[0] == "instance"), key=lambda key: self._lanes[key][0].from_index
+        for runner_id in sorted(self._list_lane_ids("runner")):
+            instance_id = self._instance_by_runner.get(runner_id, "")
+            runners_by_instance.setdefault(instance_id, []).append(("runner", runner_id))
+        keys = [("node", node_id) for node_id in sorted(self._list_lane_ids("node"))]
+        instance_ids = sorted(
+            self._list_lane_ids("instance"), key=lambda name: self._lanes["instance", name][0].from_index
         )
-        grouped = [lane_key for key in instances for lane_key in (key, *runners_by_instance.pop(key[1], ()))]
-        return [*nodes, *grouped, *(lane_key for keys in runners_by_instance.values() for lane_key in keys)]
+        for instance_id in instance_ids:
+            keys.append(("instance", instance_id))
+            keys += runners_by_instance.pop(instance_id, [])
+        for orphans in runners_by_instance.values():
+            keys += orphans
+        return keys
 
     def _group_rejections_by_runner(
         self, rejections: Iterable[Mapping[str, Any]], last_index: int
@@ -319,7 +337,8 @@ class TimelineBuilder:
             runner_id: [] for entity_type, runner_id in self._lanes if entity_type == "runner"
         }
         for rejection in rejections:
-            index = recorded_index if isinstance(recorded_index := rejection.get("index"), int) else last_index
+            recorded_index = rejection.get("index")
+            index = recorded_index if isinstance(recorded_index, int) else last_index
             mark = reports.Rejection(index=index, why=str(rejection.get("reason")))
             if "at" in rejection:
                 mark["at"] = str(rejection["at"])
@@ -335,11 +354,12 @@ class TimelineBuilder:
         is_runner = entity_type == "runner"
         instance = self._instances.get(self._instance_by_runner.get(entity_id, entity_id))
         shard = instance.shard_for_runner(entity_id) if instance else None
+        runner_node_id = shard.node_id if shard else None
         return {
             "entity_type": entity_type,
             "id": entity_id,
             "instance_id": self._instance_by_runner.get(entity_id) if is_runner else None,
-            "node_id": entity_id if entity_type == "node" else shard.node_id if shard else None,
+            "node_id": entity_id if entity_type == "node" else runner_node_id,
             "model_id": instance.model_card.model_id if instance else None,
             "spans": [span.to_dict(lane_findings) for span in self._lanes[key]],
             "rejections": rejections_by_runner[entity_id][:MAX_CLOSED_SPANS] if is_runner else [],

@@ -277,12 +277,12 @@ class UpstreamTranslator:
         node_id = str(fields["node_id"])
         info = cast("Fields", fields["info"])
         old_facts = self._facts.get(node_id) or _make_empty_facts(node_id)
-        self._facts[node_id] = facts = NodeFacts.model_validate(
-            dict(old_facts) | self._extract_node_facts(node_id, info)
-        )
+        facts = NodeFacts.model_validate(dict(old_facts) | self._extract_node_facts(node_id, info))
+        self._facts[node_id] = facts
         return NodeGatheredInfo(node_id=node_id, facts=facts)
 
     def _extract_node_facts(self, node_id: str, info: Fields) -> dict[str, object]:
+        """Return the `NodeFacts` fields that one upstream report sets, and note a node that reports its identity."""
         memory = info if "ram_total" in info else cast("Fields", info.get("MacmonMetrics") or {}).get("memory")
         if memory:
             return {
@@ -307,7 +307,8 @@ class UpstreamTranslator:
         node_id = str(fields["node_id"])
         self._facts.pop(node_id, None)
         # Upstream never removes a node's identity and backends, so it leaks one entry per node start.
-        self.counters["identities_left"] += node_id in self._nodes_with_identity
+        has_identity = node_id in self._nodes_with_identity
+        self.counters["identities_left"] += int(has_identity)
         return NodeTimedOut(node_id=node_id)
 
     def _translate_runner_status(self, fields: Fields) -> Event:
@@ -336,7 +337,8 @@ class UpstreamTranslator:
         node_id = str(payload["node_id"])
         shard_key = (shard.get("start_layer"), shard.get("end_layer"), shard.get("device_rank"))
         # Upstream merges two shards of the same model on one node into a single entry.
-        self.counters["downloads_merged"] += self._shards.get((node_id, model_id), shard_key) != shard_key
+        is_other_shard = self._shards.get((node_id, model_id), shard_key) != shard_key
+        self.counters["downloads_merged"] += int(is_other_shard)
         self._shards[node_id, model_id] = shard_key
         sizes = payload.get("download_progress") or payload
         total = parse_byte_size(sizes.get("total"))
