@@ -41,16 +41,19 @@ class ConditionTracker:
             self._unlogged = None
 
     def _update_own(self, state: State, now: Now) -> None:
-        """Give each new condition its host names and start time, and keep them for the others."""
+        """Rebuild `own`. A new condition gets its host names and start time, and a known one keeps them."""
         previous = {condition.key: condition for condition in self.own}
         current = {condition.key: condition for condition in (*self._lagging, *self._reported)}
-        own = [
-            copy_with(previous[key], {"detail": condition.detail, "is_mutual": condition.is_mutual})
-            if key in previous
-            else copy_with(name_hosts(condition, state, {self._node_id: self._name}), {"since": now.at})
-            for key, condition in current.items()
-        ]
-        self.own = tuple(sorted(own, key=lambda condition: impact_of(condition) is not Impact.DISABLE))[:MAX_CONDITIONS]
+        own: list[Condition] = []
+        for key, condition in current.items():
+            if key in previous:
+                own.append(copy_with(previous[key], {"detail": condition.detail, "is_mutual": condition.is_mutual}))
+            else:
+                named = name_hosts(condition, state, {self._node_id: self._name})
+                own.append(copy_with(named, {"since": now.at}))
+        # Disabling conditions come first, so that the limit drops the others.
+        own.sort(key=lambda condition: impact_of(condition) is not Impact.DISABLE)
+        self.own = tuple(own[:MAX_CONDITIONS])
         # A master that nobody replaces logs this itself, once its disk works again.
         self._unlogged = self._unlogged or next(filter(self._is_own_disk, self.own), None)
 
@@ -69,8 +72,10 @@ class ConditionTracker:
             for condition in state.conditions
             if condition.observer_id not in observed and (condition.observer_id in state.nodes or not self._is_master)
         )
-        current = [*(condition for conditions in observed.values() for condition in conditions), *logged]
-        return self.without_clients((each for each in current if not self._is_from_other_master(each)), state)
+        current = [condition for conditions in observed.values() for condition in conditions]
+        current += logged
+        relevant = (condition for condition in current if not self._is_from_other_master(condition))
+        return self.without_clients(relevant, state)
 
     def _is_from_other_master(self, condition: Condition) -> bool:
         """Return whether a condition measures lag behind the log of a rival or predecessor of this master."""
@@ -129,8 +134,10 @@ class ConditionTracker:
         return self.can_write(node_id) and not is_alone
 
     def _list_observed(self, node_id: str) -> tuple[Condition, ...]:
+        if node_id == self._node_id:
+            return self.own
         peer = self._membership.peers.get(node_id)
-        return self.own if node_id == self._node_id else (peer and peer.conditions) or ()
+        return peer.conditions if peer and peer.conditions else ()
 
     def list_events(self, state: State, now: float) -> Iterator[Event]:
         """As master, yield the events that bring the logged conditions up to date."""
@@ -146,6 +153,5 @@ def name_hosts(condition: Condition, state: State, known: dict[str, str] | None 
     names = {logged.node_id: logged.host for logged in state.conditions}
     names |= {node_id: node.facts.name for node_id, node in state.nodes.items()} | (known or {})
     host = condition.host or names.get(condition.node_id, "")
-    return copy_with(
-        condition, {"host": host, "peer_host": condition.peer_host or names.get(condition.peer_id or "", "")}
-    )
+    peer_host = condition.peer_host or names.get(condition.peer_id or "", "")
+    return copy_with(condition, {"host": host, "peer_host": peer_host})

@@ -59,7 +59,7 @@ class ReplicaContext:
         self.conditions = ConditionTracker(node_id, facts.name, self.membership)
         member_addresses = [node.facts.addresses[0] for node in state.nodes.values() if node.facts.addresses]
         own_addresses = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
-        previous_address = next((own_address for own_address in own_addresses[:1] if own_address not in seeds), "")
+        previous_address = own_addresses[0] if own_addresses and own_addresses[0] not in seeds else ""
         self.follower = Follower(address, facts, [*seeds, *member_addresses], state.index + 1, previous_address)
         self.scheduler = scheduler
         self.reconciler = Reconciler(node_id, scheduler.must_unload)

@@ -136,12 +136,14 @@ class Election:
         """
         members = self._context.membership
         epoch = term_epoch(self.term)
-        rivals = [key for key, peer in members.peers.items() if peer.follower_count and term_epoch(peer.term) < epoch]
+        rivals = [
+            node_id for node_id, peer in members.peers.items() if peer.follower_count and term_epoch(peer.term) < epoch
+        ]
         if not rivals or self._context.protocol_version < 6:
             return False
-        live = {key: peer for key, peer in members.peers.items() if members.is_alive(key, now)}
-        own_count = 1 + sum(term_epoch(peer.term) == epoch for peer in live.values())
-        return any(live[key].follower_count >= own_count for key in rivals if key in live)
+        live = {node_id: peer for node_id, peer in members.peers.items() if members.is_alive(node_id, now)}
+        own_follower_count = 1 + sum(term_epoch(peer.term) == epoch for peer in live.values())
+        return any(live[rival].follower_count >= own_follower_count for rival in rivals if rival in live)
 
     def _is_unfit_to_lead(self, now: float) -> bool:
         """Return whether this node cannot write or send its log, and another member could become master instead."""
@@ -149,8 +151,10 @@ class Election:
         voters = self._context.state.voters
         if self._can_lead(context.node_id):
             return False
-        working = {peer for peer in self._list_live_peers(now) if self._can_lead(peer)}
-        return 2 * len(working & set(voters)) > len(voters) if context.state.is_strict else bool(working)
+        fit_peers = {peer for peer in self._list_live_peers(now) if self._can_lead(peer)}
+        if context.state.is_strict:
+            return 2 * len(fit_peers & set(voters)) > len(voters)
+        return bool(fit_peers)
 
     def _can_lead(self, node_id: str) -> bool:
         return self._context.conditions.can_lead(node_id, self._context.state)
@@ -167,8 +171,9 @@ class Election:
         context = self._context
         master = self._context.state.master
         has_resigned = context.membership.is_alive(master, now) and not self._can_lead(master)
-        is_prompt = has_resigned and self._can_lead(context.node_id)
-        return TRANSFER_TIMEOUT_SECONDS if is_prompt else LOST_SECONDS
+        if has_resigned and self._can_lead(context.node_id):
+            return TRANSFER_TIMEOUT_SECONDS
+        return LOST_SECONDS
 
     def _election_timeout_seconds(self) -> float:
         state = self._context.state
@@ -182,6 +187,7 @@ class Election:
     # Votes -------------------------------------------------------------------------------------------------------
 
     def _campaign(self, now: Now, effects: Effects, *, pre_vote: bool) -> None:
+        """Start a round of voting or pre-voting for the next term of this epoch, with this node's own vote."""
         context = self._context
         state = self._context.state
         is_same_epoch = term_epoch(self._highest_voter_term) == term_epoch(self.term)
@@ -216,11 +222,13 @@ class Election:
         """Grant or deny a vote or pre-vote. A master that grants either steps down."""
         candidate = request.envelope.source
         state = self._context.state
+        is_log_up_to_date = (body.last_term, body.last_index) >= (state.term, state.index)
+        is_same_epoch = term_epoch(body.term) == term_epoch(state.term)
         granted = (
             (candidate == state.successor or not self.has_master(now.seconds))
             and self._context.conditions.can_write(self._context.node_id)
-            and (body.last_term, body.last_index) >= (state.term, state.index)
-            and term_epoch(body.term) == term_epoch(state.term)
+            and is_log_up_to_date
+            and is_same_epoch
             and (body.term > self.term or self.last_vote == Vote(term=body.term, candidate=candidate))
         )
         if granted and not body.trial:
@@ -241,11 +249,16 @@ class Election:
             self._tally_votes(now, effects)
 
     def _tally_votes(self, now: Now, effects: Effects) -> None:
+        """Advance a campaign that has a majority: from the pre-vote to the vote, or from the vote to being master.
+
+        In a leadership transfer, the live master is asked once its vote would complete the majority.
+        """
         campaign = self._current_campaign
         voters = self._context.state.voters
         if campaign is None or self._context.is_master:
             return
-        if 2 * len({*campaign.votes, campaign.master} & set(voters)) <= len(voters):
+        expected_votes = {*campaign.votes, campaign.master} & set(voters)
+        if 2 * len(expected_votes) <= len(voters):
             return
         if campaign.master is not None and campaign.master not in campaign.votes:
             self._request_votes(campaign, [campaign.master], effects)
@@ -302,9 +315,8 @@ class Election:
             (can_lead(peer), members.peers[peer].term, members.peers[peer].head, can_vote[peer], peer)
             for peer in live_peers
         )
-        return 2 * len(live_voters) <= len(context.state.voters) and all(
-            own_priority > peer for peer in peer_priorities
-        )
+        has_quorum = 2 * len(live_voters) > len(context.state.voters)
+        return not has_quorum and all(own_priority > priority for priority in peer_priorities)
 
     def _start_epoch(self, now: Now, effects: Effects, reason: str) -> None:
         context = self._context

@@ -102,9 +102,9 @@ class FailureDetector:
         peer = self.peers.get(node_id)
         if peer is None or not self.is_alive(node_id, now):
             return False
-        return node_id == state.master or (
-            peer.term == state.term and state.master not in (peer.unreachable_peers or ())
-        )
+        if node_id == state.master:
+            return True
+        return peer.term == state.term and state.master not in (peer.unreachable_peers or ())
 
     def is_indirectly_reachable(self, node_id: str, state: State, now: float) -> bool:
         """Return whether another follower of the master reports that it can still reach `node_id`."""

@@ -116,22 +116,28 @@ class Follower:
 
     def mark_lost(self, address: str) -> None:
         """Add the address of a lost node to those that the master probes."""
-        self.lost_addresses = {**self.lost_addresses, address: None} if address else self.lost_addresses
+        if address:
+            self.lost_addresses = {**self.lost_addresses, address: None}
         self.link.contacted.discard(address)
 
     def set_discovered(self, addresses: tuple[str, ...]) -> None:
         """Replace the discovered addresses, and reset the handshake backoff if any is new."""
         if set(addresses) - set(self.discovered_addresses):
-            self._hello_attempts, self._next_hello_at = 0, float("-inf")
+            self._reset_hello_backoff()
         self.discovered_addresses = addresses
 
     def change_address(self, address: str) -> None:
         """Advertise a new address, and probe all known peers again without backoff."""
         self.address = address
         self.link.contacted.clear()
-        self._hello_attempts, self._next_hello_at = 0, float("-inf")
+        self._reset_hello_backoff()
+
+    def _reset_hello_backoff(self) -> None:
+        self._hello_attempts = 0
+        self._next_hello_at = float("-inf")
 
     def _send_next_hello(self, candidates: list[str], now: Now, effects: Effects) -> None:
+        """Send `Hello` to the next candidate, round robin. The interval doubles after every three rounds."""
         addresses = [candidate for candidate in dict.fromkeys(candidates) if candidate and candidate != self.address]
         if not addresses or self._has_inflight(Hello):
             return
@@ -172,7 +178,8 @@ class Follower:
 
     def request_address(self, request_id: int) -> str:
         """Return the destination of an in-flight request, or "" if it is unknown."""
-        return request.address if (request := self._inflight.get(request_id)) is not None else ""
+        request = self._inflight.get(request_id)
+        return "" if request is None else request.address
 
     def handle_response(
         self, request_id: int, envelope: Envelope | None, error: str, now: Now, effects: Effects
@@ -180,7 +187,8 @@ class Follower:
         """Complete an in-flight request, and return the response body if the caller must act on it."""
         request = self._inflight.pop(request_id, None)
         request_body = request.message if request else None
-        self._submitting = self._submitting and not isinstance(request_body, SubmitRequest)
+        if isinstance(request_body, SubmitRequest):
+            self._submitting = False
         body = envelope.body if envelope else None
         if isinstance(request_body, SubmitRequest) and request_body.term != self.link.term:
             return None  # the previous master's log may be lost, so these commands are resubmitted
@@ -208,6 +216,7 @@ class Follower:
             self.record_peer_error(address, self.link.last_rejection or error, effects)
 
     def _handle_tail(self, tail: LogTail, effects: Effects) -> LogTail | None:
+        """Update the link from a tail response, and return the tail if its records can be appended."""
         self.link.head = max(self.link.head, tail.head)
         if tail.term != self.link.term or self.link.phase in {"seeking", "joining"}:
             return None  # stale response; the next heartbeat triggers a new request
@@ -241,14 +250,19 @@ class Follower:
         if link.cluster_id != welcome.cluster_id or link.term < welcome.term:
             link.cluster_id = welcome.cluster_id
             self._reset_for_term(welcome.term)
-        link.master, link.master_address, link.head = welcome.master, welcome.master_address, welcome.head
+        link.master = welcome.master
+        link.master_address = welcome.master_address
+        link.master_seen_at = now.seconds
+        link.head = welcome.head
         link.peers = dict.fromkeys(welcome.peers.values())
-        link.last_rejection, link.master_seen_at, self._hello_attempts = "", now.seconds, 0
+        self._hello_attempts = 0
+        link.last_rejection = ""
         link.peer_errors = {}
 
     def _reset_for_term(self, term: int) -> None:
         """Mark the log as unverified and discard records buffered from the previous master."""
-        self.link.term, self.link.log_matches = term, False
+        self.link.term = term
+        self.link.log_matches = False
         self.reorder_buffer = ReorderBuffer(self.reorder_buffer.next_index)
 
     def request_snapshot(self, effects: Effects) -> None:
@@ -280,10 +294,11 @@ class Follower:
 
     def handle_heartbeat(self, heartbeat: Heartbeat, last_term: int, now: Now, effects: Effects) -> None:
         """Record the master's heartbeat and request any records missing up to its head."""
-        self.link.master_seen_at, self.link.head = now.seconds, max(self.link.head, heartbeat.head)
-        if self.link.phase not in {"catching", "following"} or not self.check_log_match(
-            heartbeat.term, last_term, effects
-        ):
+        self.link.master_seen_at = now.seconds
+        self.link.head = max(self.link.head, heartbeat.head)
+        if self.link.phase not in {"catching", "following"}:
+            return
+        if not self.check_log_match(heartbeat.term, last_term, effects):
             return
         if self.reorder_buffer.first_missing_index(heartbeat.head) is not None:
             self.request_tail(last_term, effects)

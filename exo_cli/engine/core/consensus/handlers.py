@@ -68,18 +68,22 @@ class PeerMessageHandler:
             return
         if isinstance(body, PeerHeartbeat):
             self._handle_peer_heartbeat(envelope, body, now, effects)
-        elif isinstance(body, Heartbeat | LogBatch) and not (
-            self._context.is_master or self._election.is_stale(body.term)
-        ):
+        elif isinstance(body, Heartbeat | LogBatch):
+            if self._context.is_master or self._election.is_stale(body.term):
+                return
             self._step_follower(body, now, effects)
 
     def _handle_peer_heartbeat(self, envelope: Envelope, body: PeerHeartbeat, now: Now, effects: Effects) -> None:
         peer = self._context.membership.record_contact(envelope.source, envelope.incarnation, body.address, now.seconds)
         if peer is None:
             return
-        peer.memory_available_bytes, peer.open_streams = body.memory_available_bytes, body.open_streams
-        peer.busy_instances, peer.unreachable_peers = frozenset(body.busy or ()), frozenset(body.misses)
-        peer.term, peer.head, peer.follower_count, peer.is_client = body.term, body.head, body.leads, body.is_client
+        peer.memory_available_bytes = body.memory_available_bytes
+        peer.open_streams = body.open_streams
+        peer.busy_instances = frozenset(body.busy or ())
+        peer.unreachable_peers = frozenset(body.misses)
+        peer.term, peer.head = body.term, body.head
+        peer.follower_count = body.leads
+        peer.is_client = body.is_client
         peer.conditions = tuple(condition for condition in body.conditions if condition.observer_id == envelope.source)
         self._election.handle_peer_heartbeat(envelope, body, now, effects)
         if self._context.is_master:
@@ -177,9 +181,12 @@ class PeerMessageHandler:
         if envelope.cluster == context.state.cluster_id:
             self._election.is_expected_master |= details.get("expects") == context.node_id
             self._election.has_masterless_peer = context.protocol_version >= 2
-        if context.is_master or not context.can_bootstrap or details.get("seeks") is not True:
+        is_peer_seeking = details.get("seeks") is True
+        if context.is_master or not context.can_bootstrap or not is_peer_seeking:
             return
-        if (context.state.index < 0, context.node_id) < (details.get("fresh") is True, envelope.source):
+        is_own_log_empty = context.state.index < 0
+        is_peer_log_empty = details.get("fresh") is True
+        if (is_own_log_empty, context.node_id) < (is_peer_log_empty, envelope.source):
             self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
 
     def _resubmit_if_new_term(self, after_index: int, now: Now, effects: Effects) -> None:
@@ -190,6 +197,7 @@ class PeerMessageHandler:
             self._transitions.resubmit_reports(after_index, now, effects)
 
     def _follow_master(self, welcome: Welcome, address: str, now: Now, effects: Effects) -> None:
+        """Link to the master in a `Welcome`, then request its log tail, or a snapshot if its cluster is another."""
         self._identity.clear_rejection()
         if welcome.master == self._context.node_id:
             return  # the peer still considers this node master, but it must win an election first
@@ -207,6 +215,10 @@ class PeerMessageHandler:
             self._context.follower.request_snapshot(effects)
 
     def _install_snapshot(self, snapshot: Snapshot, now: Now, effects: Effects) -> None:
+        """Replace the local state with the master's snapshot, journal what that loses, and resubmit reports.
+
+        The node seeks a master again if the snapshot is invalid, has a stale term or lacks local placement changes.
+        """
         if self._context.follower.link.phase != "joining":
             return  # stale response; the log has advanced since the request
         try:
@@ -229,10 +241,10 @@ class PeerMessageHandler:
             stopped_instances = f", which stops {', '.join(local.instances)[:500]}" if local.instances else ""
             reason = f"is leaving cluster {local.cluster_id} for {state.cluster_id}{stopped_instances}"
             effects.journal.append(JournalEntry("joined another cluster", {"why": reason}))
-        if local.cluster_id == state.cluster_id and (rolled_back := _describe_rolled_back(local, state)):
-            effects.journal.append(
-                JournalEntry("undone", {"why": f"acknowledged while partitioned ({', '.join(rolled_back)[:1000]})"})
-            )
+        rolled_back = _describe_rolled_back(local, state) if local.cluster_id == state.cluster_id else []
+        if rolled_back:
+            reason = f"acknowledged while partitioned ({', '.join(rolled_back)[:1000]})"
+            effects.journal.append(JournalEntry("undone", {"why": reason}))
         self._restore_state(state, snapshot.term, effects)
         effects.log_repair = snapshot.repair if local.cluster_id == state.cluster_id else None
         self._context.follower.link.log_matches = True
@@ -285,12 +297,13 @@ class PeerMessageHandler:
         self._join_if_caught_up(now, effects)
 
     def _join_if_caught_up(self, now: Now, effects: Effects) -> None:
+        """Ask to join the cluster once this node follows the master, unless it is a member or has already asked."""
         self._identity.stop_if_superseded(effects)
         join_pending = any(isinstance(submission.command, ReportNode) for submission in self._context.follower.outbox)
         context = self._context
         if context.follower.link.phase != "following" or context.is_member or join_pending:
             return
-        # Otherwise it would be removed again: at once, or after a timeout in which nobody hears its heartbeats.
+        # A disabled node would be removed again at once, and a firewalled one when its heartbeats time out.
         is_firewalled = context.conditions.is_firewalled(context.state, now.seconds)
         if not (context.is_disabled(context.node_id, now.seconds) or is_firewalled):
             self._master_role.report_node(now, effects)
@@ -301,7 +314,9 @@ def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
 
     Include instances that no client command created, since clients may already know a migrated instance.
     """
-    oldest_index = next(iter(snapshot.outcomes.values())).index if len(snapshot.outcomes) >= MAX_OUTCOMES else -1
+    oldest_index = -1
+    if len(snapshot.outcomes) >= MAX_OUTCOMES:  # Earlier outcomes may have been evicted rather than lost.
+        oldest_index = next(iter(snapshot.outcomes.values())).index
     lost_outcomes = (
         entry
         for command_id, entry in local.outcomes.items()
@@ -390,7 +405,8 @@ class PeerRequestHandler:
         if context.is_master and envelope.cluster == context.cluster_id:
             self._election.resolve_master_conflict(envelope.source, hello, now, effects)
         if not self._has_established_master(link, now):
-            if context.protocol_version >= 2 and envelope.cluster == context.state.cluster_id != "":
+            is_same_cluster = envelope.cluster != "" and envelope.cluster == context.state.cluster_id
+            if context.protocol_version >= 2 and is_same_cluster:
                 # The sender may have restarted at a new address, and an election may need its vote.
                 effects.messages.append(Subscribe(hello.address, "gossip"))
             return self._build_no_master_error()
@@ -431,8 +447,11 @@ class PeerRequestHandler:
             for node_id, node in context.state.nodes.items()
             if node.facts.addresses and node_id != recipient_id
         }
-        members = context.state.nodes.items() if context.protocol_version >= 4 else ()
-        endpoints = {node_id: node.facts.all_addresses for node_id, node in members if len(node.facts.endpoints) > 1}
+        endpoints = {
+            node_id: node.facts.all_addresses
+            for node_id, node in context.state.nodes.items()
+            if context.protocol_version >= 4 and len(node.facts.endpoints) > 1
+        }
         return Welcome(
             cluster_id=context.cluster_id,
             master=context.node_id if context.is_master else link.master,

@@ -59,8 +59,9 @@ class IdentityGuard:
             reason = f"node id {source} is in use at {context.address}"
             return ErrorResponse(code="duplicate_id", reason=reason, hint=hint, details=details)
         peer = context.membership.peers.get(source)
-        alive = peer is not None and not context.membership.is_suspect(source, now.seconds)
-        if alive and peer and peer.address not in {"", hello.address}:
+        if peer is None or context.membership.is_suspect(source, now.seconds):
+            return None
+        if peer.address not in {"", hello.address}:
             reason = f"node id {source} is in use at {peer.address}"
             return ErrorResponse(code="duplicate_id", reason=reason, hint=hint, details={"address": peer.address})
         return None
@@ -78,14 +79,15 @@ class IdentityGuard:
             context.follower.record_peer_error(address, "this is the node's own address", effects)
             return
         context.follower.record_peer_error(address, rejection.reason, effects)
-        self._rejected_since = now.seconds if self._rejected_since is None else self._rejected_since
-        is_direct = response.envelope is not None and response.envelope.source == context.node_id
+        if self._rejected_since is None:
+            self._rejected_since = now.seconds
+        is_from_duplicate = response.envelope is not None and response.envelope.source == context.node_id
         uptime = now.seconds - self.started_at
         is_after_grace = (
             now.seconds - self._rejected_since > DUPLICATE_GRACE_SECONDS
             and response.request_id > self._last_grace_request_id
         )
-        is_copy = self._started_later(rejection, uptime) if is_direct else is_after_grace
+        is_copy = self._started_later(rejection, uptime) if is_from_duplicate else is_after_grace
         if is_copy and uptime < STARTUP_WINDOW_SECONDS:
             effects.stop = StopNode(
                 f"{rejection.reason}: this data directory is a copy of that node's", _DUPLICATE_HINT
@@ -172,15 +174,15 @@ class ClusterMerger:
         self._merge_started_at: float | None = None
 
     def update_peers(self, update: PeersDiscovered | PeersRestored) -> None:
+        """Record the discovered addresses, or treat the peers of the previous run as lost members of this cluster."""
         follower = self._context.follower
         if isinstance(update, PeersDiscovered):
             self._discovery_enabled = True
             follower.set_discovered(update.addresses)
         elif update.addresses:
             self._multi_node_cluster_id = self._context.state.cluster_id
-            self._seed_cluster_id = (
-                None if set(self.seeds).isdisjoint(update.addresses) else self._multi_node_cluster_id
-            )
+            had_seed_as_peer = not set(self.seeds).isdisjoint(update.addresses)
+            self._seed_cluster_id = self._multi_node_cluster_id if had_seed_as_peer else None
             follower.lost_addresses |= {
                 address: None for address in update.addresses if address not in follower.link.seeds
             }

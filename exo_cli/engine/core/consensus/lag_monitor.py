@@ -38,7 +38,8 @@ class LagMonitor:
         logged = {condition.node_id for condition in state.conditions if condition.kind is ConditionKind.LOG_LAGGING}
         for node_id, peer in self._membership.peers.items():
             position = None if peer.follower_count else (peer.term, peer.head)
-            if (position and position >= (state.term, state.index)) or now - peer.seen_at > LOST_SECONDS:
+            is_caught_up = position is not None and position >= (state.term, state.index)
+            if is_caught_up or now - peer.seen_at > LOST_SECONDS:
                 continue
             if peer.conditions is None or any(item.kind is ConditionKind.LOG_UNWRITABLE for item in peer.conditions):
                 continue  # It has sent no heartbeat yet, or it names the cause itself.

@@ -62,7 +62,8 @@ class _Peer:
     reported_until: float = -inf
 
     def record_sign_of_life(self, at: float, valid_seconds: float = CONTACT_SECONDS) -> None:
-        self.contact_at, self.alive_until = max(self.contact_at, at), at + valid_seconds
+        self.contact_at = max(self.contact_at, at)
+        self.alive_until = at + valid_seconds
         self.probe_until = max(self.alive_until, at + _FORGET_SECONDS)
 
     def record_contact(self, now: float) -> None:
@@ -80,7 +81,11 @@ class _Peer:
     def update_paths(self, own_hosts: Set[str], now: float) -> None:
         """Keep a path for each address on another machine. A fault that has expired must not return with the peer."""
         addresses = self.addresses if now < self.probe_until else ()
-        remote = (each for each in addresses if address_host(each) not in own_hosts and not each.startswith("127."))
+        remote = (
+            address
+            for address in addresses
+            if address_host(address) not in own_hosts and not address.startswith("127.")
+        )
         faults = self.list_faults(now)
         kept = {address: path for address, path in self.paths.items() if not path.fault or address in faults}
         self.paths = {address: kept.get(address) or PathDiagnosis(address) for address in remote}
@@ -115,7 +120,8 @@ class LinkHealth:
             if node := state.nodes.get(node_id):
                 endpoints = candidate_endpoints(state, self._node_id, node_id)
                 peer.addresses = tuple(entry.address for entry in endpoints) or node.facts.all_addresses
-                peer.name, peer.probe_until = node.facts.name, now + _FORGET_SECONDS
+                peer.name = node.facts.name
+                peer.probe_until = now + _FORGET_SECONDS
             if is_heard:
                 peer.heard_at = now
                 peer.record_contact(now)
@@ -126,13 +132,15 @@ class LinkHealth:
         self._update_paths(state, facts, membership, now)
 
     def _update_paths(self, state: State, facts: NodeFacts, membership: FailureDetector, now: float) -> None:
+        """Refresh each peer's paths, reprobe them if its heartbeats stopped or resumed, and schedule greetings."""
         own_hosts = {"localhost", "::1", *map(address_host, facts.all_addresses)}
         for peer in self._peers.values():
             peer.update_paths(own_hosts, now)
             was_heard = peer.is_heard
             peer.is_heard = peer.heard_at == now
-            for path in peer.paths.values() if was_heard != peer.is_heard else ():
-                path.recheck()
+            if was_heard != peer.is_heard:
+                for path in peer.paths.values():
+                    path.recheck()
             are_members = self._node_id in state.nodes and peer.node_id in state.nodes
             hears_us = are_members and membership.is_reachable_from(peer.node_id, self._node_id, now)
             peer.next_greeting_at = inf if hears_us else min(peer.next_greeting_at, now + GREETING_SECONDS)
@@ -167,14 +175,16 @@ class LinkHealth:
     def record(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
         """Apply a probe's result, which is None if this machine could not send it."""
         for peer in self._peers.values():
-            if path := peer.paths.get(probe.address):
-                path.record(probe, sample, now)
-                if peer.find_fault(now) is None:
-                    path.postpone(now)
-                else:
-                    peer.reported_until = -inf  # this node's own probes now tell when the fault ends
-                if path.fault and path.fault.kind is ConditionKind.LINK_MTU:
-                    peer.probe_until = now + _FORGET_SECONDS
+            path = peer.paths.get(probe.address)
+            if path is None:
+                continue
+            path.record(probe, sample, now)
+            if peer.find_fault(now) is None:
+                path.postpone(now)
+            else:
+                peer.reported_until = -inf  # this node's own probes now tell when the fault ends
+            if path.fault and path.fault.kind is ConditionKind.LINK_MTU:
+                peer.probe_until = now + _FORGET_SECONDS
 
     def suspect(self, host: str, now: float) -> None:
         """Probe the paths to a host thoroughly, because real traffic to it is slow or is being retransmitted."""
@@ -185,7 +195,9 @@ class LinkHealth:
     def record_heartbeats(self, live_links: Set[tuple[str, str]]) -> None:
         """Probe at once each path on which heartbeats have stopped or resumed. A link is a (node ID, address)."""
         for node_id, address in live_links ^ self._live_links:
-            if node_id in self._peers and (path := self._peers[node_id].paths.get(address)):
+            peer = self._peers.get(node_id)
+            path = peer.paths.get(address) if peer else None
+            if path:
                 path.recheck()
         self._live_links = live_links
 
@@ -218,16 +230,18 @@ class LinkHealth:
         for peer in self._peers.values():
             if now >= peer.next_greeting_at:
                 peer.next_greeting_at = now + GREETING_SECONDS
-                found = peer.find_fault(now)
-                is_black_hole = found is not None and found[1].kind is ConditionKind.LINK_MTU
+                _, fault = peer.find_fault(now) or (None, None)
+                is_black_hole = fault is not None and fault.kind is ConditionKind.LINK_MTU
                 greeting = self._greeting.model_copy(update={"is_black_hole": is_black_hole})
                 greetings += [(address, greeting) for address, path in peer.paths.items() if path.is_connectable]
         return greetings
 
     def record_contact(self, node_id: str, probe: LinkProbe, now: float) -> None:
         """Note a peer's test or greeting. For its answer to a greeting, pass a probe with the greeted address."""
+        if node_id == self._node_id:
+            return
         is_new = node_id not in self._peers
-        if node_id == self._node_id or (is_new and (not probe.address or len(self._peers) >= _MAX_PEERS)):
+        if is_new and (not probe.address or len(self._peers) >= _MAX_PEERS):
             return
         peer = self._get_peer(node_id, now)
         peer.record_contact(now)
@@ -267,10 +281,11 @@ class LinkHealth:
         conditions = list[Condition]()
         own_id = self._node_id
         for peer in self._peers.values():
-            name = (peer.name or address_host(next(iter(peer.addresses), "")))[:128]
+            first_address = next(iter(peer.addresses), "")
+            name = (peer.name or address_host(first_address))[:128]
             if found := peer.find_fault(now):
                 address, fault = found
-                # Behind a firewall, it would still get its greetings through.
+                # The peer is alive, yet cannot connect either. Behind a firewall, its greetings would still arrive.
                 is_mutual = peer.contact_at - peer.connected_at > 2 * GREETING_SECONDS
                 conditions.append(
                     Condition(

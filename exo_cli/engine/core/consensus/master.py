@@ -93,6 +93,7 @@ class MasterRole:
         self.submit_reports([report], now, effects)
 
     def submit_reports(self, commands: Iterable[Command], now: Now, effects: Effects) -> None:
+        """Decide or forward this node's reports. They queue behind postponed ones, which keeps them in order."""
         context = self._context
         for command in commands:
             effects.journal += failure_journal_entries(command, context.state)
@@ -172,9 +173,13 @@ class MasterRole:
 
     def _run_decider(self, command: Command, command_id: str, now: Now) -> Decision:
         """Return the events or rejection for a command, preferring live nodes for placement."""
-        context, state, decide = self._context, self._context.tentative, self._context.scheduler.decide
-        if _is_client_command(command) and (unreachable := context.blocking_voters(now.seconds)):
-            return reject_no_quorum(unreachable)
+        context = self._context
+        state = context.tentative
+        decide = context.scheduler.decide
+        if _is_client_command(command):
+            unreachable = context.blocking_voters(now.seconds)
+            if unreachable:
+                return reject_no_quorum(unreachable)
         if isinstance(command, ReconcilePlacement):
             return decide(with_reachable_nodes(state, partial(self._is_reachable, now)), command, command_id)
         busy = self._busy_instances() if isinstance(command, PlaceInstance | MoveInstance | UnloadInstance) else ()
@@ -233,10 +238,12 @@ class MasterRole:
         head = self._context.state.index
         replicated_index = self._progress.replicated_index(now.seconds)
         is_alone = len(self._progress.match_indexes(now.seconds)) == 1
-        for command_id in [pending_id for pending_id, index in self._pending_indexes.items() if index <= head]:
+        durable_ids = [command_id for command_id, index in self._pending_indexes.items() if index <= head]
+        for command_id in durable_ids:
             index = self._pending_indexes[command_id]
-            deadline = self._replication_deadlines.get(command_id, 0.0)
-            if index > replicated_index and (now.seconds < deadline or (deadline and self._context.state.is_strict)):
+            deadline = self._replication_deadlines.get(command_id, 0.0)  # Only client commands have one.
+            awaits_replication = now.seconds < deadline or (deadline and self._context.state.is_strict)
+            if index > replicated_index and awaits_replication:
                 continue
             del self._pending_indexes[command_id]
             self._replication_deadlines.pop(command_id, None)
@@ -260,7 +267,8 @@ class MasterRole:
         if not dropped:
             return
         first_index = dropped[0].index
-        for command_id in [pending_id for pending_id, index in self._pending_indexes.items() if index >= first_index]:
+        dropped_ids = [command_id for command_id, index in self._pending_indexes.items() if index >= first_index]
+        for command_id in dropped_ids:
             del self._pending_indexes[command_id]
             self._noop_subjects.pop(command_id, None)
             self._replication_deadlines.pop(command_id, None)
@@ -293,12 +301,24 @@ class MasterRole:
                 PromoteNode(node_id=successor), f"heir-{successor}-{context.state.index}", now, effects
             )
         self._reconcile_placements(now, effects)  # first, so that format 1 instances are adopted before a node is lost
+        self._remove_timed_out_nodes(now, effects)
+        self._log_conditions(now, effects)
+        self._unload_idle_instances(now, effects)
+        for move in context.scheduler.due_moves(context.tentative, self._busy_instances, now.seconds, now.at):
+            command_id = f"move-{move.instance_id}-{context.tentative.index}"
+            self._decide_internal_command(move, command_id, now, effects)
+        self._clean_up_orphans(now, effects)
+
+    def _remove_timed_out_nodes(self, now: Now, effects: Effects) -> None:
+        """Stop listening to the peers that no member can reach, and log the members among them as lost."""
+        context = self._context
         members = context.membership
-        members.track((key for key in context.state.nodes if key != context.node_id), now.seconds)
+        members.track((node_id for node_id in context.state.nodes if node_id != context.node_id), now.seconds)
         for node_id in members.timed_out_peers(now.seconds):
             if members.is_indirectly_reachable(node_id, context.state, now.seconds):
                 continue  # only its link to the master is down
-            if (address := members.peers[node_id].address) and not self._is_address_reused(address, now):
+            address = members.peers[node_id].address
+            if address and not self._is_address_reused(address, now):
                 effects.messages.append(Subscribe(address, "gossip", enabled=False))
                 context.follower.mark_lost(address)
             members.remove(node_id)
@@ -306,16 +326,16 @@ class MasterRole:
             if node_id in context.tentative.nodes and node_id != context.node_id:
                 report = ReportNodeLost(node_id=node_id, may_return=context.protocol_version >= 4)
                 self._decide_internal_command(report, f"silent-{node_id}-{context.state.index}", now, effects)
-        self._log_conditions(now, effects)
-        self._unload_idle_instances(now, effects)
-        for move in context.scheduler.due_moves(context.tentative, self._busy_instances, now.seconds, now.at):
-            name = f"move-{move.instance_id}-{context.tentative.index}"
-            self._decide_internal_command(move, name, now, effects)
-        overdue = dict(orphan_cleanup_commands(context.state))
-        self._unsettled_since = {key: self._unsettled_since.get(key, now.seconds) for key in overdue}
-        for name, since in self._unsettled_since.items():
+
+    def _clean_up_orphans(self, now: Now, effects: Effects) -> None:
+        """End the runners and tasks of deleted instances that their nodes have not ended within `SETTLE_SECONDS`."""
+        context = self._context
+        cleanups = dict(orphan_cleanup_commands(context.state))
+        self._unsettled_since = {key: self._unsettled_since.get(key, now.seconds) for key in cleanups}
+        for orphan_id, since in self._unsettled_since.items():
             if now.seconds - since > SETTLE_SECONDS:
-                self._decide_internal_command(overdue[name], f"settle-{name}-{context.state.index}", now, effects)
+                command_id = f"settle-{orphan_id}-{context.state.index}"
+                self._decide_internal_command(cleanups[orphan_id], command_id, now, effects)
 
     def _log_conditions(self, now: Now, effects: Effects) -> None:
         """Log the conditions that began or ended, and remove the members that they disable as if they were lost."""
@@ -326,7 +346,9 @@ class MasterRole:
         self._next_write_test_at = now.seconds + WRITE_TEST_SECONDS
         if events := list(context.conditions.list_events(context.tentative, now.seconds)):
             context.propose(events, By(node=context.node_id), now, effects)
-        for condition in context.tentative.conditions if can_write else ():
+        if not can_write:
+            return
+        for condition in context.tentative.conditions:
             is_follower = condition.node_id != context.node_id and condition.node_id in context.tentative.nodes
             if is_follower and impact_of(condition) is Impact.DISABLE and self._can_remove(condition.node_id):
                 report = ReportNodeLost(node_id=condition.node_id, reason="impaired", may_return=True)
@@ -334,7 +356,10 @@ class MasterRole:
                 self._decide_internal_command(report, command_id, now, effects)
 
     def _can_remove(self, node_id: str) -> bool:
-        """Return whether a master could still be elected. Only members campaign, and only a master admits."""
+        """Return whether a master could still be elected without a node.
+
+        Only members campaign, and only a master admits members, so a strict cluster must keep a majority of its voters.
+        """
         state = self._context.tentative
         remaining = [voter for voter in state.voters if voter in state.nodes and voter != node_id]
         return not state.is_strict or 2 * len(remaining) > len(state.voters)
@@ -361,7 +386,8 @@ class MasterRole:
         state = self._context.tentative
         candidates = [candidate for candidate in state.instances.values() if candidate.keep_alive_seconds is not None]
         busy = self._busy_instances() if candidates else ()
-        for instance in [candidate for candidate in candidates if is_expired(state, candidate, now.at, busy)]:
+        expired = [candidate for candidate in candidates if is_expired(state, candidate, now.at, busy)]
+        for instance in expired:
             instance_id = instance.instance_id
             self._decide_internal_command(
                 UnloadInstance(instance_id=instance_id, at=now.at), f"idle-{instance_id}-{state.index}", now, effects

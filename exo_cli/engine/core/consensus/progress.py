@@ -122,14 +122,14 @@ class ProgressTracker:
             return None
         desired = self._desired_voters(state, now)
         missing = [voter for voter in desired if voter not in state.voters]
-        extra = sorted(
-            (voter for voter in state.voters if voter not in desired), key=lambda voter: voter in match_indexes
-        )
+        extra = [voter for voter in state.voters if voter not in desired]
         if not missing and not extra:
             return None
         self.mark_config_change()
-        remaining = tuple(voter for voter in state.voters if missing or voter != extra[0])
-        return VotersChanged(voters=(*remaining, *missing[:1]))
+        if missing:
+            return VotersChanged(voters=(*state.voters, missing[0]))
+        removed = min(extra, key=lambda voter: voter in match_indexes)  # an unreachable voter first
+        return VotersChanged(voters=tuple(voter for voter in state.voters if voter != removed))
 
     def choose_successor(self, now: float) -> str | None:
         """Pick a stable, eligible follower to take over if this master is configured as a non-voter."""

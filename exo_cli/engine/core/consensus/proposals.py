@@ -87,7 +87,8 @@ class PendingProposals:
 
     def expire(self, now: Now, effects: Effects) -> None:
         """Respond with "unknown" to timed-out requests. The commands may still commit, and are safe to retry."""
-        for request in [pending for pending in self._pending if now.seconds > pending.deadline]:
+        expired = [request for request in self._pending if now.seconds > request.deadline]
+        for request in expired:
             self._pending.remove(request)
             for command_id in request.command_ids:
                 request.results.setdefault(command_id, CommandResult(command_id=command_id, status="unknown"))
@@ -96,11 +97,12 @@ class PendingProposals:
 
     def discard_results_after(self, index: int) -> None:
         """On becoming master, drop cached results that the local log, which ends at `index`, does not contain."""
-        self._result_cache = {
-            command_id: values
-            for command_id, values in self._result_cache.items()
-            if (result := _restore_result(values)).index is not None and result.index <= index
-        }
+        kept: dict[str, tuple[object, ...]] = {}
+        for command_id, values in self._result_cache.items():
+            logged_index = _restore_result(values).index
+            if logged_index is not None and logged_index <= index:
+                kept[command_id] = values
+        self._result_cache = kept
 
     def step_down(self, effects: Effects) -> list[Submission]:
         """Reject pending peer requests, and return local clients' commands for forwarding to the new master."""

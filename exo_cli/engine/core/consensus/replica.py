@@ -229,7 +229,8 @@ class Replica:
 
     def _tick(self, now: Now, effects: Effects) -> None:
         slept_seconds = self.membership.compensate_for_suspend(now.seconds)
-        self.follower.term, self.follower.follower_count = self.election.term, self.progress.follower_count(now.seconds)
+        self.follower.term = self.election.term
+        self.follower.follower_count = self.progress.follower_count(now.seconds)
         if self.context.protocol_version >= 5:
             lagging = tuple(self.master_role.lag_monitor.check(self.state, now.seconds)) if self.is_master else None
             self.context.conditions.tick(lagging, self.state, now)
@@ -275,6 +276,7 @@ class Replica:
     # Log ---------------------------------------------------------------------------------------------------------
 
     def _apply_committed(self, records: list[Record], now: Now, effects: Effects) -> None:
+        """Apply durable records to the state. A master then publishes them, and a follower continues to catch up."""
         for record in records:
             apply(self.state, record)
         self.message_handler.subscribe_to_new_members(records, effects)
@@ -287,6 +289,7 @@ class Replica:
             self.progress.publish_heartbeats(now, effects)  # a client may be waiting for replication
 
     def _handle_append_failure(self, error: str, now: Now, effects: Effects) -> None:
+        """Drop the records that could not be written. A master retries later, and a follower fetches them again."""
         dropped = self.context.log.drop_unstable()
         if self.is_master:
             self.context.discard_tentative()

@@ -53,7 +53,8 @@ class ReportTracker:
         ]
         self._settled |= dict.fromkeys(settled_ids)
         commands = [self._submissions[command_id].command for command_id in settled_ids]
-        self._remove(list(self._settled)[:-MAX_SETTLED_REPORTS])
+        oldest_excess = list(self._settled)[:-MAX_SETTLED_REPORTS]
+        self._remove(oldest_excess)
         return commands
 
     def discard_replicated(self, index: int) -> None:
@@ -63,19 +64,20 @@ class ReportTracker:
 
     def unsettle_runner_reports(self, after_index: int) -> list[ReportRunner]:
         """Mark the settled runner reports beyond `after_index` as unsettled, and return them."""
-        commands = {
-            entry: self._submissions[entry].command
-            for entry in self._settled
-            if self._acknowledged_indexes.get(entry, -1) > after_index
-        }
-        reports = {command_id: entry for command_id, entry in commands.items() if isinstance(entry, ReportRunner)}
+        reports: dict[str, ReportRunner] = {}
+        for command_id in self._settled:
+            if self._acknowledged_indexes.get(command_id, -1) > after_index:
+                command = self._submissions[command_id].command
+                if isinstance(command, ReportRunner):
+                    reports[command_id] = command
         for command_id in reports:
             del self._settled[command_id]
         return list(reports.values())
 
     def reopen_after(self, after_index: int) -> list[Submission]:
         """Drop the acknowledgments beyond `after_index`, and return all pending reports in order."""
-        for command_id in [entry for entry, index in self._acknowledged_indexes.items() if index > after_index]:
+        reopened_ids = [command_id for command_id, index in self._acknowledged_indexes.items() if index > after_index]
+        for command_id in reopened_ids:
             del self._acknowledged_indexes[command_id]
         return [
             entry for command_id, entry in self._submissions.items() if command_id not in self._acknowledged_indexes

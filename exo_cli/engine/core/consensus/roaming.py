@@ -38,7 +38,7 @@ class AddressAnnouncer:
         self._announce(now, effects, to_all=True)
 
     def with_current_address(self, facts: NodeFacts) -> NodeFacts:
-        """Correct facts that were probed before the last address change."""
+        """Correct facts that were probed before the last address change, and remember the address's interface."""
         context = self._context
         named = (entry.interface for entry in facts.endpoints if entry.address == context.address and entry.interface)
         self._interface = next(named, self._interface)
@@ -74,18 +74,24 @@ class AddressAnnouncer:
         context = self._context
         shards = runner.instance.shards
         rank = runner.shard.rank
-        following = shards[(rank + 1) % len(shards)]
-        logged = (context.state.runners.get(shard.runner_id) for shard in (runner.shard, following))
-        own_host, next_host = (address_host(entry.ring_endpoint or "") if entry else "" for entry in logged)
+        next_shard = shards[(rank + 1) % len(shards)]
+
+        def ring_host(runner_id: str) -> str:
+            logged = context.state.runners.get(runner_id)
+            return address_host(logged.ring_endpoint or "") if logged else ""
+
+        own_host = ring_host(runner.shard.runner_id)
+        next_host = ring_host(next_shard.runner_id)
         if context.protocol_version < 4 or not self._interface or own_host in {"", address_host(context.address)}:
             return False
         return any(
-            (edge.source, edge.sink, address_host(edge.address)) == (context.node_id, following.node_id, next_host)
+            (edge.source, edge.sink, address_host(edge.address)) == (context.node_id, next_shard.node_id, next_host)
             and edge.interface not in {None, self._interface}
             for edge in context.state.edges.values()
         )
 
     def _announce(self, now: Now, effects: Effects, *, to_all: bool) -> None:
+        """Send the address to all members, or to those that do not hear this node. Report it if the log lacks it."""
         context = self._context
         follower = self._context.follower
         self._next_announce_at = now.seconds + ANNOUNCE_INTERVAL_SECONDS

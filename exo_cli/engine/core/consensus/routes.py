@@ -5,7 +5,7 @@ subscribes to each, so heartbeats and log records arrive while any link works, a
 heartbeats also show which links work right now, so requests need not wait for a link probe to time out.
 """
 
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 
 from exo_cli.engine.core.consensus.effects import Subscribe
@@ -65,7 +65,8 @@ class RouteTable:
         if self._owners.get(name) != node_id:
             if len(self._owners) >= _MAX_ENTRIES:
                 del self._owners[next(iter(self._owners))]
-            self._owners[name], self._synced = node_id, None
+            self._owners[name] = node_id
+            self._synced = None
 
     def _expand(self, name: str) -> list[str]:
         """Return `name` and the other addresses of its owner, except those that lead to this node or machine."""
@@ -78,10 +79,15 @@ class RouteTable:
     def learn(self, envelope: Envelope, own_id: str) -> None:
         """Record the addresses in an accepted `Hello` or a `Welcome`, which come before the log has them."""
         body = envelope.body
-        announced = {envelope.source: body.facts.all_addresses} if isinstance(body, Hello) else {}
-        for node_id, addresses in ((body.endpoints or {}) if isinstance(body, Welcome) else announced).items():
+        announced: Mapping[str, tuple[str, ...]] = {}
+        if isinstance(body, Hello):
+            announced = {envelope.source: body.facts.all_addresses}
+        elif isinstance(body, Welcome):
+            announced = body.endpoints or {}
+        for node_id, addresses in announced.items():
             if addresses and node_id != own_id:
-                self._peer(node_id).announced, self._synced = addresses[:MAX_ENDPOINTS], None
+                self._peer(node_id).announced = addresses[:MAX_ENDPOINTS]
+                self._synced = None
                 self._set_owner(addresses[0], node_id)
 
     def set_subscription(self, subscription: Subscribe) -> None:
@@ -99,14 +105,19 @@ class RouteTable:
             return []
         self._own_addresses = facts.all_addresses
         for node_id, node in state.nodes.items():
-            if node_id != own_id and (addresses := node.facts.all_addresses) != self._peer(node_id).logged:
-                peer = self._peers[node_id]
-                if peer.announced in {peer.logged, addresses}:
-                    peer.announced = ()
-                peer.logged = addresses
-                for name in addresses[:1]:
-                    self._set_owner(name, node_id)
-        self._synced, previous = (state.term, state.index, facts), self._active
+            if node_id == own_id:
+                continue
+            addresses = node.facts.all_addresses
+            peer = self._peer(node_id)
+            if addresses == peer.logged:
+                continue
+            if peer.announced in {peer.logged, addresses}:  # The handshake adds nothing to the log.
+                peer.announced = ()
+            peer.logged = addresses
+            if addresses:
+                self._set_owner(addresses[0], node_id)
+        self._synced = (state.term, state.index, facts)
+        previous = self._active
         self._active = {
             Subscribe(address, wanted.topic): None
             for wanted in self._wanted

@@ -14,7 +14,9 @@ def term_epoch(term: int) -> int:
 def next_epoch_term(term: int, node_id: str) -> int:
     """Return the first term of a new epoch above `term`, tagged with `node_id`."""
     node_tag = int.from_bytes(hashlib.sha256(node_id.encode()).digest()[:2])
-    return ((term_epoch(term) // _NODE_TAGS + 1) * _NODE_TAGS + node_tag) * _TERMS_PER_EPOCH
+    next_counter = term_epoch(term) // _NODE_TAGS + 1
+    epoch = next_counter * _NODE_TAGS + node_tag
+    return epoch * _TERMS_PER_EPOCH
 
 
 def format_term(term: int) -> str:

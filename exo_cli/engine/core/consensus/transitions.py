@@ -48,7 +48,8 @@ class RoleTransitions:
         self._proposals.discard_results_after(context.state.index)
         pending = [*self._reopen_reports(context.state.index), *context.follower.outbox]
         context.follower.outbox = []
-        for submission in {queued.command_id: queued for queued in pending}.values():
+        unique = {submission.command_id: submission for submission in pending}
+        for submission in unique.values():
             self._master_role.decide(submission, now, effects)
 
     def propose_term_start(self, now: Now, effects: Effects) -> None:
