@@ -71,7 +71,7 @@ def check_precondition(state: State, precondition: Precondition | None) -> Rejec
     if precondition is None:
         return None
     models = set(precondition.models)
-    actual = {each.placement_id for each in desired_instances(state) if each.served_card.model_id in models}
+    actual = {instance.placement_id for instance in desired_instances(state) if instance.served_card.model_id in models}
     if actual == set(precondition.placement_ids):
         return None
     reason = "the placements have changed since this change was planned"
@@ -105,7 +105,8 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
 
 def _check_reservations(state: State, events: Sequence[Event]) -> Rejection | None:
     """Check each instance that the events create against the ledger, independently of how it was planned."""
-    for instance in (event.instance for event in events if isinstance(event, InstanceCreated)):
+    created = [event.instance for event in events if isinstance(event, InstanceCreated)]
+    for instance in created:
         if instance.placement is not None and instance.placement.force:
             continue
         deleted = [state.instances[event.instance_id] for event in events if isinstance(event, InstanceDeleted)]
@@ -192,6 +193,7 @@ def _shut_down_node_runners(state: State, node_id: str) -> list[Event]:
 
 
 def _decide_node_report(state: State, report: ReportNode) -> Decision:
+    """Log a node's changed facts or its joining, and reject a report from an earlier incarnation."""
     current = state.nodes.get(report.node_id)
     if current is not None and current.incarnation > report.incarnation:
         return Rejection(
@@ -213,8 +215,11 @@ def _decide_node_report(state: State, report: ReportNode) -> Decision:
 
 
 def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
+    """Remove a node: fail its tasks, shut down its runners, and pause or delete the instances that use it."""
     if report.node_id not in state.nodes:
-        return (NodeTimedOut(node_id=report.node_id, reason=report.reason),) if report.reason == "retired" else ()
+        if report.reason == "retired":
+            return (NodeTimedOut(node_id=report.node_id, reason=report.reason),)
+        return ()
     events: list[Event] = _fail_node_tasks(state, report.node_id, f"node {report.node_id} was lost")
     events += _shut_down_node_runners(state, report.node_id)
     deleted_task_ids = {event.task_id for event in events if isinstance(event, TaskDeleted)}
@@ -228,12 +233,14 @@ def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
         events += [
             event for event in ending if event not in events and getattr(event, "task_id", None) not in deleted_task_ids
         ]
-    reason = "stopped" if report.may_return and state.nodes[report.node_id].facts.is_stopping else report.reason
+    has_stopped = report.may_return and state.nodes[report.node_id].facts.is_stopping
+    reason = "stopped" if has_stopped else report.reason
     # `NodeTimedOut` goes last, so that a torn write is retried.
     return (*events, NodeTimedOut(node_id=report.node_id, reason=reason))
 
 
 def _decide_runner_report(state: State, report: ReportRunner) -> Decision:
+    """Log a runner's new status. A repeated report is a no-op, and a stale or invalid one is rejected."""
     current = state.runners.get(report.runner_id)
     shard = state.shard_of_runner(report.runner_id)
     is_shutdown = isinstance(report.status, RunnerShutdown)

@@ -12,6 +12,7 @@ from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import DeleteReason, Event, NodeCordoned, NodeUncordoned
 from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.placement import Plan, choose_plan, explain_plan
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_drain_overdue, is_draining, is_in_use
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
@@ -40,7 +41,7 @@ def decide_cordon(state: State, command: CordonNode) -> Decision:
 
 def decide_uncordon(state: State, command: UncordonNode) -> Decision:
     """Uncordon a node, and delete the replacements for its instances that are not ready yet."""
-    resets_limits = command.resets_limits and any(each.node_id == command.node_id for each in state.memory_limits)
+    resets_limits = command.resets_limits and any(limit.node_id == command.node_id for limit in state.memory_limits)
     uncordoned = NodeUncordoned(node_id=command.node_id, resets_limits=resets_limits)
     if command.node_id not in state.cordons:
         if resets_limits:
@@ -153,7 +154,7 @@ def _find_blocker(state: State, instance: Instance) -> DrainBlocker:
     count = sum(
         task.instance_id == instance_id and task.task_status in ACTIVE_TASK_STATUSES for task in state.tasks.values()
     )
-    requests = f"{count} running {'request' if count == 1 else 'requests'}" if count else "its last requests"
+    requests = format_count(count, "running request") if count else "its last requests"
     return DrainBlocker(instance, f"waiting for {requests}; new requests go to {target}")
 
 

@@ -52,10 +52,10 @@ class _RunnerContext:
 
     def describe_blocker(self, allowed: frozenset[str]) -> str | None:
         """Describe the first sibling whose status is not in `allowed`, or return None if there is none."""
-        blocker = next(
-            (sibling for sibling in self.siblings() if self.view.runner_status(sibling.runner_id) not in allowed), None
-        )
-        return None if blocker is None else f"waits for {self.describe_rank(blocker, ', which')}"
+        for sibling in self.siblings():
+            if self.view.runner_status(sibling.runner_id) not in allowed:
+                return f"waits for {self.describe_rank(sibling, ', which')}"
+        return None
 
 
 def explain_runner(state: State, runner_id: str, at: datetime | None, *, upstream: bool = False) -> list[RuleVerdict]:
@@ -65,14 +65,15 @@ def explain_runner(state: State, runner_id: str, at: datetime | None, *, upstrea
     if instance is None or shard is None:
         return []
     state = _restrict_to_instance(state, instance)
-    view = PlannerView(
-        _infer_local_state(state, shard.node_id, at), state, _generation_tasks(state), at.timestamp() if at else 0.0
-    )
+    local = _infer_local_state(state, shard.node_id, at)
+    now = at.timestamp() if at else 0.0
+    view = PlannerView(local, state, _generation_tasks(state), now)
     context = _RunnerContext(view, instance, shard)
     return [_evaluate_rule(context, rule, upstream=upstream) for rule in RULES]
 
 
 def _evaluate_rule(context: _RunnerContext, rule: str, *, upstream: bool) -> RuleVerdict:
+    """Return whether a rule yields an action for this runner or its whole instance, or else why it does not."""
     runner_id = context.shard.runner_id
     instance_id = context.instance.instance_id
     actions = (
@@ -100,11 +101,11 @@ def _infer_local_state(state: State, node_id: str, at: datetime | None) -> Local
         runner = state.runners.get(shard.runner_id) if shard is not None else None
         if shard is not None and runner is not None:
             # A sibling that reported later is not the incarnation that this runner connected to.
-            group: dict[str, int | None] = {
-                member_id: member.attempt if member.since_index <= runner.since_index else None
-                for member_id in instance.runner_ids
-                if (member := state.runners.get(member_id)) is not None
-            }
+            group: dict[str, int | None] = {}
+            for member_id in instance.runner_ids:
+                member = state.runners.get(member_id)
+                if member is not None:
+                    group[member_id] = member.attempt if member.since_index <= runner.since_index else None
             local.runners[shard.runner_id] = LocalRunner(
                 shard.runner_id,
                 instance,
@@ -166,12 +167,9 @@ def _explain_no_create(context: _RunnerContext) -> str:
     failures = state.failures.get(instance_id)
     if failures is not None and failures.terminal:
         return f"instance {instance_id} {failures.summary}; last error: {failures.last_error}"
-    failed_sibling = next(
-        (sibling for sibling in context.siblings() if context.view.runner_status(sibling.runner_id) == "RunnerFailed"),
-        None,
-    )
-    if failed_sibling is not None:
-        return f"waits for {context.describe_rank(failed_sibling, ', which')}"
+    for sibling in context.siblings():
+        if context.view.runner_status(sibling.runner_id) == "RunnerFailed":
+            return f"waits for {context.describe_rank(sibling, ', which')}"
     backoff_seconds = context.view.local.start_backoff.retry_at(instance_id) - context.view.now
     last_error = failures.last_error if failures is not None else None
     return f"retrying in {backoff_seconds:.1f} s; last error: {last_error}"
@@ -185,11 +183,9 @@ def _explain_no_download(context: _RunnerContext) -> str:
         return f"{model_id} is on node {node_id}"
     if context.shard.runner_id not in context.view.local.runners:
         return f"runner is {context.status_name}"
-    return (
-        _describe_download(context, node_id)
-        if progress is not None
-        else f"runner is {context.status_name}, past the download phase"
-    )
+    if progress is None:
+        return f"runner is {context.status_name}, past the download phase"
+    return _describe_download(context, node_id)
 
 
 def _describe_download(context: _RunnerContext, node_id: str) -> str:
@@ -216,19 +212,14 @@ def _explain_no_connect(context: _RunnerContext) -> str:
 
 
 def _explain_no_load(context: _RunnerContext) -> str:
-    pending_node_id = next(
-        (
-            candidate
-            for candidate in context.instance.node_ids
-            if not context.view.has_files(context.instance, candidate)
-        ),
-        None,
-    )
+    instance = context.instance
+    nodes_without_files = (node_id for node_id in instance.node_ids if not context.view.has_files(instance, node_id))
+    pending_node_id = next(nodes_without_files, None)
     required_status = "RunnerIdle" if context.shard.world_size == 1 else "RunnerConnected"
     if context.status_name != required_status:
         return f"runner is {context.status_name}, not {required_status}"
     if pending_node_id is not None:
-        shard = next(candidate for candidate in context.instance.shards if candidate.node_id == pending_node_id)
+        shard = next(candidate for candidate in instance.shards if candidate.node_id == pending_node_id)
         return (
             f"waits for node {pending_node_id}: {context.describe_rank(shard)}; "
             f"{_describe_download(context, pending_node_id)}"
@@ -239,11 +230,10 @@ def _explain_no_load(context: _RunnerContext) -> str:
 def _explain_no_warm_up(context: _RunnerContext) -> str:
     if context.status_name != "RunnerLoaded":
         return f"runner is {context.status_name}, not RunnerLoaded"
-    warm_statuses = frozenset({"RunnerWarmingUp", *SERVING})
-    return (
-        context.describe_blocker(warm_statuses if context.shard.rank == 0 else warm_statuses | {"RunnerLoaded"})
-        or "not blocked"
-    )
+    allowed = frozenset({"RunnerWarmingUp", *SERVING})
+    if context.shard.rank != 0:  # Rank 0 warms up last.
+        allowed |= {"RunnerLoaded"}
+    return context.describe_blocker(allowed) or "not blocked"
 
 
 def _explain_no_forward(context: _RunnerContext) -> str:

@@ -82,6 +82,7 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
 
 
 def _list_cures(state: State, instance: Instance, failure: Failure) -> tuple[str, ...]:
+    """Return the hint templates for a failure whose remedy is known, or none."""
     if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:
         return (_REPLACE,)
     if failure.cause in _BY_CAUSE:

@@ -27,23 +27,25 @@ def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
         return lost
     # These names may have been ambiguous all along, so only a node that joined after the loss can inherit one.
     lost_at = state.past_instances.get(lost.instance_id, state.index)
-    ranks = zip(lost.node_ids, pending.node_names, strict=False)
-    names: dict[str, str] = {
-        key: name for key, name in ranks if name in members and state.nodes[members[name]].since_index > lost_at
-    }
-    names |= {key: name for key, name in zip(placement.nodes, placement.node_names, strict=False) if name in members}
-    known = {*placement.nodes, *lost.node_ids}
+    new_members = {name for name, node_id in members.items() if state.nodes[node_id].since_index > lost_at}
+    rank_names = zip(lost.node_ids, pending.node_names, strict=False)
+    constraint_names = zip(placement.nodes, placement.node_names, strict=False)
+    names: dict[str, str] = {node_id: name for node_id, name in rank_names if name in new_members}
+    names |= {node_id: name for node_id, name in constraint_names if name in members}
+    old_ids = {*placement.nodes, *lost.node_ids}
     new_ids = {
-        key: members[name] for key, name in names.items() if key not in state.nodes and members[name] not in known
+        node_id: members[name]
+        for node_id, name in names.items()
+        if node_id not in state.nodes and members[name] not in old_ids
     }
-    if len({*new_ids.values()}) < len(new_ids):
-        return lost
-    if not new_ids:
+    is_ambiguous = len(set(new_ids.values())) < len(new_ids)
+    if is_ambiguous or not new_ids:
         return lost
 
     def move(shards: Sequence[Shard]) -> tuple[Shard, ...]:
         return tuple(copy_with(shard, {"node_id": new_ids.get(shard.node_id, shard.node_id)}) for shard in shards)
 
-    nodes = tuple(new_ids.get(key, key) for key in placement.nodes)
-    placement = copy_with(placement, {"nodes": nodes, "original_shards": move(placement.original_shards or ()) or None})
+    nodes = tuple(new_ids.get(node_id, node_id) for node_id in placement.nodes)
+    original_shards = move(placement.original_shards) if placement.original_shards else None
+    placement = copy_with(placement, {"nodes": nodes, "original_shards": original_shards})
     return copy_with(lost, {"placement": placement, "shards": move(lost.shards)})

@@ -66,7 +66,7 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
     """Set the default context length on a command that creates an instance. It never causes an eviction."""
     if command.context_tokens is not None or find_existing_instance(state, command):
         return command
-    plan = choose_plan_with_evictions(state, command)[1]
+    _, plan = choose_plan_with_evictions(state, command)
     if isinstance(plan, Rejection) or plan.missing_bytes:
         return command
     return copy_with(command, {"context_tokens": default_context_plan(plan).context_tokens, "is_default_context": True})
@@ -191,11 +191,10 @@ def decide_delete(state: State, command: DeleteInstance) -> Decision:
 
 def placement_deletion_events(state: State, placement_id: str) -> tuple[Event, ...]:
     """Return the events that delete a placement, with any instances, at a user's request."""
-    return tuple(
-        event
-        for instance in placement_instances(state, placement_id)
-        for event in deletion_events(state, instance.instance_id, DeleteReason.REQUESTED)
-    ) or (PlacementDeleted(placement_id=placement_id),)
+    events: list[Event] = []
+    for instance in placement_instances(state, placement_id):
+        events += deletion_events(state, instance.instance_id, DeleteReason.REQUESTED)
+    return tuple(events) or (PlacementDeleted(placement_id=placement_id),)
 
 
 def deletion_events(state: State, instance_id: str, reason: DeleteReason) -> tuple[Event, ...]:

@@ -155,8 +155,10 @@ class PathDiagnosis:
         self.is_settled = False
         if self._next_probe_at < inf:
             self._next_probe_at = -inf
-            self._port_offset = _PUBLISH_PORT if self.is_connectable else self._port_offset
-            self._is_thorough_due |= self.fault is not None and not self.fault.is_fatal
+            if self.is_connectable:
+                self._port_offset = _PUBLISH_PORT
+            if self.fault is not None and not self.fault.is_fatal:
+                self._is_thorough_due = True
 
     def suspect(self, now: float, max_backoff_seconds: float = _LOSS_BACKOFF_SECONDS) -> None:
         """Ask for a thorough probe. Those that find nothing back off, so that a jittery link costs little traffic."""
@@ -181,7 +183,8 @@ class PathDiagnosis:
             return
         self.is_connectable = not sample.error
         self.has_delivered |= sample.is_delivered
-        self._thorough_at = now if sample.is_thorough else self._thorough_at
+        if sample.is_thorough:
+            self._thorough_at = now
         if self.is_connectable:  # A firewall may close only one port, so stay on one that fails.
             self._port_offset = (probe.port_offset + 1) % _N_PORTS
         if sample.lost < sample.handshakes:
@@ -193,6 +196,7 @@ class PathDiagnosis:
         self._schedule(probe, sample, now)
 
     def _update_fault(self, probe: PathProbe, sample: PathSample, symptom: LinkFault | None, now: float) -> None:
+        """Count a sample against the current fault and for its own symptom, then end or begin a fault if due."""
         if self.fault is not None:
             self._refutations = self._refutations + 1 if _refutes(sample, self.fault.kind) else 0
             if self._refutations >= _REFUTATIONS:
@@ -213,31 +217,32 @@ class PathDiagnosis:
             return
         # A dead node is not a firewall: the peer must have kept running while the probes failed.
         is_running = probe.contact_at >= self._first_contact_at + _CONTACT_SPAN_SECONDS
-        self.fault = symptom if is_running or kind is not ConditionKind.LINK_REFUSED else None
+        may_be_dead = kind is ConditionKind.LINK_REFUSED and not is_running
+        self.fault = None if may_be_dead else symptom
         self._refutations = 0
         self._backoff_seconds = 0.0
 
     def _schedule(self, probe: PathProbe, sample: PathSample, now: float) -> None:
+        """Choose when the next probe is sent and whether it is thorough.
+
+        A new symptom is confirmed promptly, and a known fault is rechecked. On a healthy path, loss or delay asks for a
+        thorough probe, whose backoff grows while such probes find nothing and shrinks while the path is calm.
+        """
         fault = self.fault
         delay_seconds = max(sample.small_seconds, sample.segment_seconds) - self._min_rtt_seconds
         is_delayed = sample.lost > 0 or delay_seconds > _DELAY_SECONDS
-        if self._symptom is not None and (fault is None or fault.kind is not self._symptom):
+        has_new_symptom = self._symptom is not None and (fault is None or fault.kind is not self._symptom)
+        if has_new_symptom:
             if self.is_connectable:
                 self._next_probe_at = now
                 self._is_thorough_due = True
                 self.is_settled = False
             elif now - probe.contact_at < CHECK_SECONDS:
                 # One thorough probe tells a firewall from heavy loss.
-                self._next_probe_at, self._is_thorough_due = now + 0.5, self._confirmations == 1
+                self._next_probe_at = now + 0.5
+                self._is_thorough_due = self._confirmations == 1
         elif fault is not None:
-            self.is_settled = not self._refutations
-            self._next_probe_at = now if self._refutations else now + FAULT_CHECK_SECONDS
-            if fault.kind is ConditionKind.LINK_SLOW and not self._refutations:  # A train takes much of such a link.
-                wait_seconds = _DELAY_BACKOFF_SECONDS if is_delayed else _MIN_BACKOFF_SECONDS
-                self._is_thorough_due = now >= self._thorough_at + wait_seconds
-                self._next_probe_at = now if self._is_thorough_due else self._next_probe_at
-            else:
-                self._is_thorough_due = not fault.is_fatal
+            self._schedule_fault_check(fault, now, is_delayed=is_delayed)
         elif sample.is_thorough:
             # Beside a download, probes cost little, and backing off would delay the next real fault.
             factor = 2 if sample.traffic_bytes_per_second < SLOW_BYTES_PER_SECOND else 1
@@ -249,9 +254,22 @@ class PathDiagnosis:
             self.suspect(now)
         elif is_delayed:
             self._calm_probes = 0
-            self.suspect(
-                now, _DELAY_BACKOFF_SECONDS if delay_seconds > _RETRANSMIT_SECONDS else _JITTER_BACKOFF_SECONDS
-            )
+            may_be_retransmit = delay_seconds > _RETRANSMIT_SECONDS
+            self.suspect(now, _DELAY_BACKOFF_SECONDS if may_be_retransmit else _JITTER_BACKOFF_SECONDS)
         else:
             self._calm_probes += 1
-            self._backoff_seconds /= 2 if self._calm_probes >= _CALM_PROBES else 1
+            if self._calm_probes >= _CALM_PROBES:
+                self._backoff_seconds /= 2
+
+    def _schedule_fault_check(self, fault: LinkFault, now: float, *, is_delayed: bool) -> None:
+        """Schedule the next probe of a faulty path: at once if the last sample refuted the fault."""
+        is_refuted = self._refutations > 0
+        self.is_settled = not is_refuted
+        self._next_probe_at = now if is_refuted else now + FAULT_CHECK_SECONDS
+        if fault.kind is ConditionKind.LINK_SLOW and not is_refuted:  # A packet train takes much of such a link.
+            wait_seconds = _DELAY_BACKOFF_SECONDS if is_delayed else _MIN_BACKOFF_SECONDS
+            self._is_thorough_due = now >= self._thorough_at + wait_seconds
+            if self._is_thorough_due:
+                self._next_probe_at = now
+        else:
+            self._is_thorough_due = not fault.is_fatal

@@ -104,7 +104,11 @@ class LinkTracker:
         if addresses != self._own_addresses:  # the routes may have changed too
             self._links = {}
             self._own_addresses = addresses
-        self._links = {key: self._links.get(key) or TrackedLink(key[0], key[2]) for key in self._targets(state)}
+        previous = self._links
+        self._links = {}
+        for key in self._targets(state):
+            sink, _incarnation, address = key
+            self._links[key] = previous.get(key) or TrackedLink(sink, address)
         self._retest_stalled_rings(state, now)
         # On a faulty link the test would fail, or take all of a slow one.
         wanted = (link for link in self._links.values() if link.needs_measurement and link.fault is None)
@@ -143,12 +147,13 @@ class LinkTracker:
             sink = instance.node_ids[(shard.rank + 1) % shard.world_size]
             since = previous.get(key, now)
             if now - since >= STALLED_RING_SECONDS:
-                since = float("inf")
+                since = float("inf")  # This attempt never counts as stalled again.
                 for link in self._links.values():
                     link.needs_measurement |= link.sink == sink
             self._connecting_since[key] = since
 
     def _targets(self, state: State) -> Iterator[tuple[str, int, str]]:
+        """Yield the (sink, its incarnation, address) of each link to measure."""
         for sink, node in state.nodes.items():
             for endpoint in candidate_endpoints(state, self._node_id, sink):
                 is_loopback = address_host(endpoint.address).startswith(("127.", "::1"))
@@ -177,7 +182,8 @@ class LinkTracker:
 
     def pending_report(self, state: State) -> ReportLinks | None:
         """Return a report if the state differs materially from the probes, which it also does after a rollback."""
-        report = ReportLinks(edges=tuple(filter(None, map(self._build_edge, self._links.values()))))
+        edges = (self._build_edge(link) for link in self._links.values())
+        report = ReportLinks(edges=tuple(edge for edge in edges if edge is not None))
         return report if decide_link_report(state, report) else None
 
     def _build_edge(self, link: TrackedLink) -> Edge | None:
@@ -191,24 +197,32 @@ class LinkTracker:
 
 
 def _follow_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
-    previous = link.saturated_rate
+    """Update a link's speed from real traffic, and schedule measurements until a lowered speed has recovered."""
+    previous_saturated_rate = link.saturated_rate
     link.saturated_rate = traffic.bytes_per_second if traffic.is_saturated else None
-    if link.edge is None or (old_rate := link.edge.bytes_per_second) is None:
+    if link.edge is None or link.edge.bytes_per_second is None:
         return
-    if old_rate * _MATERIAL_RATIO >= link.former_rate or link.remeasure_seconds > _MAX_REMEASURE_SECONDS:
-        link.former_rate, link.remeasure_at, link.remeasure_seconds = 0, float("inf"), _MIN_REMEASURE_SECONDS
+    old_rate = link.edge.bytes_per_second
+    has_recovered = old_rate * _MATERIAL_RATIO >= link.former_rate
+    if has_recovered or link.remeasure_seconds > _MAX_REMEASURE_SECONDS:
+        link.former_rate = 0
+        link.remeasure_at = float("inf")
+        link.remeasure_seconds = _MIN_REMEASURE_SECONDS
     elif traffic.is_saturated:
         link.remeasure_at = now + link.remeasure_seconds
     elif now >= link.remeasure_at:
-        link.needs_measurement, link.remeasure_seconds = True, 2 * link.remeasure_seconds
+        link.needs_measurement = True
+        link.remeasure_seconds *= 2
         link.remeasure_at = now + link.remeasure_seconds
     # Any traffic proves that a link is faster, but only two saturated intervals in a row that it is slower.
-    rate = max(traffic.bytes_per_second, previous if previous and traffic.is_saturated else old_rate)
+    min_rate = previous_saturated_rate if previous_saturated_rate and traffic.is_saturated else old_rate
+    rate = max(traffic.bytes_per_second, min_rate)
     is_material = max(rate, old_rate) > min(rate, old_rate) * _MATERIAL_RATIO
     if is_material and now - link.rate_changed_at >= _RATE_CHANGE_SECONDS:
         link.edge = link.edge.model_copy(update={"bytes_per_second": rate})
         link.rate_changed_at = now
-        link.former_rate, link.remeasure_at = max(link.former_rate, old_rate), now + link.remeasure_seconds
+        link.former_rate = max(link.former_rate, old_rate)
+        link.remeasure_at = now + link.remeasure_seconds
 
 
 def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
@@ -216,7 +230,8 @@ def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
     events: list[Event] = []
     for reported in report.edges:
         endpoints = candidate_endpoints(state, reported.source, reported.sink)
-        if (remote := next((entry for entry in endpoints if entry.address == reported.address), None)) is None:
+        remote = next((entry for entry in endpoints if entry.address == reported.address), None)
+        if remote is None:
             continue
         old = state.edges.get(edge_key(reported.source, reported.sink, reported.address))
         is_measured = reported.rtt_seconds is not None

@@ -49,7 +49,7 @@ def summarize_traffic(old: Mapping[int, TcpCounters], new: Mapping[int, TcpCount
     busy_seconds = min(seconds, max(backlogged, default=0.0))
     is_saturated = busy_seconds >= _MIN_BUSY_SHARE * seconds
     return Traffic(
-        round(acked_bytes / (busy_seconds if is_saturated else seconds)),
-        is_saturated,
-        retransmits >= max(_MIN_RETRANSMITS, _RETRANSMIT_SHARE * segments),
+        bytes_per_second=round(acked_bytes / (busy_seconds if is_saturated else seconds)),
+        is_saturated=is_saturated,
+        is_retransmitting=retransmits >= max(_MIN_RETRANSMITS, _RETRANSMIT_SHARE * segments),
     )

@@ -57,12 +57,13 @@ def _find_missing_placements(local: State, snapshot: State) -> tuple[list[Instan
     """
     if not _may_restore(local, snapshot):
         return [], []
-    ours = _active_placements(local)
-    theirs = _active_placements(snapshot)
-    unmatched = Counter(instance.served_card.model_id for key, instance in theirs.items() if _is_unknown(local, key))
+    winning = _active_placements(snapshot)
+    losing = _active_placements(local)
+    # The winning side's new placements, by model.
+    unmatched = Counter(instance.served_card.model_id for key, instance in winning.items() if _is_unknown(local, key))
     missing = list[Instance]()
     duplicates = list[str]()
-    for placement_id, instance in ours.items():
+    for placement_id, instance in losing.items():
         if instance.placement is None or _is_pinned(instance) or not _is_unknown(snapshot, placement_id):
             continue
         if unmatched[instance.served_card.model_id]:
@@ -70,7 +71,8 @@ def _find_missing_placements(local: State, snapshot: State) -> tuple[list[Instan
             duplicates.append(placement_id)
         else:
             missing.append(instance)
-    missing += [item for item in ours.values() if _is_pinned(item) and not unmatched[item.served_card.model_id]]
+    pinned = (instance for instance in losing.values() if _is_pinned(instance))
+    missing += [instance for instance in pinned if not unmatched[instance.served_card.model_id]]
     return missing, duplicates
 
 
@@ -103,13 +105,15 @@ def _should_keep(local: State, snapshot: State, instance: Instance) -> bool:
     is_cut_off = snapshot.master not in local.nodes and not snapshot.nodes.keys() >= {*instance.node_ids}
     if not (is_cut_off and is_serving(local, instance) and _can_take_over(snapshot, instance)):
         return False
-    return not any(
-        rival.instance_id in local.past_instances
-        or len(snapshot.nodes) > len(local.nodes)
-        or is_in_use(snapshot, rival, ()) > is_in_use(local, instance, ())
-        for rival in placement_instances(snapshot, instance.placement_id)
-        if is_serving(snapshot, rival)
-    )
+    for rival in placement_instances(snapshot, instance.placement_id):
+        if not is_serving(snapshot, rival):
+            continue
+        is_original = rival.instance_id in local.past_instances
+        if is_original or len(snapshot.nodes) > len(local.nodes):
+            return False
+        if is_in_use(snapshot, rival, ()) and not is_in_use(local, instance, ()):
+            return False
+    return True
 
 
 def _is_rejoining(state: State, placement_id: str) -> bool:
@@ -162,8 +166,11 @@ def _active_placements(state: State) -> dict[str, Instance]:
 
 
 def _is_unknown(state: State, placement_id: str) -> bool:
+    """Return whether the state has no trace of a placement, other than an instance that was lost with its node."""
     if placement_id in state.ended_placements or placement_id in _active_placements(state):
         return False
     # During a rolling upgrade, a protocol 1 master deletes the instances of the nodes that were upgraded first.
     tombstone = state.endings.get(placement_id)
-    return tombstone.reason is DeleteReason.NODE_LOST if tombstone else placement_id not in state.past_instances
+    if tombstone:
+        return tombstone.reason is DeleteReason.NODE_LOST
+    return placement_id not in state.past_instances

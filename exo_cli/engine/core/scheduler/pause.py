@@ -6,7 +6,7 @@ with a replacement on other nodes, with the placement, or after `PAUSE_SECONDS`.
 """
 
 from exo_cli.engine.core.events import DeleteReason, Event
-from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
 from exo_cli.engine.core.scheduler.instances import deletion_events, runner_shutdown_event
@@ -29,21 +29,25 @@ def find_pause(state: State, instance: Instance) -> PendingPlacement | None:
 
 def is_memory_needed(state: State, node_id: str) -> bool:
     """Return whether an instance that is starting on a node's host needs the memory of the node's paused shards."""
-    paused = [
-        (pending.instance, shard)
-        for pending in state.pending_placements.values()
-        if pending.is_paused and (shard := pending.instance.shard_on_node(node_id))
-    ]
+    paused: list[tuple[Instance, Shard]] = []
+    for pending in state.pending_placements.values():
+        shard = pending.instance.shard_on_node(node_id) if pending.is_paused else None
+        if shard:
+            paused.append((pending.instance, shard))
     if not paused or node_id not in state.nodes:
         return False
     ledger = Ledger(state)
-    is_starting = any(
-        (runner := state.runners.get(shard.runner_id)) is None or runner.status.type in _NOT_LOADED
+    host_runners = (
+        state.runners.get(shard.runner_id)
         for instance in state.instances.values()
         for shard in instance.shards
         if shard.node_id in ledger.neighbors(node_id)
     )
-    return is_starting and any(ledger.check([ledger.read_claim(instance, shard) for instance, shard in paused]))
+    is_starting = any(runner is None or runner.status.type in _NOT_LOADED for runner in host_runners)
+    if not is_starting:
+        return False
+    paused_claims = [ledger.read_claim(instance, shard) for instance, shard in paused]
+    return any(ledger.check(paused_claims))
 
 
 _NOT_LOADED = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
@@ -59,4 +63,5 @@ def fits_again(state: State, pending: PendingPlacement) -> bool:
         return True
     incarnations = zip(instance.node_ids, pending.incarnations, state.incarnations_of(instance), strict=False)
     restarted = {node_id for node_id, before, now in incarnations if before != now}
-    return not any(each.node_id in restarted or each.reserved_bytes for each in find_overcommitments(state, instance))
+    overcommitments = find_overcommitments(state, instance)
+    return not any(excess.node_id in restarted or excess.reserved_bytes for excess in overcommitments)

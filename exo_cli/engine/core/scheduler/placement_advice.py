@@ -62,17 +62,15 @@ def suggest_alternative(state: State, request: PlacementRequest) -> Nearest | No
     for description, relaxed in _relax_constraints(request):
         if plan := plan_request(state, relaxed):
             return _describe_change(description, request, relaxed, plan)
-    for instance in sorted(state.instances.values(), key=_count_reserved_bytes)[:_MAX_DELETE_CANDIDATES]:
+    smallest_first = sorted(state.instances.values(), key=_count_reserved_bytes)
+    for instance in smallest_first[:_MAX_DELETE_CANDIDATES]:
         if plan_request(without_instances(state, [instance]), request):
             description = f"it fits once {instance.instance_id} ({instance.served_card.model_id}) is deleted"
             return Nearest(what=description, command=f"exo delete {instance.instance_id}")
     mapped = request.amend(mmap_experts=True)
-    plan = plan_request(state, mapped)
-    return (
-        _describe_change("with some experts left on disk, which is much slower", request, mapped, plan)
-        if plan
-        else None
-    )
+    if plan := plan_request(state, mapped):
+        return _describe_change("with some experts left on disk, which is much slower", request, mapped, plan)
+    return None
 
 
 def _relax_constraints(request: PlacementRequest) -> Iterator[tuple[str, PlacementRequest]]:
@@ -109,12 +107,14 @@ def _format_command(request: PlacementRequest, plan: Plan, *, changes_engine: bo
 
 
 def _describe_change(description: str, original: PlacementRequest, request: PlacementRequest, plan: Plan) -> Nearest:
+    """Fill in a description template from a plan, and pair it with the command line of the changed request."""
     command = plan.problem.command
-    n_nodes = len(plan.shards)
+    if len(plan.shards) <= _MAX_NODES_LISTED:
+        nodes = ", ".join(shorten_node_name(plan.problem.state.nodes[node_id].facts.name) for node_id in plan.node_ids)
+    else:
+        nodes = f"{len(plan.shards)} nodes"
     change = description.format(
-        nodes=", ".join(shorten_node_name(plan.problem.state.nodes[key].facts.name) for key in plan.node_ids)
-        if n_nodes <= _MAX_NODES_LISTED
-        else f"{n_nodes} nodes",
+        nodes=nodes,
         engine=command.engine,
         model=command.model_card.model_id,
         size=format_bytes(command.model_card.storage_bytes),
@@ -128,20 +128,28 @@ def _count_reserved_bytes(instance: Instance) -> int:
 
 
 def suggest_context(state: State, request: PlacementRequest) -> Nearest | None:
-    """Offer the longest context up to the request's that fits and is not placed yet, if need be in place of those."""
+    """Offer the longest context up to the request's that fits and is longer than that of the model's instances.
+
+    If none fits beside those instances, offer to delete them first.
+    """
     placed = list[Instance]()
     if not request.command.new:
         commands = [variant.command for variant in list_variants(state, request.amend(context_tokens=None))]
-        placed = [each for each in state.instances.values() if any(satisfies_command(each, one) for one in commands)]
-    placed_tokens = max((each.context_tokens for each in placed), default=0)
+        for instance in state.instances.values():
+            if any(satisfies_command(instance, command) for command in commands):
+                placed.append(instance)
+    placed_tokens = max((instance.context_tokens for instance in placed), default=0)
     if plans := _find_longest_plans(state, request, above_tokens=placed_tokens):
         return _describe_contexts("it fits with", request, plans)
-    if placed and (plans := _find_longest_plans(without_instances(state, placed), request, above_tokens=placed_tokens)):
-        nearest = _describe_contexts("it fits with", request, plans)
-        names = [each.instance_id for each in placed]
-        what = f"without {', '.join(names)}, {nearest.what}"
-        return Nearest(what=what, command=f"exo delete {' '.join(names)} && {nearest.command}")
-    return None
+    if not placed:
+        return None
+    plans = _find_longest_plans(without_instances(state, placed), request, above_tokens=placed_tokens)
+    if not plans:
+        return None
+    nearest = _describe_contexts("it fits with", request, plans)
+    placed_ids = [instance.instance_id for instance in placed]
+    what = f"without {', '.join(placed_ids)}, {nearest.what}"
+    return Nearest(what=what, command=f"exo delete {' '.join(placed_ids)} && {nearest.command}")
 
 
 def suggest_gpu_context(state: State, request: PlacementRequest) -> Nearest | None:
@@ -153,14 +161,15 @@ def suggest_gpu_context(state: State, request: PlacementRequest) -> Nearest | No
 def _find_longest_plans(
     state: State, request: PlacementRequest, *, above_tokens: int = 0, accepts: Callable[[Plan], bool] = bool
 ) -> list[Plan]:
-    """Return a plan with the longest context for the request's own cache, and for each smaller one that allows more.
+    """Return the plan with the longest context for the request's KV cache, and for each smaller one that allows more.
 
     Contexts of at most `above_tokens` are left out.
     """
     command = request.command
     plans = list[Plan]()
     wanted_tokens = min(command.context_tokens or 0, command.model_card.context_length)
-    for kv_bits in (command.kv_bits, *(bits for bits in (8, 4) if bits < (command.kv_bits or 16))):
+    smaller_kv_bits = [bits for bits in (8, 4) if bits < (command.kv_bits or 16)]
+    for kv_bits in (command.kv_bits, *smaller_kv_bits):
         if above_tokens >= wanted_tokens:
             break
         shortest = (above_tokens // CONTEXT_STEP + 1) * CONTEXT_STEP
@@ -174,18 +183,21 @@ def _find_longest_plans(
 def _find_longest(
     state: State, request: PlacementRequest, lengths: Sequence[int], accepts: Callable[[Plan], bool]
 ) -> Plan | None:
+    """Bisect the ascending context `lengths` for the longest that has an accepted plan, and return that plan."""
+
     def plan_with(context_tokens: int) -> Plan | None:
         plan = plan_request(state, request.amend(context_tokens=context_tokens))
         return plan if plan and accepts(plan) else None
 
     if plan_with(lengths[0]) is None:
         return None
-    return plan_with(lengths[bisect_left(lengths, True, lo=1, key=lambda length: plan_with(length) is None) - 1])
+    n_fitting = bisect_left(lengths, True, lo=1, key=lambda length: plan_with(length) is None)
+    return plan_with(lengths[n_fitting - 1])
 
 
 def _describe_contexts(opening: str, request: PlacementRequest, plans: Sequence[Plan]) -> Nearest:
     """Describe plans as in `it fits with 44032 tokens of context, or 65536 with --kv-bits 8`."""
-    limits = [ContextLimit(context_tokens=each.context_tokens, kv_bits=each.problem.command.kv_bits) for each in plans]
+    limits = [ContextLimit(context_tokens=plan.context_tokens, kv_bits=plan.problem.command.kv_bits) for plan in plans]
     first, *others = limits
     what = f"{opening} {first.context_tokens} tokens of context"
     if first.kv_bits != request.command.kv_bits:
@@ -229,13 +241,17 @@ def _assume(state: State, changes: Sequence[Callable[[NodeFacts], NodeFacts]]) -
 
 
 def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_SetupStep]:
+    """Yield the steps that the usable nodes still lack: llama.cpp itself, a GPU build of it, and RPC between them."""
     allowed = request.command.nodes or state.nodes
     servers = {key: node.facts for key, node in state.nodes.items() if key in allowed and not node.facts.is_client}
-    if names := ", ".join(shorten_node_name(each.name) for each in servers.values() if not runs_on("llamacpp", each)):
+    without_engine = [facts for facts in servers.values() if not runs_on("llamacpp", facts)]
+    if names := ", ".join(shorten_node_name(facts.name) for facts in without_engine):
         yield _SetupStep(f"llama.cpp on {names}", llamacpp_install_hint(names), _install_llamacpp)
-    if names := ", ".join(shorten_node_name(each.name) for each in servers.values() if _enable_gpus(each) != each):
+    with_unused_gpus = [facts for facts in servers.values() if _enable_gpus(facts) != facts]
+    if names := ", ".join(shorten_node_name(facts.name) for facts in with_unused_gpus):
         yield _SetupStep(f"a GPU build of llama.cpp on {names}", llamacpp_install_hint(names), _enable_gpus)
-    if len(servers) > 1 and (rejection := reject_rpc_nodes(state, list(servers))):
+    rejection = reject_rpc_nodes(state, list(servers)) if len(servers) > 1 else None
+    if rejection:
         yield _SetupStep("a split over llama.cpp's RPC", rejection.hint or "exo doctor", _enable_rpc, rejection.reason)
 
 

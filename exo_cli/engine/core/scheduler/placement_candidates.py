@@ -60,7 +60,8 @@ def list_plan_options(state: State, request: PlacementRequest) -> list[PlanOptio
     """
     outcomes = [outcome.with_default_context() for outcome in plan_variants(state, request)]
     fastest = plan_request(state, request.amend(strategy=AUTO_STRATEGY, layers=None))
-    fastest = fastest and default_context_plan(fastest)
+    if fastest:
+        fastest = default_context_plan(fastest)
     options = list[PlanOption]()
     for outcome in outcomes:
         for row in _list_rows(state, outcome, fastest):
@@ -69,6 +70,7 @@ def list_plan_options(state: State, request: PlacementRequest) -> list[PlanOptio
 
 
 def _list_rows(state: State, outcome: Outcome, fastest: Plan | None) -> list[_Row]:
+    """Return a variant's rows for every strategy, including its own plan and, if it is this variant's, `fastest`."""
     command = outcome.variant.command
     state = without_instances(state, outcome.evicted)
     node_ids = filter_nodes(state, copy_with(command, {"layers": None}))
@@ -82,13 +84,16 @@ def _list_rows(state: State, outcome: Outcome, fastest: Plan | None) -> list[_Ro
     if outcome.candidate:
         rows = _insert(rows, outcome.candidate.plan)
     if fastest and (fastest.problem.card, fastest.problem.command.engine) == (command.model_card, command.engine):
-        rows += [] if any(_is_same(row.result, fastest) for row in rows) else [_to_row(fastest)]
+        is_listed = any(_is_same(row.result, fastest) for row in rows)
+        if not is_listed:
+            rows.append(_to_row(fastest))
     return rows
 
 
 def _plan_strategy(
     state: State, variant: Variant, strategy: str, node_ids: tuple[str, ...], max_nodes: int
 ) -> Iterator[_Row]:
+    """Yield a strategy's plan on each single node, best first, and then one row for each larger node count."""
     command = copy_with(variant.command, {"layers": None, "min_nodes": 1})
     singles = [choose_plan(state, command, Scope(strategy=strategy, n_nodes=1, node_id=key)) for key in node_ids]
     remaining = [Candidate(default_context_plan(plan)) for plan in singles if isinstance(plan, Plan)]
@@ -96,7 +101,7 @@ def _plan_strategy(
         yield _Row(strategy, 1, singles[0].reason)
     while remaining:
         best = choose_best(remaining)
-        remaining = [each for each in remaining if each is not best]
+        remaining = [candidate for candidate in remaining if candidate is not best]
         yield _to_row(best.plan)
     for n_nodes in range(2, max_nodes + 1):
         plan = choose_plan(state, command, Scope(strategy=strategy, n_nodes=n_nodes))
@@ -105,7 +110,9 @@ def _plan_strategy(
 
 def _merge_equal_reasons(rows: list[_Row]) -> list[_Row]:
     """Replace the rows of a strategy that has no plan at all with one, if its splits all fail for the same reason."""
-    if any(isinstance(row.result, Plan) for row in rows) or len({row.result for row in rows[1:]}) > 1:
+    has_plan = any(isinstance(row.result, Plan) for row in rows)
+    split_rows = rows[1:]  # Without a plan, only the first row is for a single node.
+    if has_plan or len({row.result for row in split_rows}) > 1:
         return rows
     return [rows[-1]._replace(n_nodes=None)]
 
@@ -113,7 +120,8 @@ def _merge_equal_reasons(rows: list[_Row]) -> list[_Row]:
 def _insert(rows: list[_Row], chosen: Plan) -> list[_Row]:
     """Put the variant's own plan first among the rows of its strategy and node count."""
     new = _to_row(chosen)
-    position = next((index for index, row in enumerate(rows) if row[:2] == new[:2]), 0)
+    peers = (index for index, row in enumerate(rows) if (row.strategy, row.n_nodes) == (new.strategy, new.n_nodes))
+    position = next(peers, 0)
     later = [row for row in rows[position:] if not _is_same(row.result, chosen)]
     return [*rows[:position], new, *later]
 
@@ -135,6 +143,7 @@ def _is_same(result: Plan | str | None, other: Plan | None) -> bool:
 
 
 def _describe(state: State, row: _Row, variant: Variant, winner: Outcome, fastest: Plan | None) -> PlanOption:
+    """Convert a row to a `PlanOption`, with the reason that it is infeasible or lost to the winner."""
     command = variant.command
     name = (command.adapter or command.model_card).model_id
     option = PlanOption(model=name, engine=command.engine, strategy=row.strategy, n_nodes=row.n_nodes)

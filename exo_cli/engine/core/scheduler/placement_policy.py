@@ -99,9 +99,11 @@ def resolve_command(
         )
     command = copy_with(command, {"model_card": _size_model(state, model, command.engine)})
     command = _resolve_draft(state, command, draft)
-    if command.adapter and (reason := validate_adapter(command.model_card, command.adapter, command.engine)):
-        hint = f"exo place SAFETENSORS_MODEL --engine mlx --adapter {quote(format_model_argument(command.adapter))}"
-        raise _unsupported(f"--adapter: {reason}", hint)
+    if command.adapter:
+        reason = validate_adapter(command.model_card, command.adapter, command.engine)
+        if reason:
+            adapter = quote(format_model_argument(command.adapter))
+            raise _unsupported(f"--adapter: {reason}", f"exo place SAFETENSORS_MODEL --engine mlx --adapter {adapter}")
     check_capabilities(state, command, capability)
     if command.kv_bits:
         _check_kv_bits(command)
@@ -199,7 +201,8 @@ def _check_needs_no_token_types(model: ModelFormat) -> None:
 
 def _resolve_draft(state: State, command: PlaceInstance, model: ModelFormat | None) -> PlaceInstance:
     """Size a draft model for the command's engine. Raises InfeasibleError if the draft source is unusable."""
-    if isinstance(draft := command.draft, ModelCard):
+    draft = command.draft
+    if isinstance(draft, ModelCard):
         if not draft.supports("completion"):
             raise _unsupported(f"--draft: {draft.model_id} does not generate text")
         if model and model.is_draft_head and command.engine != "llamacpp":

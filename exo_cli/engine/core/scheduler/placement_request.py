@@ -99,7 +99,8 @@ class Outcome(NamedTuple):
         """Return why this variant lost, as a phrase such as `is slower`."""
         if self.candidate and winner.candidate:
             return explain_loss(self.candidate, winner.candidate)
-        return f"cannot run: {error.message}" if (error := self.error) else "is not placed"
+        error = self.error
+        return f"cannot run: {error.message}" if error else "is not placed"
 
 
 def list_variants(state: State, request: PlacementRequest) -> list[Variant]:
@@ -120,6 +121,7 @@ def list_variants(state: State, request: PlacementRequest) -> list[Variant]:
 
 
 def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
+    """Yield the (engine, format) pairs that the requested engine allows. A dedicated engine replaces the others."""
     requested = request.command.engine
     for model in request.formats:
         dedicated = dedicated_engine(model.card)
@@ -135,7 +137,8 @@ def plan_variants(state: State, request: PlacementRequest) -> list[Outcome]:
     If no variant has a plan, the first is the one whose error is the most useful.
     """
     outcomes = [_plan_variant(state, variant) for variant in list_variants(state, request)]
-    if sum(outcome.fitting_plan is not None for outcome in outcomes) > 1:  # A default context may change the nodes.
+    n_fitting = sum(outcome.fitting_plan is not None for outcome in outcomes)
+    if n_fitting > 1:  # A default context may change the nodes.
         outcomes = [outcome.with_default_context() for outcome in outcomes]
     if candidates := [outcome.candidate for outcome in outcomes if outcome.candidate]:
         best = choose_best(candidates)
@@ -167,7 +170,10 @@ def choose_variant(state: State, request: PlacementRequest) -> Variant:
 
 def find_placed_variant(state: State, variants: Sequence[Variant]) -> Variant | None:
     """Return the first variant that needs no new instance, if any."""
-    return next((each for each in variants if not each.error and find_existing_instance(state, each.command)), None)
+    for variant in variants:
+        if not variant.error and find_existing_instance(state, variant.command):
+            return variant
+    return None
 
 
 def _plan_variant(state: State, variant: Variant) -> Outcome:
@@ -183,7 +189,9 @@ def _rate_failure(state: State, outcome: Outcome) -> tuple[bool, bool, bool]:
     """Prefer the error of the engine that the options are meant for, then of one that is installed and got further."""
     command = outcome.variant.command
     is_installed = any(runs_on(command.engine, node.facts) for node in state.nodes.values())
-    return _find_implied_engine(command) not in (None, command.engine), not is_installed, outcome.rejection is None
+    is_other_engine_implied = _find_implied_engine(command) not in (None, command.engine)
+    failed_before_planning = outcome.rejection is None
+    return is_other_engine_implied, not is_installed, failed_before_planning
 
 
 def _find_implied_engine(command: PlaceInstance) -> str | None:

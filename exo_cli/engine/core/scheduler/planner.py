@@ -53,7 +53,8 @@ class KeyedBackoff:
     def record_failure(self, key: str, now: float) -> None:
         """Count a failure at `now` (monotonic seconds)."""
         count = self.attempts(key) + 1
-        self._failures[key] = (count, now + min(self.cap_seconds, self.base_seconds * 2.0 ** min(count - 1, 60)))
+        delay_seconds = min(self.cap_seconds, self.base_seconds * 2.0 ** min(count - 1, 60))
+        self._failures[key] = (count, now + delay_seconds)
 
     def block(self, key: str, until: float = inf) -> None:
         """Record a lasting failure, which blocks retries until the given time or `reset`."""
@@ -192,8 +193,12 @@ class PlannerView:
         shard = instance.weights_instance.shard_on_node(node_id)
         if progress is None or not progress.has_layers(shard.partial_layers if shard else None):
             return instance.model_card.model_id
-        missing = (self.missing_model(part, node_id) for part in instance.components[1:] if node_id in part.node_ids)
-        return next(filter(None, missing), None)
+        for component in instance.components[1:]:
+            if node_id not in component.node_ids:
+                continue
+            if model_id := self.missing_model(component, node_id):
+                return model_id
+        return None
 
 
 def plan_next_action(
@@ -229,21 +234,25 @@ def _kill_runner(view: PlannerView) -> Iterator[Action]:
 def _may_keep_weights(view: PlannerView, runner: LocalRunner) -> bool:
     """Return whether a healthy rank is about to be created again. A restart by a user always gets a new process."""
     state = view.state
-    node = view.state.nodes.get(view.local.node_id)
-    logged = state.runners.get(runner.runner_id)
+    node = state.nodes.get(view.local.node_id)
+    if node is None or (node.facts.protocol or 1) < 4:
+        return False
+    if runner.shard.world_size <= 1 or runner.status_name not in SERVING or not _is_placed(view, runner):
+        return False
     failures = state.failures.get(runner.instance.instance_id)
-    return (
-        node is not None
-        and (node.facts.protocol or 1) >= 4
-        and runner.shard.world_size > 1
-        and runner.status_name in SERVING
-        and _is_placed(view, runner)
-        and not (failures and (failures.terminal or (failures.is_held and may_be_replaced(failures))))
-        and not (logged and logged.status.type == "RunnerShuttingDown")
-    )
+    if failures and (failures.terminal or (failures.is_held and may_be_replaced(failures))):
+        return False
+    logged = state.runners.get(runner.runner_id)
+    is_user_restart = logged is not None and logged.status.type == "RunnerShuttingDown"
+    return not is_user_restart
 
 
 def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
+    """Return whether a runner must stop.
+
+    It must if its instance is gone and not paused, the master does not know it, it or a sibling has failed, its process
+    group is stale, a user restarted it, or its ring should move to another link.
+    """
     instance_id = runner.instance.instance_id
     if not _is_placed(view, runner):
         return not runner.is_paused(view.state)
@@ -265,7 +274,8 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
         return False
     if logged_runner.status.type == "RunnerShuttingDown":
         return True
-    if not view.state.edges or (endpoint := logged_runner.ring_endpoint or runner.ring_endpoint) is None:
+    endpoint = logged_runner.ring_endpoint or runner.ring_endpoint
+    if not view.state.edges or endpoint is None:
         return False
     is_idle = all(task.instance_id != instance_id for task in view.admitted.values())
     return should_move_ring(view.state, runner.instance, runner.shard.rank, endpoint, is_idle=is_idle)
@@ -289,13 +299,18 @@ def _is_group_stale(view: PlannerView, runner: LocalRunner, siblings: Sequence[s
     logged_runner = view.state.runners.get(runner.runner_id)
     if runner.is_resumed(view.state):  # A missing sibling will report either its old process or a new one.
         siblings = [sibling_id for sibling_id in siblings if sibling_id in view.state.runners]
-    return runner.status_name in _IN_GROUP_STATUSES and any(
-        (sibling := view.state.runners.get(sibling_id)) is None
-        or sibling.status.type == "RunnerShuttingDown"
-        or (sibling.status.type in _FORMING_STATUSES and sibling.attempt != runner.group_attempts.get(sibling_id))
-        or (logged_runner is not None and _is_connecting_to_stale_group(sibling, logged_runner))
-        for sibling_id in siblings
-    )
+    if runner.status_name not in _IN_GROUP_STATUSES:
+        return False
+    for sibling_id in siblings:
+        sibling = view.state.runners.get(sibling_id)
+        if sibling is None or sibling.status.type == "RunnerShuttingDown":
+            return True
+        has_restarted = sibling.attempt != runner.group_attempts.get(sibling_id)
+        if has_restarted and sibling.status.type in _FORMING_STATUSES:
+            return True
+        if logged_runner is not None and _is_connecting_to_stale_group(sibling, logged_runner):
+            return True
+    return False
 
 
 def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
@@ -319,6 +334,7 @@ _IN_GROUP_STATUSES = frozenset(
 
 
 def _create_runner(view: PlannerView) -> Iterator[Action]:
+    """Create each missing local runner, unless a failure or the backoff holds it back."""
     for instance in view.state.instances.values():
         shard = instance.shard_on_node(view.local.node_id)
         if shard is None or shard.runner_id in view.local.runners:
@@ -351,6 +367,7 @@ def _download_model(view: PlannerView) -> Iterator[Action]:
 
 
 def _connect_group(view: PlannerView) -> Iterator[Action]:
+    """Connect an idle rank once all ranks are idle or connecting, and those that must go first are connecting."""
     for runner in view.local.runners.values():
         # Wait until reports are acknowledged: all ranks, including this one, read ring endpoints from the state.
         is_idle = runner.status_name == "RunnerIdle" and not runner.pending_command
@@ -365,7 +382,8 @@ def _connect_group(view: PlannerView) -> Iterator[Action]:
             # Rank 0 is the coordinator, which the others dial only a few times.
             awaited = statuses[:1] if runner.shard.rank else []
         else:
-            awaited = statuses[:-1] if runner.shard.rank == runner.shard.world_size - 1 else []
+            is_last_rank = runner.shard.rank == runner.shard.world_size - 1
+            awaited = statuses[:-1] if is_last_rank else []
         if all(status == "RunnerConnecting" for status in awaited):
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
@@ -384,6 +402,7 @@ def _has_sibling_in_stale_group(view: PlannerView, runner: LocalRunner) -> bool:
 
 
 def _load_model(view: PlannerView) -> Iterator[Action]:
+    """Load a runner's model once every node has its files and, for a split model, the group is connected."""
     if not all(_is_placed(view, runner) or runner.is_paused(view.state) for runner in view.local.runners.values()):
         return  # A deleted runner holds its memory until it exits, and that memory may already be reserved.
     for runner in view.local.runners.values():

@@ -82,7 +82,8 @@ class DownloadTracker:
         if progress.kind == DownloadKind.COMPLETED:
             backoff.reset(model_id)
         elif progress.kind == DownloadKind.FAILED and progress.permanent:
-            backoff.block(model_id, now + FILE_RETRY_SECONDS if progress.cause in PASSING_CAUSES else inf)
+            retry_at = now + FILE_RETRY_SECONDS if progress.cause in PASSING_CAUSES else inf
+            backoff.block(model_id, retry_at)
         elif progress.kind == DownloadKind.FAILED:
             backoff.record_failure(model_id, now)
         return [ReportDownload(progress=progress)]
@@ -121,12 +122,14 @@ class DownloadTracker:
             self._local.download_backoff.reset(model_id)
         for model_id in self._max_downloaded_bytes.keys() - placed_models:
             del self._max_downloaded_bytes[model_id]
-        if self._instance_ids != state.instances.keys():
-            for instance_id, instance in state.instances.items():
-                if instance.placement is not None and instance_id not in self._instance_ids:
-                    for card in instance.cards_on_node(self._local.node_id):
-                        self._local.download_backoff.reset(card.model_id)
-            self._instance_ids = set(state.instances)
+        if self._instance_ids == state.instances.keys():
+            return
+        for instance_id, instance in state.instances.items():
+            is_new = instance_id not in self._instance_ids
+            if is_new and instance.placement is not None:
+                for card in instance.cards_on_node(self._local.node_id):
+                    self._local.download_backoff.reset(card.model_id)
+        self._instance_ids = set(state.instances)
 
 
 DEBOUNCE_SECONDS = 1.0
@@ -173,12 +176,12 @@ class Reconciler:
         runner = self.local.runners.get(runner_id)
         if runner is None or runner.attempt != attempt:
             return []
-        previous_kind = runner.status_name
+        previous_status_name = runner.status_name
         runner.status = status
         if isinstance(status, RunnerFailed) and runner.pending_command == "Shutdown":
             runner.pending_command = None  # ignore failures during shutdown; the planner repeats the command
             return []
-        if status.type != previous_kind and runner.pending_command != "Shutdown":
+        if status.type != previous_status_name and runner.pending_command != "Shutdown":
             runner.pending_command = None
         instance_id = runner.instance.instance_id
         if isinstance(status, RunnerIdle):
@@ -227,9 +230,8 @@ class Reconciler:
         if runner is not None and runner.attempt == report.attempt and runner.unacked_reports:
             runner.unacked_reports -= 1
             logged_runner = state.runners.get(report.runner_id)
-            runner.is_unknown = runner.unacked_reports == 0 and (
-                logged_runner is None or logged_runner.attempt != runner.attempt
-            )
+            is_logged = logged_runner is not None and logged_runner.attempt == runner.attempt
+            runner.is_unknown = runner.unacked_reports == 0 and not is_logged
 
     def unsettle_report(self, report: ReportRunner) -> None:
         """Count a resubmitted runner report as in flight again."""
@@ -274,7 +276,8 @@ class Reconciler:
                 del self._debounced[runner_id]
                 reports.append(self._build_runner_report(runner_id, runner.attempt, debounced.status))
         for runner_id, since in self._ready_since.items():
-            if now - since >= STABLE_SECONDS and (runner := self.local.runners.get(runner_id)):
+            runner = self.local.runners.get(runner_id)
+            if runner and now - since >= STABLE_SECONDS:
                 self.local.start_backoff.reset(runner.instance.instance_id)
         for admitted in self.admitted_tasks.values():
             is_unreported = admitted.is_owner and not admitted.start_reported and not admitted.aborting
@@ -339,15 +342,19 @@ class Reconciler:
         return False
 
     def _find_runner_error(self, admitted: AdmittedTask, state: State) -> str | None:
+        """Return why a runner of the task's instance cannot finish it, or None. Note each runner's first attempt."""
         for runner_id in state.instances[admitted.task.instance_id].runner_ids:
-            if (runner := self.local.runners.get(runner_id) or state.runners.get(runner_id)) is None:
+            runner = self.local.runners.get(runner_id) or state.runners.get(runner_id)
+            if runner is None:
                 return f"runner {runner_id} was shut down"
             status = runner.status
             attempt = runner.attempt
             if isinstance(status, RunnerFailed):
                 return f"runner {runner_id} failed: {status.error_message or 'no reason given'}"
-            if attempt is not None and admitted.attempts.setdefault(runner_id, attempt) != attempt:
-                return f"runner {runner_id} was shut down and restarted"
+            if attempt is not None:
+                first_attempt = admitted.attempts.setdefault(runner_id, attempt)
+                if attempt != first_attempt:
+                    return f"runner {runner_id} was shut down and restarted"
             if status is not None and status.type in {"RunnerShuttingDown", "RunnerShutdown"}:
                 return f"runner {runner_id} was shut down"
         return None
@@ -367,6 +374,7 @@ class Reconciler:
             yield action
 
     def _mark_in_progress(self, action: Action, state: State) -> None:
+        """Record an action in the local state, so that the planner does not yield it again."""
         local = self.local
         match action:
             case CreateRunner():
@@ -394,23 +402,28 @@ class Reconciler:
                         local.download_backoff.reset(card.model_id)
             case CancelTask():
                 local.runners[action.runner_id].cancelled.add(action.cancelled_task_id)
-            case _:
+            case _:  # A generation task is forwarded to the instance's local runners.
                 for runner in local.runners.values():
                     if runner.instance.instance_id == action.instance_id:
                         runner.forwarded.add(action.task_id)
 
     def _prune(self, state: State) -> None:
-        """Drop the backoff of deleted and recovered instances, and the attempt counters of deleted ones."""
+        """Mark paused runners, and drop stale bookkeeping.
+
+        That is the backoff of deleted and recovered instances, and the attempt counters of deleted ones.
+        """
         self.downloads.prune(state)
-        for runner in self.local.runners.values() if state.pending_placements else ():
-            runner.was_paused |= runner.is_paused(state)
+        if state.pending_placements:
+            for runner in self.local.runners.values():
+                runner.was_paused |= runner.is_paused(state)
         for instance_id in self.local.start_backoff.keys() - state.instances.keys():
             self.local.start_backoff.reset(instance_id)
         for runner_id in self._ready_since:
             runner = self.local.runners[runner_id]
             if runner.instance.placement and runner.instance.instance_id not in state.failures:
                 self.local.start_backoff.reset(runner.instance.instance_id)  # a completed request cleared the failures
-        for runner_id in [tracked_id for tracked_id in self._attempts if tracked_id not in self.local.runners]:
+        exited_ids = [runner_id for runner_id in self._attempts if runner_id not in self.local.runners]
+        for runner_id in exited_ids:
             if state.instance_of_runner(runner_id) is None:
                 del self._attempts[runner_id]
 

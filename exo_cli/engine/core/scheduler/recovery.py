@@ -106,7 +106,7 @@ class _FailedInstance:
         self._is_replaceable = _is_replaceable(state, instance) and not is_model_fault
 
     def decide(self) -> Recovery:
-        """Decide about a new failure."""
+        """Decide about a new failure: replace the instance, stop it after its last try, or else restart it."""
         is_short_at_load = bool(self._short_pools) and self._status.phase not in SERVING
         max_failures = _MAX_LOADS_OUT_OF_MEMORY if is_short_at_load else FAILURES_MAX
         is_last_try = bool(self._status.is_permanent) or self._failures.n_own >= max_failures
@@ -118,11 +118,14 @@ class _FailedInstance:
             plan = self._move()
         if plan is not None and (is_last_try or plan.download_bytes <= LARGE_DOWNLOAD_BYTES):
             return self._conclude(RecoveryAction.REPLACE, limits, plan)
-        return self._conclude(RecoveryAction.STOP, limits) if is_last_try else self._conclude(RecoveryAction.RESTART)
+        if is_last_try:
+            return self._conclude(RecoveryAction.STOP, limits)
+        return self._conclude(RecoveryAction.RESTART)
 
     def reconsider(self, *, is_retry_due: bool) -> Recovery | None:
         """Replace a stopped instance once there is room, or restart it in case its cause has passed."""
-        if self._is_replaceable and (plan := self._move()):
+        plan = self._move() if self._is_replaceable else None
+        if plan:
             return self._conclude(RecoveryAction.REPLACE, plan=plan)
         may_have_passed = is_retry_due and self._cause in PASSING_CAUSES
         if may_have_passed and check_restart_memory(self._state, self._instance) is None:
@@ -151,16 +154,18 @@ class _FailedInstance:
         if not self._short_pools:
             avoided.add(self._shard.node_id)
         plan = self._replan(without_instances(self._state, [self._instance]), self._instance, avoided)
-        # The other node would have to fetch the files from the one that cannot read them.
-        return None if plan is None or (self._cause in FILE_CAUSES and plan.download_bytes) else plan
+        if plan is not None and self._cause in FILE_CAUSES and plan.download_bytes:
+            return None  # The other node would have to fetch the files from the one that cannot read them.
+        return plan
 
     def _shrink(self) -> tuple[tuple[MemoryLimit, ...], Plan | None]:
         """Return the lowest limits that leave a useful plan, or else the highest, with their plan."""
         instance = self._instance
-        n_shortages = sum(each.cause in MEMORY_CAUSES for each in instance.failed_plans)
-        first = _FIRST_FRACTIONS[min(n_shortages, len(_FIRST_FRACTIONS) - 1)]
+        n_shortages = sum(failed.cause in MEMORY_CAUSES for failed in instance.failed_plans)
+        first_fraction = _FIRST_FRACTIONS[min(n_shortages, len(_FIRST_FRACTIONS) - 1)]
+        larger_fractions = [fraction for fraction in _LARGER_FRACTIONS if fraction > first_fraction]
         min_tokens = min(instance.context_tokens, AGENT_CONTEXT_TOKENS) // _MAX_CONTEXT_CUT
-        for fraction in (first, *(each for each in _LARGER_FRACTIONS if each > first)):
+        for fraction in (first_fraction, *larger_fractions):
             limits = tuple(_learn_limit(self._state, instance, pool, fraction) for pool in self._short_pools)
             plan = _plan_within(self._state, instance, limits, self._replan)
             if plan is not None and plan.context_tokens >= min_tokens:
@@ -169,9 +174,10 @@ class _FailedInstance:
 
 
 def _is_replaceable(state: State, instance: Instance) -> bool:
-    """`--force` has accepted the risk of running out of memory, and a self-test must not pass on another device.
+    """Return whether recovery may replace an instance with another plan.
 
-    A tuning trial that fails says nothing about the options that worked.
+    `--force` has accepted the risk of running out of memory, and a self-test must not pass on another device. A tuning
+    trial that fails says nothing about the options that worked.
     """
     if instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
         return False
@@ -183,7 +189,7 @@ def _is_replaceable(state: State, instance: Instance) -> bool:
 
 
 def _list_failed_nodes(instance: Instance) -> set[str]:
-    return {each.node_id for each in instance.failed_plans if each.cause not in MEMORY_CAUSES}
+    return {failed.node_id for failed in instance.failed_plans if failed.cause not in MEMORY_CAUSES}
 
 
 def _list_short_pools(state: State, instance: Instance, shard: Shard, status: RunnerFailed) -> list[_Pool]:
@@ -192,12 +198,20 @@ def _list_short_pools(state: State, instance: Instance, shard: Shard, status: Ru
         return []
     message = status.error_message or ""
     pools = list[_Pool]()
-    for each in instance.shards[1:] if "allocate RPC" in message else (shard,):  # Rank 0 allocates for all ranks.
-        devices = each.devices if status.cause is FailureCause.DEVICE_MEMORY else ()
+    suspects = instance.shards[1:] if "allocate RPC" in message else (shard,)  # Rank 0 allocates for all ranks.
+    for suspect in suspects:
+        devices = suspect.devices if status.cause is FailureCause.DEVICE_MEMORY else ()
         named = [device for device in devices if f"allocate {device.llamacpp_name} buffer" in message]
-        pools += [(each, device.device_id) for device in named or devices] or [(each, RAM)]
+        if devices:
+            pools += [(suspect, device.device_id) for device in named or devices]
+        else:
+            pools.append((suspect, RAM))
     ledger = Ledger(state)
-    return [pool for pool in pools if pool[0].node_id in state.nodes and _count_own_bytes(ledger, instance, pool)]
+    return [
+        (suspect, name)
+        for suspect, name in pools
+        if suspect.node_id in state.nodes and _count_own_bytes(ledger, instance, (suspect, name))
+    ]
 
 
 def _count_own_bytes(ledger: Ledger, instance: Instance, pool: _Pool) -> int:
@@ -211,13 +225,14 @@ def _learn_limit(state: State, instance: Instance, pool: _Pool, fraction: float)
     A failure in a pool that was mostly empty says more about the model than about the pool, so it limits only that.
     """
     ledger = Ledger(without_instances(state, [instance]))
-    (shard, name) = pool
+    shard, name = pool
     limit_bytes = ledger.count_reserved(shard.node_id, name) + int(fraction * _count_own_bytes(ledger, instance, pool))
     size_bytes = ledger.measure_pool(shard.node_id, name)
+    was_mostly_empty = 2 * limit_bytes < size_bytes
     return MemoryLimit(
         node_id=shard.node_id,
         device_id=name or None,
-        model_id=None if 2 * limit_bytes >= size_bytes else instance.model_card.model_id,
+        model_id=instance.model_card.model_id if was_mostly_empty else None,
         limit_bytes=limit_bytes,
         size_bytes=size_bytes,
     )
@@ -241,11 +256,15 @@ def _correct_spill(state: State, instance: Instance, replan: Replanner) -> Recov
     for shard in instance.shards:
         budget = ledger.budget(shard.node_id)
         for device, excess_bytes in zip(shard.devices, count_excess_bytes(state, shard), strict=False):
-            if device.memory_bytes <= budget.get(device.device_id, 0) < device.memory_bytes + excess_bytes:
-                fraction = max(0.0, device.memory_bytes - excess_bytes) / (device.memory_bytes + excess_bytes)
+            actual_bytes = device.memory_bytes + excess_bytes
+            if device.memory_bytes <= budget.get(device.device_id, 0) < actual_bytes:
+                fraction = max(0.0, device.memory_bytes - excess_bytes) / actual_bytes
                 limit = _learn_limit(state, instance, (shard, device.device_id), fraction)
                 limits.append(limit.model_copy(update={"model_id": instance.model_card.model_id}))
-    if not limits or (plan := _plan_within(state, instance, limits, replan)) is None:
+    if not limits:
+        return None
+    plan = _plan_within(state, instance, limits, replan)
+    if plan is None:
         return None
     event = RecoveryDecided(
         instance_id=instance.instance_id,

@@ -86,8 +86,9 @@ class MigrationPolicy:
         if progress > self._progress:
             self._progress = progress
             self._interruptions_in_a_row = 0
-        self.interruptions += self.cause is not None
-        self._interruptions_in_a_row += self.cause is not None
+        if self.cause is not None:
+            self.interruptions += 1
+            self._interruptions_in_a_row += 1
         if self.cause is not None or self._paused_at is None:
             self._paused_at = now
         if self.cause == "runner_failed" and not self._crashes:
@@ -138,11 +139,13 @@ class MigrationPolicy:
         self, state: State, suspects: Collection[str], min_context: int, *, is_settled: bool, may_pause: bool
     ) -> Resume | Wait | Abort:
         """Resume on the equivalent instances that are ready, or else wait for an instance or a pending placement."""
-        blockers = {
-            instance_id: self._find_blocker(state, instance, suspects, is_settled=is_settled)
-            for instance_id, instance in state.instances.items()
-            if self._is_equivalent(instance, min_context) and instance_status(state, instance)[0] != "failed"
-        }
+        blockers: dict[str, str] = {}
+        for instance_id, instance in state.instances.items():
+            if not self._is_equivalent(instance, min_context):
+                continue
+            status, _ = instance_status(state, instance)
+            if status != "failed":
+                blockers[instance_id] = self._find_blocker(state, instance, suspects, is_settled=is_settled)
         if self._is_quarantined:
             blockers = self._apply_quarantine(state, blockers)
         if not blockers:
@@ -175,7 +178,8 @@ class MigrationPolicy:
         ]
         if any(item.reason is PendingReason.RESCHEDULING for item in pending):
             return Wait(f"rescheduling {self.instance.served_card.model_id}")
-        if may_pause and (paused := next((item for item in pending if item.is_paused), None)):
+        paused = next((item for item in pending if item.is_paused), None)
+        if may_pause and paused:
             return Wait(f"waiting for {paused.instance.instance_id}: {describe_pending(state, paused)}")
         reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
         return Abort(reason, is_unplaced=not self._is_quarantined and self.instance.instance_id not in state.instances)
@@ -192,7 +196,8 @@ class MigrationPolicy:
     def _find_blocker(self, state: State, instance: Instance, suspects: Collection[str], *, is_settled: bool) -> str:
         """Return why an instance cannot take the request yet, or "" if it can."""
         for node_id in instance.node_ids:
-            if (node := state.nodes.get(node_id)) is None or node_id in suspects:
+            node = state.nodes.get(node_id)
+            if node is None or node_id in suspects:
                 return f"node {node.facts.name if node else node_id} is not responding"
         status, progress = instance_status(state, instance)
         if status != "ready":
@@ -209,7 +214,8 @@ def is_deleted_by_user(state: State, instance_id: str, placement_id: str | None 
     """
     tombstone = state.endings.get(instance_id)
     status = placement_status(state, placement_id or instance_id)
-    return DeleteReason.REQUESTED in (tombstone and tombstone.reason, status.ended)
+    is_instance_deleted = tombstone is not None and tombstone.reason == DeleteReason.REQUESTED
+    return is_instance_deleted or status.ended == DeleteReason.REQUESTED
 
 
 def _runner_attempts(state: State, instance: Instance) -> dict[str, int | None]:

@@ -56,15 +56,15 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
     for instance in instances:
         if recovery := decide_recovery(state, instance, _plan_correction, is_retry_due=command.is_retry_due):
             return _recovery_events(state, instance, recovery, command_id)
-    match instances:
-        case [instance] if instance.placement is None:
-            replaced = state.instances.get(instance.replaces or "", instance)
-            placement = Placement(placement_id=replaced.placement_id, min_nodes=len(instance.shards))
-            return (PlacementAdopted(instance_id=instance.instance_id, placement=placement),)
-        case [instance] if plan := _plan_move(state, instance, allow_download=command.allow_download):
-            return _move_events(state, instance, plan, command_id)
-        case _:
-            return ()
+    if len(instances) != 1:
+        return ()
+    [instance] = instances
+    if instance.placement is None:  # An instance from a format 1 log gets a placement.
+        replaced = state.instances.get(instance.replaces or "", instance)
+        placement = Placement(placement_id=replaced.placement_id, min_nodes=len(instance.shards))
+        return (PlacementAdopted(instance_id=instance.instance_id, placement=placement),)
+    plan = _plan_move(state, instance, allow_download=command.allow_download)
+    return _move_events(state, instance, plan, command_id) if plan else ()
 
 
 def _recovery_events(state: State, instance: Instance, recovery: Recovery, command_id: str) -> tuple[Event, ...]:
@@ -88,8 +88,10 @@ def _plan_move(state: State, instance: Instance, *, allow_download: bool) -> Pla
         return replan(allow_download=allow_download)
     if _has_lost_device(state, instance):
         return replan(allow_download=False)
-    if _is_out_of_disk(state, instance) and (plan := replan(allow_download=True)) and not plan.shards_without_disk:
-        return plan
+    if _is_out_of_disk(state, instance):
+        plan = replan(allow_download=True)
+        if plan and not plan.shards_without_disk:
+            return plan
     return _plan_fail_back(others, instance) if _is_stuck_downloading(state, instance) else None
 
 
@@ -98,21 +100,24 @@ def _reconcile_pending(
 ) -> tuple[Event, ...]:
     """Resume a paused instance, replace it, or log what blocks that."""
     lost = follow_hosts(state, pending)
-    is_complete = state.nodes.keys() >= {*lost.node_ids}
-    if is_complete and lost is pending.instance and _can_resume(state, pending):
+    has_all_nodes = state.nodes.keys() >= {*lost.node_ids}
+    has_same_node_ids = lost is pending.instance
+    if has_all_nodes and has_same_node_ids and _can_resume(state, pending):
         return creation_events(state, copy_with(lost, {"is_resumed": True}))
-    if pending.reason is PendingReason.REJOINING and not (is_complete or command.is_rejoin_overdue):
+    if pending.reason is PendingReason.REJOINING and not (has_all_nodes or command.is_rejoin_overdue):
         return ()
     if not _placement(lost).reschedule:
         return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
-    ends_pause = pending.is_paused and (is_complete or command.is_pause_over)
+    ends_pause = pending.is_paused and (has_all_nodes or command.is_pause_over)
     plan = _plan_return(
         state, lost, allow_download=command.allow_download, may_shorten=ends_pause or not pending.is_paused
     )
     if isinstance(plan, Plan):
         return creation_events(state, _build_replacement(lost, plan, command_id))
     is_unchanged = (plan.reason, plan.missing_bytes) == (pending.reason, pending.missing_bytes)
-    return () if is_unchanged and not ends_pause else (copy_with(plan, {"ends_pause": ends_pause}),)
+    if is_unchanged and not ends_pause:
+        return ()
+    return (copy_with(plan, {"ends_pause": ends_pause}),)
 
 
 def _can_resume(state: State, pending: PendingPlacement) -> bool:
@@ -165,7 +170,7 @@ def _has_lost_device(state: State, instance: Instance) -> bool:
             offered: set[tuple[str, str | None]] = {(device.device_id, None) for device in devices if device.runs_mlx}
         else:
             offered = {(device.device_id, device.llamacpp_name) for device in devices}
-        if any((each.device_id, each.llamacpp_name) not in offered for each in shard.devices):
+        if any((device.device_id, device.llamacpp_name) not in offered for device in shard.devices):
             return not is_serving(state, instance)
     return False
 
@@ -187,13 +192,14 @@ def _is_stuck_downloading(state: State, instance: Instance) -> bool:
     if not has_moved or is_serving(state, instance):
         return False
     max_bytes = inf if instance.failed_plans else LARGE_DOWNLOAD_BYTES
-    return any(
-        progress.kind == DownloadKind.FAILED or progress.total_bytes - progress.downloaded_bytes > max_bytes
-        for component in instance.components
-        for shard in component.shards
-        if (progress := state.downloads.get(shard.node_id, {}).get(component.model_card.model_id))
-        and not progress.has_layers(shard.partial_layers)
-    )
+    for component in instance.components:
+        for shard in component.shards:
+            progress = state.downloads.get(shard.node_id, {}).get(component.model_card.model_id)
+            if progress is None or progress.has_layers(shard.partial_layers):
+                continue
+            if progress.kind == DownloadKind.FAILED or progress.total_bytes - progress.downloaded_bytes > max_bytes:
+                return True
+    return False
 
 
 def _plan_fail_back(state: State, instance: Instance) -> Plan | None:
@@ -238,18 +244,22 @@ def _plan_return(state: State, lost: Instance, *, allow_download: bool, may_shor
     plan = plan_with(default_tokens or lost.context_tokens)
     if not default_tokens or not may_shorten or not is_short_of_memory(plan):
         return plan
-    floor = 0 if state.nodes.keys() >= {*lost.node_ids} else min(default_tokens // 2, lost.context_tokens)
-    floor = max(floor, _placement(lost).min_context_tokens)
-    lengths = sorted({max(length, floor) for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP)})
+    has_all_nodes = state.nodes.keys() >= {*lost.node_ids}
+    min_tokens = 0 if has_all_nodes else min(default_tokens // 2, lost.context_tokens)
+    min_tokens = max(min_tokens, _placement(lost).min_context_tokens)
+    lengths = sorted({max(length, min_tokens) for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP)})
+    if not lengths:
+        return plan
     n_fitting = bisect_left(lengths, True, key=lambda length: is_short_of_memory(plan_with(length)))
-    return plan_with(lengths[max(0, n_fitting - 1)]) if lengths else plan
+    return plan_with(lengths[max(0, n_fitting - 1)])  # If none fits, the shortest tells what is missing.
 
 
 def _plan_correction(state: State, failed: Instance, avoided: Collection[str]) -> Plan | None:
     """Plan the replacement of a failed instance. A default context is chosen again, as `exo place` would choose it."""
     placement = _placement(failed)
     if not placement.reschedule:
-        avoided = {*avoided, *(state.nodes.keys() - {*failed.node_ids})}
+        other_node_ids = state.nodes.keys() - {*failed.node_ids}
+        avoided = {*avoided, *other_node_ids}
     state = replace(state, cordons=dict.fromkeys(avoided, Cordon()) | state.cordons)
 
     def plan_with(context_tokens: int | None) -> Plan | None:
@@ -299,7 +309,7 @@ def _plan_replacement(state: State, lost: Instance) -> Plan | None:
 
 
 def _is_forced(placement: Placement, lost: Instance, plan: Plan) -> bool:
-    """`--force` accepted overcommitting the original nodes, not whichever nodes are left."""
+    """Return whether `--force` covers a plan. It accepted overcommitting the original nodes, not any others."""
     original = placement.original_shards or lost.shards
     return placement.force and plan.node_ids == tuple(shard.node_id for shard in original)
 
@@ -344,6 +354,7 @@ class RescheduleTracker:
                 self._noop_inputs[command] = inputs
 
     def _list_recoveries(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
+        """Yield a command for each instance that needs recovery, and track how long ago it failed."""
         previous = self._failed_since
         self._failed_since = {}
         for instance in state.instances.values():
@@ -351,11 +362,13 @@ class RescheduleTracker:
                 continue
             is_retry_due = False
             if (failures := state.failures.get(instance.instance_id)) is not None:
-                since = self._failed_since[failures.last_index] = previous.get(failures.last_index, now)
+                since = previous.get(failures.last_index, now)
+                self._failed_since[failures.last_index] = since
                 is_retry_due = now - since >= count_retry_seconds(failures)
             yield ReconcilePlacement(placement_id=instance.placement_id, is_retry_due=is_retry_due)
 
     def _candidates(self, state: State, now: float) -> list[ReconcilePlacement]:
+        """Return a command for each placement that may need one: misplaced, failed, on a broken link or pending."""
         commands = [
             ReconcilePlacement(placement_id=instance.placement_id)
             for instance in state.instances.values()
@@ -370,7 +383,8 @@ class RescheduleTracker:
         self._broken_since = {}
         for instance_id, instance in state.instances.items():
             if _must_leave_broken_link(instance, broken):
-                since = self._broken_since[instance_id] = previous.get(instance_id, now)
+                since = previous.get(instance_id, now)
+                self._broken_since[instance_id] = since
                 allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
                 commands.append(ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download))
         pending_since = self._pending_since
@@ -378,7 +392,8 @@ class RescheduleTracker:
         for placement_id, pending in state.pending_placements.items():
             key = (pending.instance.instance_id, pending.since)
             keep_alive = pending.instance.keep_alive_seconds
-            since = self._pending_since[key] = pending_since.get(key, now)
+            since = pending_since.get(key, now)
+            self._pending_since[key] = since
             commands.append(
                 ReconcilePlacement(
                     placement_id=placement_id,

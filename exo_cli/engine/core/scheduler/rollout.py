@@ -68,15 +68,20 @@ def _sort_for_eviction(
     state: State, requests: Sequence[PlacementRequest], obsolete: Sequence[Instance]
 ) -> list[Instance]:
     """Order instances by what their early deletion costs: an outage of a model that is to stay costs most."""
-    wanted = {(each.command.adapter or model.card).model_id for each in requests for model in each.formats}
-    return sorted(
-        obsolete,
-        key=lambda each: (is_serving(state, each), each.served_card.model_id in wanted, is_in_use(state, each, ())),
-    )
+    wanted = {(request.command.adapter or model.card).model_id for request in requests for model in request.formats}
+
+    def eviction_cost(instance: Instance) -> tuple[bool, bool, bool]:
+        return is_serving(state, instance), instance.served_card.model_id in wanted, is_in_use(state, instance, ())
+
+    return sorted(obsolete, key=eviction_cost)
 
 
 def _evict_first(steps: list[RolloutStep], evicted: Sequence[Instance]) -> list[RolloutStep]:
-    return [*(replace(step, evicted=(*evicted, *step.evicted)) for step in steps[:1]), *steps[1:]]
+    """Add evictions to the first step."""
+    if not steps:
+        return []
+    first, *later = steps
+    return [replace(first, evicted=(*evicted, *first.evicted)), *later]
 
 
 def _simulate(
@@ -91,7 +96,7 @@ def _simulate(
     for position, request in enumerate(requests):
         evicted = _select_evictions(state, request, obsolete, target[position].plan) if obsolete else ()
         state = without_instances(state, evicted)
-        obsolete = [each for each in obsolete if each not in evicted]
+        obsolete = [instance for instance in obsolete if instance not in evicted]
         if (plan := plan_request(state, request)) is None:
             return RolloutFailure(position, state, planned_ids)
         plan = default_context_plan(plan)
@@ -124,6 +129,7 @@ def _select_evictions(
             and count_shared_hosts(plan) <= count_shared_hosts(target)
         )
 
-    if (evicted := find_minimal_evictions(obsolete, matches_target)) is None:
-        evicted = find_minimal_evictions(obsolete, lambda each: plan_without(each) is not None)
+    evicted = find_minimal_evictions(obsolete, matches_target)
+    if evicted is None:
+        evicted = find_minimal_evictions(obsolete, lambda instances: plan_without(instances) is not None)
     return evicted or ()

@@ -90,7 +90,9 @@ class RoutingTable:
                 self._output_tokens.append(event.tokens)
         elif isinstance(event, RunnerStatusUpdated) and event.runner_status.type not in SERVING:
             instance_id = instance_id_from_runner_id(event.runner_id)
-            self._prefixes = OrderedDict.fromkeys(key for key in self._prefixes if key[0] != instance_id)
+            self._prefixes = OrderedDict.fromkeys(
+                (holder_id, digest) for holder_id, digest in self._prefixes if holder_id != instance_id
+            )
 
     @contextmanager
     def track_request(self, task_id: str, instance_id: str, routing: Routing | None, now: datetime) -> Iterator[None]:
@@ -105,6 +107,7 @@ class RoutingTable:
             self._prefills.pop(task_id, None)
 
     def _record(self, task_id: str, instance_id: str, routing: Routing, now: datetime) -> None:
+        """Note the prefixes that a replica now caches, and when the task's prefill should end."""
         for digest in routing.prefixes:
             self._prefixes[instance_id, digest] = None
             self._prefixes.move_to_end((instance_id, digest))
@@ -146,6 +149,7 @@ class RoutingTable:
         return Counter((logged | self._in_flight).values())
 
     def _estimate_demand(self, request: GenerationParams, key: bytes) -> _Demand:
+        """Estimate a request's prompt and output tokens, and digest the prefixes that a replica may have cached."""
         if isinstance(request, EmbeddingParams):
             return _Demand(1 + sum(map(len, request.inputs)) // _CHARS_PER_TOKEN)
         if not isinstance(request, ChatParams):
@@ -159,10 +163,12 @@ class RoutingTable:
             # The replica that answered a prefix has also cached its answer.
             n_tokens = (n_chars + reply_sizes.get(index + 1, 0)) // _CHARS_PER_TOKEN
             prefixes.append((hmac.digest(key, digest, "sha256")[:6].hex(), n_tokens))
-        new_prefixes = [*prefixes[: conversation.n_system][-1:], prefixes[-1]]
+        last_system_prefix = prefixes[: conversation.n_system][-1:]  # empty without a system prompt
+        new_prefixes = [*last_system_prefix, prefixes[-1]]
+        prompt_tokens = len(request.prompt_token_ids or ()) or n_chars // _CHARS_PER_TOKEN
         usual_tokens = fmean(self._output_tokens or [_DEFAULT_OUTPUT_TOKENS])
         return _Demand(
-            prompt_tokens=1 + (len(request.prompt_token_ids or ()) or n_chars // _CHARS_PER_TOKEN),
+            prompt_tokens=1 + prompt_tokens,
             output_tokens=min(usual_tokens, request.sampling.max_tokens or usual_tokens),
             prefixes=prefixes,
             new_prefixes=() if request.count_only else tuple(digest for digest, _ in new_prefixes),
@@ -209,13 +215,16 @@ def prefer_unimpaired(
 
 
 def _is_tolerable(state: State, condition: Condition, request: GenerationParams) -> bool:
-    """A throttled CPU still adds to the rate of a job. Once it has been timed, predictions decide for others too."""
+    """Return whether a condition is a throttled CPU that need not be avoided.
+
+    Such a CPU still adds to the rate of a background job. Once it has been timed, predictions decide for others too.
+    """
     if condition.kind != ConditionKind.CPU_THROTTLED:
         return False
     if is_background(request.client_id):
         return True
-    newer = (each for each in state.speeds if condition.since and each.last_at > condition.since)
-    return any(processor.node_id == condition.node_id for each in newer for processor in each.basis.processors)
+    newer = (speed for speed in state.speeds if condition.since and speed.last_at > condition.since)
+    return any(processor.node_id == condition.node_id for speed in newer for processor in speed.basis.processors)
 
 
 def _round(seconds: float) -> float:
@@ -229,7 +238,10 @@ def _count_seats(instance: Instance) -> int:
 
 
 def _count_requests_ahead(load: Counter[_Request], replica: Instance, routing: Routing) -> int:
-    """Other requests pass the background requests that wait, and those that run leave them a seat."""
+    """Count the requests that a new one competes with on a replica.
+
+    A foreground request passes the background requests that wait, and those that run leave it a seat.
+    """
     n_foreground = load[_Request(replica.instance_id, is_background=False)]
     n_background = load[_Request(replica.instance_id, is_background=True)]
     if not routing.is_background:
@@ -242,9 +254,9 @@ def _list_rates(state: State, replicas: Sequence[Instance], now: datetime) -> li
 
     Such a replica is assumed to beat its estimate by a little more than any of the timed ones does.
     """
-    recent = replace(state, speeds=tuple(each for each in state.speeds if now - each.last_at < MAX_SPEED_AGE))
+    recent = replace(state, speeds=tuple(speed for speed in state.speeds if now - speed.last_at < MAX_SPEED_AGE))
     rates = [predict_rates(recent, replica) or _UNKNOWN_RATES for replica in replicas]
-    observed = [index for index, each in enumerate(rates) if each.decode_source == "observed"]
+    observed = [index for index, rate in enumerate(rates) if rate.decode_source == "observed"]
     if len(observed) in (0, len(replicas)):
         return rates
     unobserved = replace(state, speeds=())

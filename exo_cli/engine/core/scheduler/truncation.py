@@ -21,8 +21,10 @@ def find_cut_points(messages: Sequence[ChatMessage], step_bytes: int) -> list[in
     size_bytes = 0
     exchange_end = -1
     for index, message in enumerate(messages):
-        starts_exchange = message.role == "assistant" and message.calls and index and messages[index - 1].role == "tool"
-        if size_bytes + last_cut and index > exchange_end and (message.role == "user" or starts_exchange):
+        follows_result = index > 0 and messages[index - 1].role == "tool"
+        starts_exchange = message.role == "assistant" and message.calls and follows_result
+        has_droppable_messages = size_bytes > 0 or last_cut > 0
+        if has_droppable_messages and index > exchange_end and (message.role == "user" or starts_exchange):
             last_cut = index
             if size_bytes >= step_bytes:
                 cuts.append(index)
@@ -31,7 +33,8 @@ def find_cut_points(messages: Sequence[ChatMessage], step_bytes: int) -> list[in
             texts = (message.content, *(call.arguments for call in message.calls))
             size_bytes += 1 + sum(len(text.encode(errors="replace")) for text in texts)
             size_bytes += _IMAGE_BYTES * len(message.images)
-        exchange_end = max([exchange_end, *(result_indexes.get(call.id, index) for call in message.calls)])
+        for call in message.calls:
+            exchange_end = max(exchange_end, result_indexes.get(call.id, index))
     return cuts if last_cut == cuts[-1] else [*cuts, last_cut]
 
 

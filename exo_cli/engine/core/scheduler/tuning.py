@@ -74,7 +74,7 @@ def list_trial_values(state: State, instance: Instance, key: str) -> list[object
 
 
 def _list_processors(state: State, instance: Instance) -> Iterator[object]:
-    """Only a GPU that shares the RAM can be slower than the CPU."""
+    """Yield the other processor. Only a GPU that shares the RAM can be slower than the CPU."""
     shard = instance.shards[0]
     if shard.offload and _has_processor_choice(state, instance.node_ids):
         yield "cpu" if shard.devices else "gpu"
@@ -82,26 +82,31 @@ def _list_processors(state: State, instance: Instance) -> Iterator[object]:
 
 def _has_processor_choice(state: State, node_ids: Collection[str]) -> bool:
     """Return whether there is one node, on which llama.cpp has only integrated GPUs."""
-    devices = [each for node_id in node_ids for each in state.nodes[node_id].facts.devices if each.llamacpp_name]
+    devices = [device for node_id in node_ids for device in state.nodes[node_id].facts.devices if device.llamacpp_name]
     return len(node_ids) == 1 and bool(devices) and all(device.is_integrated for device in devices)
 
 
 def _list_threads(state: State, instance: Instance) -> Iterator[object]:
-    """The nodes of a split would all get the same count, so it only tries their defaults."""
+    """Yield the thread counts to try. The nodes of a split would all get the same, so it only tries their defaults."""
     if not any(shard.uses_cpu for shard in instance.shards):
         return
     if len(instance.shards) > 1:
-        yield from [None] if instance.threads else []
+        if instance.threads:
+            yield None
         return
     facts = state.nodes[instance.node_ids[0]].facts
     default = facts.threads or facts.cores
-    for count in dict.fromkeys((default, max(1, default // 2), facts.cores, max(1, facts.cores // 2))):
+    counts = (default, max(1, default // 2), facts.cores, max(1, facts.cores // 2))
+    for count in dict.fromkeys(counts):
         if count != (instance.threads or default):
             yield None if count == default else count
 
 
 def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
-    """A CPU keeps its default, since a larger batch gains little, and delays cancellation and other clients."""
+    """Yield the prefill batch sizes to try.
+
+    A CPU keeps its default, since a larger batch gains little, and delays cancellation and other clients.
+    """
     if (offload := instance.shards[0].offload) is None:
         return
     if instance.batch_tokens:
@@ -113,6 +118,7 @@ def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
 
 
 def _list_expert_caches(_state: State, instance: Instance) -> Iterator[object]:
+    """Yield the opposite of a single node's expert cache setting: None to drop the cache, or True to add one."""
     shard, *others = instance.shards
     layout = instance.model_card.gguf_layout
     if others or layout is None or shard.offload is None:
@@ -126,8 +132,9 @@ def _list_expert_caches(_state: State, instance: Instance) -> Iterator[object]:
 
 def _list_drafts(_state: State, instance: Instance) -> Iterator[object]:
     card = instance.model_card
-    has_own_head = instance.engine == "llamacpp" and len(instance.shards) == 1
-    for draft in ("none", "lookup", "mtp") if has_own_head else ("none", "lookup"):
+    may_use_mtp = instance.engine == "llamacpp" and len(instance.shards) == 1
+    drafts = ("none", "lookup", "mtp") if may_use_mtp else ("none", "lookup")
+    for draft in drafts:
         if draft != instance.effective_draft and validate_draft(card, draft, instance.engine) is None:
             yield draft
 
@@ -159,11 +166,11 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
     Return the command, and a note for the user if there are such values.
     """
     subject = command.model_card.model_id, command.engine
-    tunings = [each for each in state.tunings if (each.model_id, each.engine) == subject]
+    tunings = [tuning for tuning in state.tunings if (tuning.model_id, tuning.engine) == subject]
     if not tunings or find_existing_instance(state, command):
         return command, None
     node_ids = _find_nodes(state, command)
-    saved = next((each.options for each in tunings if {*each.node_ids} == node_ids), TunableOptions())
+    saved = next((tuning.options for tuning in tunings if {*tuning.node_ids} == node_ids), TunableOptions())
     options = {key: value for key, value in saved if value is not None and getattr(command, key) is None}
     if not _has_processor_choice(state, node_ids):  # A CPU that beat an integrated GPU must not keep a new card idle.
         options.pop("processor", None)
@@ -178,5 +185,5 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
 
 
 def _find_nodes(state: State, command: PlaceInstance) -> set[str]:
-    plan = choose_plan_with_evictions(state, command)[1]
+    _, plan = choose_plan_with_evictions(state, command)
     return {*plan.node_ids} if isinstance(plan, Plan) and not plan.missing_bytes else set()
