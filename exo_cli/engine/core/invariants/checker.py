@@ -77,9 +77,11 @@ class EventTraces:
         self._removal_indexes: dict[Key, int] = {}
 
     def add(self, key: Key, index: int) -> None:
+        """Append a record index to an entity's trace. A revived entity continues its former trace."""
         trace = self._active.get(key)
         if trace is None:
-            trace = self._active[key] = self._removed.pop(key, _EMPTY_TRACE) or array("Q")
+            trace = self._removed.pop(key, _EMPTY_TRACE) or array("Q")
+            self._active[key] = trace
         try:
             trace.append(index)
         except OverflowError:
@@ -93,7 +95,8 @@ class EventTraces:
         if not self._truncations:
             return None
         [(key, truncations)] = self._truncations.most_common(1)
-        return key, truncations * (MAX_TRACE_EVENTS // 2 - MAX_TRACE_EVENTS // 4) + len(self.get_trace(key))
+        n_dropped = truncations * (MAX_TRACE_EVENTS // 2 - MAX_TRACE_EVENTS // 4)
+        return key, n_dropped + len(self.get_trace(key))
 
     def get_trace(self, key: Key) -> list[int]:
         """Return the indexes of the events that reference an entity, in log order."""
@@ -106,9 +109,11 @@ class EventTraces:
                 self._removed[key] = trace
                 if len(self._removed) > MAX_REMOVED_TRACES:
                     del self._removed[next(iter(self._removed))]
-        if keys[0][0] in _REVIVABLE_ENTITY_TYPES:
-            self._removal_indexes.pop(keys[0], None)
-            self._removal_indexes[keys[0]] = index
+        subject = keys[0]
+        entity_type, _ = subject
+        if entity_type in _REVIVABLE_ENTITY_TYPES:
+            self._removal_indexes.pop(subject, None)  # Reinserting it makes it the newest entry.
+            self._removal_indexes[subject] = index
             if len(self._removal_indexes) > MAX_REMOVED_TRACES:
                 del self._removal_indexes[next(iter(self._removal_indexes))]
 
@@ -172,9 +177,8 @@ REFERENCED_ENTITIES: Final[Mapping[type, Callable[[Any], tuple[Key, ...]]]] = {
 
 def _list_removed_with_instance(state: State, event: InstanceDeleted) -> tuple[Key, ...]:
     instance = state.instances.get(event.instance_id)
-    unstarted_runners = (
-        runner_id for runner_id in (instance.runner_ids if instance else ()) if runner_id not in state.runners
-    )
+    runner_ids = instance.runner_ids if instance else ()
+    unstarted_runners = (runner_id for runner_id in runner_ids if runner_id not in state.runners)
     return (("instance", event.instance_id), *(("runner", runner_id) for runner_id in unstarted_runners))
 
 
@@ -316,19 +320,20 @@ class InvariantChecker:
                 self.advance_time(state, at)
         for key in hooks.referenced_entities(event):
             self._traces.add(key, index)
-        if hooks.safety_check is not None and (violation := hooks.safety_check(state, event)) is not None:
+        violation = None if hooks.safety_check is None else hooks.safety_check(state, event)
+        if violation is not None:
             self._report_safety_violation(violation, index)
         self._failure_streaks.observe(state, event, index, at)
         if type(event) is RunnerStatusUpdated and is_routine_status_update(state, event):
             return NO_AFFECTED_ENTITIES
-        ids = [
-            (rule, ids)
-            for rule, get_affected_ids in hooks.rules
-            if (ids := get_affected_ids(self._reverse_index, state, event))
-        ]
+        affected_ids: list[tuple[ConvergenceRule, Iterable[str]]] = []
+        for rule, get_affected_ids in hooks.rules:
+            if ids := get_affected_ids(self._reverse_index, state, event):
+                affected_ids.append((rule, ids))
         if hooks.update_index is not None:
             hooks.update_index(self._reverse_index, state, event)
-        return (ids, hooks.removed_entities(state, event)) if hooks.removed_entities is not None else (ids, ())
+        removed = () if hooks.removed_entities is None else hooks.removed_entities(state, event)
+        return affected_ids, removed
 
     def after_apply(
         self, state: State, affected: AffectedEntities, event: Event, index: int, at: datetime | None
@@ -360,7 +365,10 @@ class InvariantChecker:
     def advance_time(self, state: State, at: datetime) -> None:
         """Advance the clock to `at` and report violations whose deadline has passed."""
         self._failure_streaks.report_due(at)
-        while self._deadline_queue and (deadline := self._deadline_queue[0].deadline) is not None and deadline < at:
+        while self._deadline_queue:
+            deadline = self._deadline_queue[0].deadline
+            if deadline is None or deadline >= at:
+                break
             violation = self._deadline_queue.popleft()
             if not violation.reported and self._violations.get(violation.key) is violation:
                 self._report_violation(state, violation)
@@ -425,12 +433,9 @@ class InvariantChecker:
                 self._resolve_ghost_node(node_id, index)
         elif state.nodes[node_id].since_index == index:
             self._unjoined_nodes.add(node_id)
-            why = explain_ghost_node_facts(
-                ViolationContext(state, node_id, event, index, self._traces.get_removal_index)
-            )
-            self.findings.add(
-                Finding.from_diagnostic((_GHOST_NODE, node_id), Diagnostic(why, RESTART_NODE_REMEDY), index)
-            )
+            context = ViolationContext(state, node_id, event, index, self._traces.get_removal_index)
+            diagnostic = Diagnostic(explain_ghost_node_facts(context), RESTART_NODE_REMEDY)
+            self.findings.add(Finding.from_diagnostic((_GHOST_NODE, node_id), diagnostic, index))
 
     def _resolve_ghost_node(self, node_id: str, index: int) -> None:
         self._unjoined_nodes.discard(node_id)

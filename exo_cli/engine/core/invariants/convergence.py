@@ -204,7 +204,9 @@ class ReverseIndex:
 
     def _remove_instance(self, state: State, instance_id: str) -> None:
         instance = state.instances.get(instance_id)
-        for shard in instance.shards if instance else ():
+        if instance is None:
+            return
+        for shard in instance.shards:
             _discard_index_entry(self.runners_by_node, shard.node_id, shard.runner_id)
 
     def _remove_task(self, state: State, task_id: str) -> None:

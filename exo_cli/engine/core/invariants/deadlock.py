@@ -23,7 +23,8 @@ def check_deadlocks(findings: Findings, state: State, at: datetime | None, *, ti
     """Report new deadlocks and resolve cleared ones. `at` is the time of the last record, or the current time."""
     deadlocks = {(NO_PROGRESS, deadlock.id): deadlock for deadlock in _find_deadlocks(state, at, timed=timed)}
     for key, active_finding in list(findings.active.items()):
-        if key[0] == NO_PROGRESS and key not in deadlocks:
+        kind, _ = key
+        if kind == NO_PROGRESS and key not in deadlocks:
             findings.resolve(key, state.index, active_finding.events)
     for key, finding in deadlocks.items():
         if key not in findings.active:
@@ -31,8 +32,9 @@ def check_deadlocks(findings: Findings, state: State, at: datetime | None, *, ti
 
 
 def _find_deadlocks(state: State, at: datetime | None, *, timed: bool) -> Iterator[Finding]:
+    """Yield a finding for each stuck instance. With timestamps, skip those whose runners changed status recently."""
     for instance in state.instances.values():
-        runners = [runner for runner_id in instance.runner_ids if (runner := state.runners.get(runner_id))]
+        runners = [state.runners[runner_id] for runner_id in instance.runner_ids if runner_id in state.runners]
         wait_times = [at - runner.since for runner in runners if at and runner.since]
         if timed and min(wait_times, default=CONVERGENCE_TIMEOUT) < CONVERGENCE_TIMEOUT:
             continue
@@ -46,7 +48,8 @@ def _find_deadlocks(state: State, at: datetime | None, *, timed: bool) -> Iterat
 
 def _explain_deadlock(state: State, instance: Instance, at: datetime | None, timed: bool) -> str:
     """Describe the partial restart that caused a deadlock, or else what each rank is waiting for."""
-    if not timed and (reason := _explain_partial_restart(state, instance)) is not None:
+    reason = None if timed else _explain_partial_restart(state, instance)
+    if reason is not None:
         return f"instance {instance.instance_id} is not serving: {reason}"
     waits = [
         f"{runner_id} {verdict.reason}"
@@ -54,13 +57,12 @@ def _explain_deadlock(state: State, instance: Instance, at: datetime | None, tim
         for verdict in explain_runner(state, runner_id, at, upstream=not timed)
         if "waits for" in verdict.reason
     ]
-    statuses = ", ".join(
-        f"{runner_id} is {runner.status.type if (runner := state.runners.get(runner_id)) else 'missing'}"
-        for runner_id in instance.runner_ids
-    )
-    return f"instance {instance.instance_id} is not serving, and no planner rule applies: " + (
-        "; ".join(waits) or statuses
-    )
+    statuses: list[str] = []
+    for runner_id in instance.runner_ids:
+        runner = state.runners.get(runner_id)
+        statuses.append(f"{runner_id} is {runner.status.type if runner else 'missing'}")
+    detail = "; ".join(waits) or ", ".join(statuses)
+    return f"instance {instance.instance_id} is not serving, and no planner rule applies: {detail}"
 
 
 def _explain_partial_restart(state: State, instance: Instance) -> str | None:

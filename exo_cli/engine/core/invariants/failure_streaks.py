@@ -37,10 +37,11 @@ class FailureStreaks:
         self._streaks: dict[str, _Streak] = {}
 
     def observe(self, state: State, event: Event, index: int, at: datetime | None) -> None:
-        """Take note of an event before it is applied to `state`."""
+        """Extend or end an instance's streak for an event, before the event is applied to `state`."""
         if self._streaks and at is not None:
             self.report_due(at)
-        if type(event) is TaskStatusUpdated and (task := state.tasks.get(event.task_id)) is not None:
+        if type(event) is TaskStatusUpdated and event.task_id in state.tasks:
+            task = state.tasks[event.task_id]
             if event.task_status is TaskStatus.FAILED:
                 self._add_failure(state, task.instance_id, event, index, at)
             elif self._streaks and event.task_status is TaskStatus.COMPLETE:
@@ -79,7 +80,7 @@ class FailureStreaks:
         streak = self._streaks.setdefault(instance_id, _Streak(instance.runner_ids[0]))
         if len(streak.indexes) < MAX_CONSECUTIVE_FAILURES:
             streak.indexes.append(index)
-            streak.deadline = at and at + STATUS_DELAY
+            streak.deadline = None if at is None else at + STATUS_DELAY
 
     def _end(self, instance_id: str, index: int) -> None:
         if (streak := self._streaks.pop(instance_id, None)) is not None and streak.is_reported:
@@ -87,7 +88,10 @@ class FailureStreaks:
 
 
 def _is_own_failure(state: State, instance: Instance, event: TaskStatusUpdated) -> bool:
-    """Before protocol 6, no runner checked itself or marked a failure, so any unexplained engine error counts."""
+    """Return whether a task failed through its runner's fault.
+
+    Before protocol 6, no runner checked itself or marked a failure, so any unexplained engine error counts.
+    """
     node = state.nodes.get(instance.node_ids[0])
     marks_failures = node is not None and (node.facts.protocol or 1) >= 6
     return event.is_runner_fault or (not marks_failures and event.error_message == "generation_failed")

@@ -46,6 +46,7 @@ def _is_moved_by(old: Instance, new: Instance) -> bool:
 
 
 def _is_certain(state: State, instance: Instance, excess: Overcommitment) -> bool:
+    """Return whether the log has enough facts to blame an overcommitment on the master."""
     facts = state.nodes[excess.node_id].facts
     if facts.host is None and facts.model_memory_bytes is None:
         return False  # The node's free memory excludes what its runners use, and that is unknown.

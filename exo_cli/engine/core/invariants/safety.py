@@ -26,6 +26,7 @@ _OTHER_LOG_REMEDY = Hint("exo node list", "replay another node's log: its copy m
 
 
 def _check_runner_transition(state: State, event: RunnerStatusUpdated) -> SafetyViolation | None:
+    """Reject an invalid status transition within one attempt, or a status from an earlier attempt."""
     runner = state.runners.get(event.runner_id)
     if runner is None:
         return None
@@ -89,14 +90,14 @@ def check_record_order(state: State, record: Record) -> list[Finding]:
 
 def make_gap_finding(index: int, last_index: int, description: str) -> Finding:
     """Build an `index_gap` finding for a log that jumps from `last_index` to `index`."""
-    reason = f"{description} where {last_index + 1} was expected"
-    if index > last_index + 1:
-        missing = (
-            f"record {index - 1} is" if index == last_index + 2 else f"records {last_index + 1} to {index - 1} are"
-        )
-        reason = (
-            f"{description} after record {last_index}: {missing} missing" if last_index >= 0 else f"{missing} missing"
-        )
+    expected = last_index + 1
+    missing = f"record {expected} is" if index == expected + 1 else f"records {expected} to {index - 1} are"
+    if index <= expected:
+        reason = f"{description} where {expected} was expected"
+    elif last_index >= 0:
+        reason = f"{description} after record {last_index}: {missing} missing"
+    else:
+        reason = f"{missing} missing"
     return make_log_finding("index_gap", index, Diagnostic(reason, _OTHER_LOG_REMEDY))
 
 
