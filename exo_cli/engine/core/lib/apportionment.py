@@ -17,10 +17,12 @@ def apportion(n_items: int, weights: Sequence[float], capacities: Sequence[int])
     counts = [min(limit, max(1, int(quota))) for quota, limit in zip(quotas, capacities, strict=True)]
     while sum(counts) < n_items:
         growable = [part for part in range(n) if counts[part] < capacities[part]]
-        counts[max(growable, key=lambda part: (quotas[part] - counts[part], -part))] += 1
+        most_underserved = max(growable, key=lambda part: (quotas[part] - counts[part], -part))
+        counts[most_underserved] += 1
     while sum(counts) > n_items:
         shrinkable = [part for part in range(n) if counts[part] > 1]
-        counts[max(shrinkable, key=lambda part: (counts[part] - quotas[part], -part))] -= 1
+        most_overserved = max(shrinkable, key=lambda part: (counts[part] - quotas[part], -part))
+        counts[most_overserved] -= 1
     return to_ranges(counts)
 
 
@@ -28,8 +30,10 @@ def water_fill(total: float, weights: Sequence[float], limits: Sequence[int]) ->
     """Divide `total` in proportion to `weights`, passing what exceeds a limit on to the others in proportion."""
     shares = [0.0] * len(weights)
     remaining_weight = sum(weights)
-    for index in sorted(range(len(weights)), key=lambda index: limits[index] / weights[index]):
-        shares[index] = min(limits[index], total * weights[index] / max(remaining_weight, weights[index]))
+    tightest_first = sorted(range(len(weights)), key=lambda index: limits[index] / weights[index])
+    for index in tightest_first:
+        proportional_share = total * weights[index] / max(remaining_weight, weights[index])
+        shares[index] = min(limits[index], proportional_share)
         total = total - shares[index]
         remaining_weight = remaining_weight - weights[index]
     return shares

@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Iterator
+from itertools import zip_longest
 from typing import Any, cast
 
 JsonObject = dict[str, Any]
@@ -17,9 +18,8 @@ def diff_json(before: object, after: object, path: str = "") -> Iterator[JsonCha
         for name in sorted(old_fields.keys() | new_fields.keys()):
             yield from diff_json(old_fields.get(name), new_fields.get(name), f"{path}.{name}" if path else name)
     elif isinstance(before, list) and isinstance(after, list):
-        lists = cast("list[object]", before), cast("list[object]", after)
-        for index in range(max(map(len, lists))):
-            old_item, new_item = (items[index] if index < len(items) else None for items in lists)
+        item_pairs = zip_longest(cast("list[object]", before), cast("list[object]", after))
+        for index, (old_item, new_item) in enumerate(item_pairs):
             yield from diff_json(old_item, new_item, f"{path}[{index}]")
     elif before != after:
         yield path, before, after
@@ -47,12 +47,14 @@ def get_json_path(value: object, path: str) -> object:
         case dict():
             mapping = cast("dict[str, object]", value)
             for end in range(1, len(parts) + 1):
-                if (key := ".".join(parts[:end])) in mapping:
+                key = ".".join(parts[:end])
+                if key in mapping:
                     return get_json_path(mapping[key], ".".join(parts[end:]))
             return None
         case list() if parts[0].isdecimal():
-            selected = cast("list[object]", value)[int(parts[0]) :][:1]
-            return get_json_path(selected[0], ".".join(parts[1:])) if selected else None
+            items = cast("list[object]", value)
+            index = int(parts[0])
+            return get_json_path(items[index], ".".join(parts[1:])) if index < len(items) else None
         case list():
             return [get_json_path(item, path) for item in cast("list[object]", value)]
         case _:

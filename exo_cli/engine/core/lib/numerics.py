@@ -39,14 +39,14 @@ def compare(rows: Iterable[tuple[Row, Row]], tolerance: Tolerance) -> Comparison
     for actual, expected in rows:
         if len(actual) != len(expected):
             return Comparison(math.inf, f"{len(actual)} values instead of {len(expected)}")
-        kept = actual, expected
+        kept_actual, kept_expected = actual, expected
         if not math.isfinite(sum(actual) + sum(expected)):  # Faster than testing each logit of a vocabulary.
             if tolerance.allows_masking:
-                kept = _drop_masked(actual, expected)
-            if reason := _explain_non_finite(*kept):
+                kept_actual, kept_expected = _drop_masked(actual, expected)
+            if reason := _explain_non_finite(kept_actual, kept_expected):
                 return Comparison(math.inf, reason)
-        if kept[0]:
-            worst = max(worst, tolerance.metric.measure(*kept))
+        if kept_actual:
+            worst = max(worst, tolerance.metric.measure(kept_actual, kept_expected))
     if worst <= tolerance.limit:
         return Comparison(worst)
     return Comparison(worst, f"{tolerance.metric.name} is {worst:.3g}, above the limit of {tolerance.limit:g}")

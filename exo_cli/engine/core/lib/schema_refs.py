@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 
 def max_ref_depth(schema: object) -> int:
     """Bound the nesting that references add, given that a compiler expands each target at most once on a path."""
-    deepest_use: dict[tuple[int, str], int] = {}
+    deepest_use: dict[tuple[int, str], int] = {}  # The greatest depth of each reference, by (base, reference).
     for ref, depth, base, _ in _iter_refs(schema, {}):
         deepest_use[base, ref] = max(depth, deepest_use.get((base, ref), 0))
     # If any target is unknown, assume that all references form one chain.
@@ -13,8 +13,10 @@ def max_ref_depth(schema: object) -> int:
     targets = {ref: resolve_ref(schema, ref) for _, ref in deepest_use} | {"#": schema}
     if None in targets.values() or any(base != id(schema) for base, _ in deepest_use):
         return total
+    # A target has an edge to each reference inside it.
     edges: dict[str, list[str]] = {ref: [] for ref in targets}
-    for ref, _, _, enclosing in _iter_refs(schema, {id(target): ref for ref, target in targets.items()}):
+    refs_by_id = {id(target): ref for ref, target in targets.items()}
+    for ref, _, _, enclosing in _iter_refs(schema, refs_by_id):
         for source in enclosing:
             edges[source].append(ref)
     weights = {"#": 0} | {ref: depth for (_, ref), depth in deepest_use.items()}
@@ -65,9 +67,10 @@ def _longest_path_bound(edges: Mapping[str, list[str]], weights: Mapping[str, in
                 visited.add(child)
                 stack.append((child, iter(edges[child])))
                 break
-            if child != node and child not in heights:
+            is_back_edge = child != node and child not in heights
+            if is_back_edge:
                 starts.add(child)
-        else:
+        else:  # All children are visited, so the node's height is known.
             heights[node] = weights[node] + max((heights.get(child, 0) for child in edges[node]), default=0)
             stack.pop()
     return sum(heights[node] for node in starts)

@@ -8,7 +8,10 @@ _SECONDS_PER_UNIT = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 def parse_duration(text: str) -> int | None:
     """Parse `90`, `90s`, `10m`, `1h` or `2d` into seconds. Return None if the duration is invalid or zero."""
     match = re.fullmatch(r"([0-9]{1,6})([smhd]?)", text)
-    return int(match[1]) * _SECONDS_PER_UNIT[match[2]] or None if match else None
+    if match is None:
+        return None
+    count, unit = match.groups()
+    return int(count) * _SECONDS_PER_UNIT[unit] or None
 
 
 def parse_bytes(text: str) -> int | None:
@@ -16,7 +19,10 @@ def parse_bytes(text: str) -> int | None:
     match = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,3})?)([kMGT]?)(i?)B", text)
     if match is None:
         return None
-    return int(float(match[1]) * (1024 if match[3] else 1000) ** " kMGT".index(match[2] or " ")) or None
+    number, prefix, binary_marker = match.groups()
+    base = 1024 if binary_marker else 1000
+    exponent = ("", "k", "M", "G", "T").index(prefix)
+    return int(float(number) * base**exponent) or None
 
 
 def format_duration(seconds: int) -> str:
