@@ -20,10 +20,13 @@ def validate(card: ModelCard, n_nodes: int) -> str | None:
         limit = max(card.tensor_sizes, default=1)
         return f"{card.model_id} has too few heads or quantization groups for {n_nodes} nodes (at most {limit})"
     reason = _find_uneven_dimension(card, n_nodes) or f"{card.model_id} cannot be split evenly across {n_nodes} nodes"
-    return f"{reason} (possible node counts: {', '.join(map(str, card.tensor_sizes))})" if card.tensor_sizes else reason
+    if card.tensor_sizes:
+        reason += f" (possible node counts: {', '.join(map(str, card.tensor_sizes))})"
+    return reason
 
 
 def _find_uneven_dimension(card: ModelCard, n_nodes: int) -> str | None:
+    """Return an error message for the first dimension that `n_nodes` does not divide into whole units, or None."""
     sizes = {
         "a hidden size": card.hidden_size,
         "attention heads": card.n_heads,
