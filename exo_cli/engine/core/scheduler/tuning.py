@@ -133,8 +133,9 @@ def _list_expert_caches(_state: State, instance: Instance) -> Iterator[object]:
 def _list_drafts(_state: State, instance: Instance) -> Iterator[object]:
     card = instance.model_card
     may_use_mtp = instance.engine == "llamacpp" and len(instance.shards) == 1
-    drafts = ("none", "lookup", "mtp") if may_use_mtp else ("none", "lookup")
-    for draft in drafts:
+    for draft in ("none", "lookup", "mtp"):
+        if draft == "mtp" and not may_use_mtp:
+            continue
         if draft != instance.effective_draft and validate_draft(card, draft, instance.engine) is None:
             yield draft
 
