@@ -22,7 +22,8 @@ def validate_adapter(model: ModelCard, adapter: ModelCard, engine: str) -> str |
 def estimate_adapter_bytes(model: ModelCard, adapter: ModelCard, *, on_cpu: bool) -> int:
     """Bound what an adapter adds to each rank: all of its weights, and the float32 updates to one MLP's activations."""
     rank = adapter.lora.rank if adapter.lora else RANK_MULTIPLE
-    # Weights of at least 16 bits become float32, and their rank is padded.
-    weight_bytes = 2 * adapter.storage_bytes * (rank + -rank % RANK_MULTIPLE) // rank
+    padded_rank = rank + -rank % RANK_MULTIPLE
+    # Weights of at least 16 bits become float32.
+    weight_bytes = 2 * adapter.storage_bytes * padded_rank // rank
     chunk_tokens = MIN_CHUNK_TOKENS if on_cpu else MAX_CHUNK_TOKENS
     return weight_bytes + 8 * chunk_tokens * max(model.inner_size or 0, 4 * model.hidden_size)

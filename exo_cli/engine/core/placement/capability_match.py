@@ -21,8 +21,10 @@ def dedicated_engine(card: ModelCard) -> str | None:
         return None
     if card.source == "gguf":
         return "llamacpp"
-    engines = (name for name, profile in ENGINES.items() if any(map(card.supports, profile.capabilities)))
-    return next(filter(reads_model_files, engines), None)
+    for name, profile in ENGINES.items():
+        if any(map(card.supports, profile.capabilities)) and reads_model_files(name):
+            return name
+    return None
 
 
 def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]) -> tuple[Capability, ...]:
@@ -30,21 +32,22 @@ def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]
     name = engine_name(engine)
     if not reads_model_files(name):
         return ENGINES[name].capabilities
-    if name in ENGINES:
-        can_see = name == "llamacpp" if card.source == "gguf" else any(map(has_multimodal, nodes))
-        return tuple(
-            kind for kind in ENGINES[name].capabilities if card.supports(kind) and (can_see or kind != "vision")
-        )
-    return _list_plugin_capabilities(card, name, nodes)
+    if name not in ENGINES:
+        return _list_plugin_capabilities(card, name, nodes)
+    reads_images = name == "llamacpp" if card.source == "gguf" else any(map(has_multimodal, nodes))
+    served = filter(card.supports, ENGINES[name].capabilities)
+    return tuple(capability for capability in served if reads_images or capability != "vision")
 
 
 def _list_plugin_capabilities(card: ModelCard, name: str, nodes: Iterable[NodeFacts]) -> tuple[Capability, ...]:
     entries = {entry for node in nodes for entry in node.plugin_capabilities}
-    declared = [kind for kind in CAPABILITY_LABELS if f"{name}:{kind}" in entries]
+    declared = [capability for capability in CAPABILITY_LABELS if f"{name}:{capability}" in entries]
+    if not declared:
+        return TEXT_ONLY
     # A plugin may run architectures that exo cannot classify, whose cards name no capabilities.
-    return (
-        tuple(kind for kind in declared if card.capabilities is None or card.supports(kind)) if declared else TEXT_ONLY
-    )
+    if card.capabilities is None:
+        return tuple(declared)
+    return tuple(filter(card.supports, declared))
 
 
 def instance_capabilities(state: State, instance: Instance) -> tuple[Capability, ...]:

@@ -37,5 +37,8 @@ def format_place_command(command: PlaceInstance, name: str | None = None, *, nam
         shares = [f"{name}={count}" for name, count in zip(command.nodes, command.layers, strict=True)]
         params |= {"layers": shares, "nodes": None}
     options = options_of(PlacementOptions)
-    arguments = [word for key, value in params.items() if value is not None for word in options[key].format(value)]
+    arguments = list[str]()
+    for key, value in params.items():
+        if value is not None:
+            arguments += options[key].format(value)
     return shlex.join(["exo", "place", name or format_model_argument(command.model_card), *arguments])

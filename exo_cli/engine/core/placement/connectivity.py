@@ -49,21 +49,24 @@ def find_groups(node_ids: NodeSet, excluded_links: Iterable[tuple[str, str]]) ->
 
     A ring of working links is not enough, because rank 0 also dials every other rank.
     """
-    pairs = [pair for pair in excluded_links if {*pair} <= {*node_ids}]
+    pairs = [pair for pair in excluded_links if set(pair) <= set(node_ids)]
     affected = sorted({node_id for pair in pairs for node_id in pair})
-    neighbors = {node_id: {*affected} - {node_id} for node_id in affected}
+    neighbors = {node_id: set(affected) - {node_id} for node_id in affected}
     for source, sink in pairs:
         neighbors[source].discard(sink)
         neighbors[sink].discard(source)
-    return [
-        tuple(node_id for node_id in node_ids if node_id in clique or node_id not in neighbors)
-        for clique in _find_cliques(neighbors)
-    ]
+    unaffected = set(node_ids).difference(affected)
+    groups = list[NodeSet]()
+    for clique in _find_cliques(neighbors):
+        members = clique | unaffected
+        groups.append(tuple(node_id for node_id in node_ids if node_id in members))
+    return groups
 
 
 def find_meshes(group: NodeSet, links: Mapping[str, Collection[str]]) -> Iterator[NodeSet]:
     """Narrow a group to the sets of nodes that have one of the mutual `links` between every pair."""
-    for mesh in _find_cliques({node_id: {*links[node_id]} & {*group} for node_id in group}):
+    neighbors = {node_id: set(links[node_id]) & set(group) for node_id in group}
+    for mesh in _find_cliques(neighbors):
         yield tuple(node_id for node_id in group if node_id in mesh)
 
 

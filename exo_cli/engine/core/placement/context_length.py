@@ -25,12 +25,14 @@ def default_context_plan(plan: Plan) -> Plan:
     if plan.problem.command.context_tokens or plan.missing_bytes:
         return plan
     plan = extend_context(plan)
-    if (context_tokens := _leave_slack(plan)) == plan.context_tokens:
+    context_tokens = _leave_slack(plan)
+    if context_tokens == plan.context_tokens:
         return plan
     return _replan(plan, context_tokens) or plan
 
 
 def _replan(plan: Plan, context_tokens: int) -> Plan | None:
+    """Return the best plan for the same command at another default context, or None if none fits."""
     problem = plan.problem
     command = problem.command.model_copy(update={"context_tokens": context_tokens, "is_default_context": True})
     other = choose_plan(problem.state, command, problem.scope._replace(memo=None))
@@ -45,7 +47,8 @@ def _leave_slack(plan: Plan) -> int:
         return longest
     proposer = create_proposer(problem)
     layout = Layout(plan.node_ids, [shard.layers for shard in plan.shards], plan.shares)
-    lengths = range(longest, longest - longest // _MAX_CUT_DIVISOR - 1, -CONTEXT_STEP)
+    shortest = longest - longest // _MAX_CUT_DIVISOR
+    lengths = range(longest, shortest - 1, -CONTEXT_STEP)
     for context_tokens in lengths:
         shards = proposer.build(layout, context_tokens).shards
         budgets = [(shard.memory_bytes, problem.memory[shard.node_id]) for shard in shards]
@@ -61,7 +64,8 @@ def extend_context(plan: Plan) -> Plan:
     Beyond that, the instance must also stay where it is, and leave half of each pool to other models and requests.
     """
     limit = plan.problem.card.context_length
-    if plan.problem.command.context_tokens or plan.missing_bytes or not CONTEXT_DEFAULT == plan.context_tokens < limit:
+    can_grow = plan.context_tokens == CONTEXT_DEFAULT and plan.context_tokens < limit
+    if plan.problem.command.context_tokens or plan.missing_bytes or not can_grow:
         return plan
     roomy = _find_longest(plan, min(limit, AGENT_CONTEXT_TOKENS), lambda longer: _is_as_good(longer, plan))
     if roomy.context_tokens < AGENT_CONTEXT_TOKENS:
@@ -85,10 +89,13 @@ def _find_longest(plan: Plan, max_tokens: int, accepts: Callable[[Plan], bool]) 
     if lengths and (longest := replan(lengths[-1])):
         return longest
     n_accepted = bisect_left(lengths, True, key=lambda length: replan(length) is None)
-    return (replan(lengths[n_accepted - 1]) if n_accepted else None) or plan
+    if n_accepted == 0:
+        return plan
+    return replan(lengths[n_accepted - 1]) or plan
 
 
 def _is_as_good(longer: Plan, plan: Plan) -> bool:
+    """Return whether `longer` keeps the layout and safeguards of `plan`, and its speed if `auto` has moved it."""
     if _summarize_layout(longer) != _summarize_layout(plan) or not keeps_safeguards(longer, plan):
         return False
     may_be_slower = not plan.problem.is_auto or {*longer.node_ids} == {*plan.node_ids}
@@ -109,6 +116,7 @@ def _leaves_room(plan: Plan) -> bool:
         return False
     for shard in plan.shards:
         budget = ledger.budget(shard.node_id)
-        if any(2 * size > budget[pool] for pool, size in ledger.list_charges(shard.claim).items() if pool in budget):
-            return False
+        for pool, size in ledger.list_charges(shard.claim).items():
+            if pool in budget and 2 * size > budget[pool]:
+                return False
     return True

@@ -9,8 +9,10 @@ from exo_cli.engine.core.state import State
 
 def have_fast_kernels(state: State, node_ids: Collection[str]) -> bool:
     """Return whether these nodes offer the fast CPU kernels, and none of their runners has found them broken."""
-    return all(state.nodes[node_id].facts.fast_kernels for node_id in node_ids) and not any(
-        fallback.kind is FallbackKind.CPU_KERNELS and state.node_of_runner(runner_id) in node_ids
-        for runner_id, runner in state.runners.items()
-        for fallback in get_fallbacks(runner.status)
-    )
+    if not all(state.nodes[node_id].facts.fast_kernels for node_id in node_ids):
+        return False
+    for runner_id, runner in state.runners.items():
+        for fallback in get_fallbacks(runner.status):
+            if fallback.kind is FallbackKind.CPU_KERNELS and state.node_of_runner(runner_id) in node_ids:
+                return False
+    return True

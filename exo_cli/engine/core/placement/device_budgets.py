@@ -15,8 +15,8 @@ def device_items(state: State, node_id: str) -> list[rpc.Device]:
     for device in devices:
         memory = ledger.device(node_id, device)
         item = device_item(device)
-        limits = [memory, ledger.ram(node_id)] if device.shares_ram else [memory]
+        pools = [memory, ledger.ram(node_id)] if device.shares_ram else [memory]
         item["reserved_bytes"] = memory.reserved_bytes
-        item["usable_bytes"] = 0 if device.is_idle else min(each.usable_bytes for each in limits)
+        item["usable_bytes"] = 0 if device.is_idle else min(pool.usable_bytes for pool in pools)
         items.append(item)
     return items

@@ -17,7 +17,10 @@ def downloaded_fraction(state: State, node_id: str, card: ModelCard) -> float:
     if progress is None or progress.kind == DownloadKind.FAILED:
         return 0.0
     if progress.kind == DownloadKind.COMPLETED:
-        return 1.0 if progress.layers is None else sum(end - start for start, end in progress.layers) / card.n_layers
+        if progress.layers is None:
+            return 1.0
+        n_downloaded = sum(end - start for start, end in progress.layers)
+        return n_downloaded / card.n_layers
     return progress.downloaded_bytes / progress.total_bytes if progress.total_bytes else 0.0
 
 
@@ -34,7 +37,6 @@ def storable_layers(state: State, node_id: str, card: ModelCard) -> int:
         return 0
     if free_bytes is None:
         return card.n_layers
-    fraction = downloaded_fraction(state, node_id, card) + free_bytes / max(
-        1, card.storage_bytes + (card.projector_bytes or 0)
-    )
+    model_bytes = max(1, card.storage_bytes + (card.projector_bytes or 0))
+    fraction = downloaded_fraction(state, node_id, card) + free_bytes / model_bytes
     return min(card.n_layers, int(fraction * card.n_layers + 1e-9))

@@ -36,9 +36,11 @@ def estimate_mtp_bytes(card: ModelCard, *, on_cpu: bool, precision: Precision | 
     memory = RuntimeMemory(card, MTP_CONTEXT_TOKENS, on_cpu=on_cpu)
     specs = memory.layout.specs
     element_bytes = 4 if precision == "float32" else 2
-    n_weights = max(spec.weight_bytes for spec in specs) * 8 / bits_per_weight(card) + 2 * card.hidden_size**2
+    layer_weights = max(spec.weight_bytes for spec in specs) * 8 / bits_per_weight(card)
+    projection_weights = 2 * card.hidden_size**2
     cache_bytes = max(memory.cache_bytes(spec, MTP_CONTEXT_TOKENS + CACHE_GROWTH_TOKENS) for spec in specs)
-    return int(element_bytes * n_weights) + cache_bytes + LIBRARY_BYTES * (not card.supports("vision"))
+    library_bytes = 0 if card.supports("vision") else LIBRARY_BYTES  # A vision model's estimate already has them.
+    return int(element_bytes * (layer_weights + projection_weights)) + cache_bytes + library_bytes
 
 
 def _validate_mtp(target: ModelCard, engine: str) -> str | None:

@@ -159,7 +159,9 @@ def runs_on_cpu(engine: str, node: NodeFacts) -> bool:
     """Whether an engine is known to compute on a node's CPU. The Apple silicon build of llama.cpp uses Metal."""
     if engine == "llamacpp":
         return {LLAMACPP_GPU, "mlx_metal"}.isdisjoint(node.backends)
-    return next((backend for backend in node.backends if backend in engine_profile(engine).backends), "") == "mlx_cpu"
+    engine_backends = engine_profile(engine).backends
+    first_backend = next((backend for backend in node.backends if backend in engine_backends), None)
+    return first_backend == "mlx_cpu"
 
 
 def is_offloaded(engine: str, card: ModelCard) -> bool:
@@ -175,4 +177,6 @@ def default_device(engine: str, node: NodeFacts) -> Device | None:
     if engine == "llamacpp":
         return next((device for device in node.devices if device.llamacpp_name and device.backend == "metal"), None)
     uses_mlx = bool(engine_profile(engine).backends)
-    return next((device for device in node.devices if device.runs_mlx and uses_mlx), None)
+    if not uses_mlx:
+        return None
+    return next((device for device in node.devices if device.runs_mlx), None)

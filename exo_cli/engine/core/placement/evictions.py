@@ -31,12 +31,13 @@ def choose_plan_with_evictions(
 def _select_evictions(
     state: State, command: PlaceInstance, idle: Sequence[Instance], scope: Scope
 ) -> tuple[tuple[Instance, ...], Plan | Rejection]:
+    """Return the idle instances whose eviction clearly improves the plan, and the unfinished plan without them."""
     current = choose_unfinished_plan(state, command, scope)
     if not idle or isinstance(current, Rejection) or _is_ideal(current):
         return (), current
     best = choose_unfinished_plan(without_instances(state, idle), command, scope)
     if isinstance(best, Rejection) or best.missing_bytes:
-        return (), current if command.force else best
+        return (), (current if command.force else best)
     # Fitting is not enough: a model could run from RAM, or with a few tokens of context.
     if is_nearly_as_good(current, best):
         return (), current
@@ -53,14 +54,18 @@ def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -
     """Return the fewest idle instances without which a plan is about as good as `best`, the one without them all."""
     command, scope = best.problem.command, best.problem.scope
     if len(best.shards) > 1:  # Searching all splits again for every set of evictions would hold up the master.
-        command = command if command.layers else copy_with(command, {"nodes": best.node_ids})
+        if not command.layers:
+            command = copy_with(command, {"nodes": best.node_ids})
         scope = scope._replace(strategy=best.problem.strategy, n_nodes=len(best.shards))
-        hosts = {node_id for key in best.node_ids for node_id in best.problem.ledger.neighbors(key)}
-        idle = [instance for instance in idle if not hosts.isdisjoint(instance.node_ids)]
+        ledger = best.problem.ledger
+        colocated_ids = {neighbor for node_id in best.node_ids for neighbor in ledger.neighbors(node_id)}
+        idle = [instance for instance in idle if not colocated_ids.isdisjoint(instance.node_ids)]
 
     def is_enough(evicted: Sequence[Instance]) -> bool:
-        if len(evicted) in (0, len(idle)):
-            return bool(evicted)
+        if not evicted:
+            return False
+        if len(evicted) == len(idle):
+            return True
         plan = choose_unfinished_plan(without_instances(state, evicted), command, scope)
         return isinstance(plan, Plan) and is_nearly_as_good(plan, best)
 
@@ -79,7 +84,8 @@ def find_minimal_evictions(
         return None
     evicted = list(candidates[:count])
     for instance in reversed(candidates[: count - 1]):
-        if is_enough(remaining := [other for other in evicted if other is not instance]):
+        remaining = [other for other in evicted if other is not instance]
+        if is_enough(remaining):
             evicted = remaining
     return tuple(evicted)
 
@@ -93,4 +99,6 @@ def find_blocking_instances(state: State, command: PlaceInstance, busy: Collecti
     def is_enough(evicted: Sequence[Instance]) -> bool:
         return bool(evicted) and can_fit(without_instances(state, evicted), command, scope)
 
-    return (find_minimal_evictions(in_use, is_enough) or ()) if is_enough(in_use) else ()
+    if not is_enough(in_use):
+        return ()
+    return find_minimal_evictions(in_use, is_enough) or ()

@@ -32,7 +32,8 @@ def find_draft_head(target: ModelCard, draft: Draft | None) -> DraftHead | None:
     if not isinstance(source, ModelCard) or source.gguf_layout is None:
         return None
     head = source.gguf_layout.draft_head
-    return head if head and head.is_whole_file == (source is draft) else None
+    expects_whole_file = draft != "mtp"
+    return head if head and head.is_whole_file == expects_whole_file else None
 
 
 def count_draft_tokens(head: DraftHead | None) -> int:

@@ -63,17 +63,19 @@ class GgufMemory:
 
     def checkpoint_bytes(self, context_tokens: int) -> int:
         """Return the size of one sequence's sliding windows and recurrent states, which cannot be rolled back."""
-        return sum(
-            count * (self._kv_bytes(layer, min(context_tokens, layer.window or 0)) + 4 * layer.state_size)
-            for layer, count in self._count_layers()
-        )
+        size = 0
+        for layer, count in self._count_layers():
+            window_tokens = min(context_tokens, layer.window or 0)
+            size += count * (self._kv_bytes(layer, window_tokens) + 4 * layer.state_size)
+        return size
 
     def sequence_bytes(self, context_tokens: int) -> int:
         """Return the size of all that one sequence keeps in the caches."""
-        sizes = (
-            count * self._kv_bytes(each, context_tokens) for each, count in self._count_layers() if each.window is None
-        )
-        return self.checkpoint_bytes(context_tokens) + sum(sizes)
+        size = self.checkpoint_bytes(context_tokens)
+        for layer, count in self._count_layers():
+            if layer.window is None:
+                size += count * self._kv_bytes(layer, context_tokens)
+        return size
 
     def _count_layers(self) -> list[tuple[GgufLayer, int]]:
         return [(self.layout.specs[index], count) for index, count in _count_pattern(self.layout.pattern)]

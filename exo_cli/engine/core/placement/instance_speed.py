@@ -51,9 +51,9 @@ def predict_rates(state: State, instance: Instance) -> InstanceRates | None:
 def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage: Usage) -> SpeedSample | None:
     """Compare a text request that ran alone with its prediction. Return None if it says nothing about speed."""
     ranks = instance.shards
-    if not state.nodes.keys() >= {*instance.node_ids} or any(
-        each.offload and each.offload.mapped_bytes for each in ranks
-    ):
+    has_lost_node = any(node_id not in state.nodes for node_id in instance.node_ids)
+    reads_disk = any(rank.offload and rank.offload.mapped_bytes for rank in ranks)
+    if has_lost_node or reads_disk:
         return None
     n_prefilled = timing.prompt_tokens - timing.cached_tokens
     n_steps = usage.tokens - usage.accepted_draft_tokens - 1
@@ -68,11 +68,13 @@ def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage:
     prefill = None
     decode = None
     if has_prefill:
-        token_seconds = model.prefill_seconds(ranks, context_tokens=timing.cached_tokens + n_prefilled // 2)
+        mean_context = timing.cached_tokens + n_prefilled // 2
+        token_seconds = model.prefill_seconds(ranks, context_tokens=mean_context)
         prefill = _compute_slowdown(timing.prefill_seconds, n_prefilled * token_seconds)
     if has_decode:
         step_seconds = model.step_seconds(ranks, n_positions=1 + usage.draft_tokens / n_steps)
-        step_seconds += model.attention_seconds(ranks, context_tokens=timing.prompt_tokens + usage.tokens // 2)
+        mean_context = timing.prompt_tokens + usage.tokens // 2
+        step_seconds += model.attention_seconds(ranks, context_tokens=mean_context)
         decode = _compute_slowdown(timing.decode_seconds, n_steps * step_seconds)
     return SpeedSample(basis=basis, prefill=prefill, decode=decode)
 

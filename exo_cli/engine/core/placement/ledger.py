@@ -123,16 +123,20 @@ class Ledger:
     # What a shard needs
 
     def read_claim(self, instance: Instance, shard: Shard) -> Claim:
-        """Return the reservation of a shard on a member."""
+        """Return the reservation of a shard on a member, plus any excess that its engine has reported on the GPUs."""
         total_bytes = shard_bytes(instance, shard)
         devices = shard.devices
         device = default_device(instance.engine, self._facts[shard.node_id])
         if device and not devices and shard.offload is None:  # A shard from before format 5 names no device.
-            devices = (DeviceReservation(device_id=device.device_id, memory_bytes=total_bytes, n_layers=0),)
-        elif any(excesses := count_excess_bytes(self._state, shard)):
+            whole = DeviceReservation(device_id=device.device_id, memory_bytes=total_bytes, n_layers=0)
+            return Claim(shard.node_id, total_bytes, (whole,))
+        excesses = count_excess_bytes(self._state, shard)
+        if any(excesses):
             total_bytes += sum(excesses)
-            pairs = zip(devices, excesses, strict=True)
-            devices = tuple(copy_with(each, {"memory_bytes": each.memory_bytes + excess}) for each, excess in pairs)
+            devices = tuple(
+                copy_with(reservation, {"memory_bytes": reservation.memory_bytes + excess})
+                for reservation, excess in zip(devices, excesses, strict=True)
+            )
         return Claim(shard.node_id, total_bytes, devices)
 
     def list_charges(self, claim: Claim) -> dict[str, int]:
@@ -145,7 +149,9 @@ class Ledger:
         return charges
 
     def _shares_ram(self, node_id: str, pool: str) -> bool:
-        return pool == RAM or any(each.shares_ram for each in self._facts[node_id].devices if each.device_id == pool)
+        if pool == RAM:
+            return True
+        return any(device.shares_ram for device in self._facts[node_id].devices if device.device_id == pool)
 
     # What a node has
 
@@ -172,6 +178,7 @@ class Ledger:
         pools = self.list_pools(node_id, engine, card)
         if card is None or not is_offloaded(engine, card):
             return min((accounts[pool].memory for pool in pools), key=lambda memory: memory.usable_bytes)
+        # An offloaded shard spans its pools, so they add up. A GPU that shares the RAM adds nothing to it.
         parts = [accounts[pool].memory for pool in pools if pool == RAM or not self._shares_ram(node_id, pool)]
         total = NodeMemory(
             free_bytes=sum(part.free_bytes for part in parts),
@@ -184,16 +191,19 @@ class Ledger:
         """Return what a node reports that runners could take from a pool, before any headroom or learned limit."""
         if pool == RAM:
             return self._measure_ram(node_id)
-        device = next((each for each in self._facts[node_id].devices if each.device_id == pool), None)
+        device = next((device for device in self._facts[node_id].devices if device.device_id == pool), None)
         if device is None:
             return 0
         return min(self._measure_device(node_id, device), device.max_memory_bytes or device.memory_bytes)
 
     def find_limit(self, node_id: str, pool: str) -> MemoryLimit | None:
         """Return the lowest learned limit that still holds for a pool."""
-        limits = (each for each in self._limits if (each.node_id, each.device_id or RAM) == (node_id, pool))
-        holding = (each for each in limits if each.holds_at(self.measure_pool(node_id, pool)))
-        return min(holding, key=lambda each: each.limit_bytes, default=None)
+        holding = list[MemoryLimit]()
+        for limit in self._limits:
+            is_for_pool = limit.node_id == node_id and (limit.device_id or RAM) == pool
+            if is_for_pool and limit.holds_at(self.measure_pool(node_id, pool)):
+                holding.append(limit)
+        return min(holding, key=lambda limit: limit.limit_bytes, default=None)
 
     def _get_accounts(self, node_id: str) -> dict[str, _Account]:
         if node_id not in self._accounts:
@@ -205,22 +215,28 @@ class Ledger:
         return self._accounts[node_id]
 
     def _measure_ram(self, node_id: str) -> int:
+        """Return the free RAM of a node's host, plus what the runners on that host hold."""
         facts = self._facts[node_id]
         if facts.host is None:
             return facts.memory_available_bytes if facts.model_memory_bytes is None else facts.model_memory_bytes
+        neighbors = [self._facts[other] for other in self.neighbors(node_id)]
+        reports = [(neighbor.memory_bytes, neighbor.host) for neighbor in neighbors if neighbor.host]
         # Nodes report at different times. The lowest free figure is the one that has seen every load.
-        reports = [(each, each.host) for each in map(self._facts.__getitem__, self.neighbors(node_id)) if each.host]
         # A neighbor with less memory in all has been given a cgroup limit since it started, and reports only that.
-        free_bytes = min(host.free_bytes for each, host in reports if each.memory_bytes >= facts.memory_bytes)
-        return min(free_bytes + sum(host.runner_bytes for _, host in reports), facts.memory_bytes)
+        free_bytes = min(host.free_bytes for memory_bytes, host in reports if memory_bytes >= facts.memory_bytes)
+        runner_bytes = sum(host.runner_bytes for _, host in reports)
+        return min(free_bytes + runner_bytes, facts.memory_bytes)
 
     def _measure_device(self, node_id: str, device: Device) -> int:
+        """Return the lowest free memory that the host's nodes report for a GPU, plus what their runners hold on it."""
         if device.shares_ram:
             return device.memory_bytes
-        devices = (each for other in self.neighbors(node_id) for each in self._facts[other].devices)
-        reports = [each for each in devices if each.device_id == device.device_id]
-        free_bytes = min(each.free_bytes for each in reports) + sum(each.runner_bytes for each in reports)
-        return min(free_bytes, device.memory_bytes)
+        reports = list[Device]()
+        for other in self.neighbors(node_id):
+            reports += [report for report in self._facts[other].devices if report.device_id == device.device_id]
+        free_bytes = min(report.free_bytes for report in reports)
+        runner_bytes = sum(report.runner_bytes for report in reports)
+        return min(free_bytes + runner_bytes, device.memory_bytes)
 
     def _open_device_account(self, node_id: str, device: Device) -> _Account:
         margin_bytes = headroom_bytes(self._facts[node_id]) if device.shares_ram else DEVICE_HEADROOM_BYTES
@@ -228,12 +244,15 @@ class Ledger:
         return account._replace(memory=account.memory.limited_to(device.max_memory_bytes))
 
     def _open_account(self, node_id: str, pool: str, size_bytes: int, margin_bytes: int) -> _Account:
+        """Build a node's view of a pool: its size under any learned limit, less what other nodes have reserved."""
         if self._limits and (limit := self.find_limit(node_id, pool)):
             size_bytes = min(size_bytes, limit.limit_bytes + margin_bytes)
         own_bytes = self._reserved[node_id][pool]
         all_bytes = self.count_reserved(node_id, pool)
-        memory = NodeMemory(max(0, size_bytes - (all_bytes - own_bytes)), margin_bytes, own_bytes)
-        return _Account(self._apply_node_limit(node_id, memory), max(0, size_bytes - margin_bytes - all_bytes))
+        free_bytes = max(0, size_bytes - (all_bytes - own_bytes))
+        memory = NodeMemory(free_bytes, margin_bytes, reserved_bytes=own_bytes)
+        unreserved_bytes = max(0, size_bytes - margin_bytes - all_bytes)
+        return _Account(self._apply_node_limit(node_id, memory), unreserved_bytes)
 
     def count_reserved(self, node_id: str, pool: str) -> int:
         """Return what the instances have reserved in a pool, on all nodes that share it."""
@@ -260,12 +279,12 @@ class Ledger:
             if (allowance := self._find_allowance(node_id)) is not None:
                 usable[NODE_LIMIT] = max(0, allowance)
             self._budgets[node_id] = usable
-        nearby = [claim for claim in earlier if claim.node_id in neighbors]
-        if not nearby:
+        host_claims = [claim for claim in earlier if claim.node_id in neighbors]
+        if not host_claims:
             return self._budgets[node_id]
         budget = dict(self._budgets[node_id])
         taken = Counter[str]()
-        for claim in nearby:
+        for claim in host_claims:
             charges = self.list_charges(claim)
             taken.update(charges)
             if claim.node_id == node_id:  # It also counts against the node's own limits.
@@ -288,7 +307,8 @@ class Ledger:
         for (_, pool), node_ids in users.items():
             total_bytes = min(self._get_accounts(node_id)[pool].unreserved_bytes for node_id in node_ids)
             limits = [budgets[node_id][pool] for node_id in node_ids]
-            for node_id, size in zip(node_ids, water_fill(total_bytes, [1.0] * len(limits), limits), strict=True):
+            sizes = water_fill(total_bytes, [1.0] * len(limits), limits)
+            for node_id, size in zip(node_ids, sizes, strict=True):
                 budgets[node_id] = {**budgets[node_id], pool: int(size)}
         return budgets
 
@@ -299,8 +319,9 @@ class Ledger:
             budget = self.budget(claim.node_id, claims[:rank])
             exceeded = list[Overcommitment]()
             for pool, needed_bytes in self.list_charges(claim).items():
-                # A device that the node no longer lists has no room.
-                usable_bytes = budget.get(pool, needed_bytes if pool == NODE_LIMIT else 0)
+                if pool == NODE_LIMIT and pool not in budget:  # The node has no limit.
+                    continue
+                usable_bytes = budget.get(pool, 0)  # A device that the node no longer lists has no room.
                 if needed_bytes > usable_bytes:
                     reserved_bytes = self.count_reserved(claim.node_id, pool)
                     exceeded.append(Overcommitment(claim.node_id, pool, needed_bytes, usable_bytes, reserved_bytes))
@@ -309,14 +330,16 @@ class Ledger:
 
     def count_missing_bytes(self, exceeded: Iterable[Overcommitment]) -> int:
         """Return how much more memory one claim needs. Bytes that count in two pools are missing only once."""
-        on_cards = in_ram = over_limit = 0
-        for each in exceeded:
-            if each.pool == NODE_LIMIT:
-                over_limit = each.missing_bytes
-            elif self._shares_ram(each.node_id, each.pool):
-                in_ram = max(in_ram, each.missing_bytes)
+        on_cards = 0
+        in_ram = 0
+        over_limit = 0
+        for shortfall in exceeded:
+            if shortfall.pool == NODE_LIMIT:
+                over_limit = shortfall.missing_bytes
+            elif self._shares_ram(shortfall.node_id, shortfall.pool):
+                in_ram = max(in_ram, shortfall.missing_bytes)
             else:
-                on_cards += each.missing_bytes
+                on_cards += shortfall.missing_bytes
         return max(on_cards + in_ram, over_limit)
 
 
@@ -327,7 +350,7 @@ def find_overcommitments(state: State, instance: Instance) -> list[Overcommitmen
     """
     ledger = Ledger(replace(state, memory_limits=()) if state.memory_limits else state)
     claims = [ledger.read_claim(instance, shard) for shard in instance.shards if shard.node_id in state.nodes]
-    return [each for exceeded in ledger.check(claims) for each in exceeded]
+    return [overcommitment for exceeded in ledger.check(claims) for overcommitment in exceeded]
 
 
 def count_excess_bytes(state: State, shard: Shard) -> list[int]:

@@ -2,6 +2,7 @@
 
 import math
 from bisect import bisect_right
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import accumulate
 from operator import sub
@@ -47,9 +48,14 @@ class MemoryCost:
         sums = self.cumulative_bytes
         if not sums:
             return max(0, spare_bytes // max(1, self.layer_bytes))
-        return bisect_right(
-            range(1, len(sums)), spare_bytes, key=lambda n: sums[n] if is_first else max(map(sub, sums[n:], sums))
-        )
+
+        def count_range_bytes(n_layers: int) -> int:
+            if is_first:
+                return sums[n_layers]
+            range_bytes: Iterator[int] = map(sub, sums[n_layers:], sums)  # One for each range of this length.
+            return max(range_bytes)
+
+        return bisect_right(range(1, len(sums)), spare_bytes, key=count_range_bytes)
 
 
 def estimate_memory(
@@ -94,31 +100,36 @@ def _estimate_uniform(
 ) -> MemoryCost:
     """Assume equal layers with full attention, for a plugin engine or a card that has no layout."""
     profile = engine_profile(engine)
-    embedding = card.embedding_bytes
-    layers = card.storage_bytes - card.embedding_bytes
+    embedding_bytes = card.embedding_bytes
+    layers_bytes = card.storage_bytes - card.embedding_bytes
     dequantize_bytes = 0
-    element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
     if precision == "float32":
-        embedding = 4 * _embedding_elements(card)
-        layers = 4 * int(layers * 8 / bits_per_weight(card))
-        dequantize_bytes = layers // card.n_layers if _is_quantized(card) else 0
-    if engine == "llamacpp" and _embedding_elements(card) == card.vocab_size * card.hidden_size:
+        embedding_bytes = 4 * _embedding_elements(card)
+        layers_bytes = 4 * int(layers_bytes * 8 / bits_per_weight(card))
+        dequantize_bytes = layers_bytes // card.n_layers if _is_quantized(card) else 0
+    is_tied = _embedding_elements(card) == card.vocab_size * card.hidden_size
+    if engine == "llamacpp" and is_tied:
         # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
-        embedding *= 2
-    embedding += profile.vocab_token_bytes * card.vocab_size
-    step_tokens = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
-    step = int(on_cpu * profile.step_bytes * card.n_heads * step_tokens * tensor_slice.attention)
-    # The dequantization buffer is freed before the first step, so the two peaks do not add up.
-    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + max(step, dequantize_bytes)
-    if not on_cpu:
+        embedding_bytes *= 2
+    embedding_bytes += profile.vocab_token_bytes * card.vocab_size
+
+    cache_tokens = profile.n_contexts * context_tokens
+    runner_bytes = profile.runner_bytes
+    if on_cpu:
+        step_tokens = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
+        step_bytes = int(profile.step_bytes * card.n_heads * step_tokens * tensor_slice.attention)
+        # The dequantization buffer is freed before the first step, so the two peaks do not add up.
+        runner_bytes += profile.cpu_overhead_bytes + max(step_bytes, dequantize_bytes)
+    else:
         # Per token of a prefill batch, in float32: logits, three MLP activations and the attention mask.
-        activations = (
-            card.vocab_size + 3 * (card.inner_size or 4 * card.hidden_size) + profile.n_contexts * context_tokens
-        )
-        runner += 4 * profile.gpu_batch_tokens * activations
-    cache = card.kv_bytes(profile.n_contexts * context_tokens, 1, element_bytes)
-    layer = math.ceil(-(-layers // card.n_layers) * tensor_slice.mlp + cache * tensor_slice.attention)
-    return MemoryCost(runner, embedding, layer)
+        activations = card.vocab_size + 3 * (card.inner_size or 4 * card.hidden_size) + cache_tokens
+        runner_bytes += dequantize_bytes + 4 * profile.gpu_batch_tokens * activations
+
+    element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
+    cache_bytes = card.kv_bytes(cache_tokens, 1, element_bytes)
+    weight_bytes = -(-layers_bytes // card.n_layers)
+    layer_bytes = math.ceil(weight_bytes * tensor_slice.mlp + cache_bytes * tensor_slice.attention)
+    return MemoryCost(runner_bytes, embedding_bytes, layer_bytes)
 
 
 def estimate_draft_bytes(
@@ -156,32 +167,38 @@ def _estimate_diffusion(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> 
 def _estimate_from_layout(
     card: ModelCard, runtime: RuntimeMemory, *, on_cpu: bool, precision: Precision | None, is_native: bool
 ) -> MemoryCost:
+    """Estimate each layer's cost on MLX. With `is_native`, GGUF blocks stay as they are, and have other sizes."""
     profile = engine_profile("mlx")
     specs = runtime.layout.specs
     pattern = runtime.layout.pattern
-    embedding = max(0, card.weight_bytes - sum(specs[index].weight_bytes for index in pattern))
-    weights = [spec.sliced_bytes(runtime.tensor_slice) for spec in specs]
+    embedding_bytes = max(0, card.weight_bytes - sum(specs[index].weight_bytes for index in pattern))
+    weight_bytes = [spec.sliced_bytes(runtime.tensor_slice) for spec in specs]
     if is_native and card.native_bytes:
-        *weights, embedding = card.native_bytes
+        *weight_bytes, embedding_bytes = card.native_bytes
         specs = tuple(runtime.layout.layers)
         pattern = tuple(range(card.n_layers))
     # A layer that needs conversion is read whole before it is sliced. That memory is free again by the first step.
-    load_bytes = max(spec.weight_bytes for spec in specs) * ((runtime.tensor_slice != WHOLE) + bool(card.loaded_bytes))
+    is_sliced = runtime.tensor_slice != WHOLE
+    is_converted = bool(card.loaded_bytes)
+    load_bytes = max(spec.weight_bytes for spec in specs) * (is_sliced + is_converted)
     vision = VISION_FAMILIES.get(card.family) if card.supports("vision") else None
     if precision == "float32":
-        encoder_bytes = max(0, embedding - card.embedding_bytes) if vision else 0
-        embedding = 4 * _embedding_elements(card) + encoder_bytes
-        weights = [int(size * 32 / bits_per_weight(card)) for size in weights]
-        load_bytes += max(weights)
+        encoder_bytes = max(0, embedding_bytes - card.embedding_bytes) if vision else 0
+        embedding_bytes = 4 * _embedding_elements(card) + encoder_bytes
+        weight_bytes = [int(size * 32 / bits_per_weight(card)) for size in weight_bytes]
+        load_bytes += max(weight_bytes)
     if vision:  # Images are encoded between forward passes, so they can use the same workspace.
-        embedding += LIBRARY_BYTES + max(0, vision.workspace_bytes - runtime.workspace_bytes)
-    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + RUNNER_MARGIN_BYTES
-    costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weights, specs, strict=True)]
+        embedding_bytes += LIBRARY_BYTES + max(0, vision.workspace_bytes - runtime.workspace_bytes)
+    process_bytes = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + RUNNER_MARGIN_BYTES
+    costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weight_bytes, specs, strict=True)]
+    cumulative_bytes: tuple[int, ...] = ()
+    if len(costs) > 1:
+        cumulative_bytes = tuple(accumulate((costs[index] for index in pattern), initial=0))
     return MemoryCost(
-        runner + max(runtime.workspace_bytes, load_bytes),
-        embedding + profile.vocab_token_bytes * card.vocab_size,
-        max(costs),
-        tuple(accumulate((costs[index] for index in pattern), initial=0)) if len(costs) > 1 else (),
+        runner_bytes=process_bytes + max(runtime.workspace_bytes, load_bytes),
+        embedding_bytes=embedding_bytes + profile.vocab_token_bytes * card.vocab_size,
+        layer_bytes=max(costs),
+        cumulative_bytes=cumulative_bytes,
     )
 
 
@@ -208,7 +225,8 @@ def _embedding_elements(card: ModelCard) -> int:
     size = card.vocab_size * card.hidden_size
     embedding_bits = 16 if card.loaded_bytes else card.bits or 16
     min_untied_bits = 9 if card.source == "gguf" and _is_quantized(card) else 2 * embedding_bits
-    return 2 * size if card.embedding_bytes * 8 >= min_untied_bits * size else size
+    is_untied = card.embedding_bytes * 8 >= min_untied_bits * size
+    return 2 * size if is_untied else size
 
 
 def shard_bytes(instance: Instance, shard: Shard) -> int:

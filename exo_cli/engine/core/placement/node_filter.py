@@ -56,10 +56,12 @@ def _find_untrusting(state: State, command: PlaceInstance, node_ids: NodeSet) ->
 
 
 def _find_without_engine(state: State, command: PlaceInstance, node_ids: NodeSet) -> _Unsuitable:
-    if not (lacking := [node_id for node_id in node_ids if not runs_on(command.engine, state.nodes[node_id].facts)]):
+    lacking = [node_id for node_id in node_ids if not runs_on(command.engine, state.nodes[node_id].facts)]
+    if not lacking:
         return None
     subject = "no node has" if len(lacking) == len(node_ids) else f"node {lacking[0]} does not have"
-    if (name := engine_name(command.engine)) not in ENGINES:
+    name = engine_name(command.engine)
+    if name not in ENGINES:
         return lacking, reject_infeasible(f"unknown engine {name!a}: {subject} it", "exo place --help")
     if extra := engine_profile(name).extra:
         return lacking, reject_infeasible(f"{subject} the {name} engine", install_hint(extra))

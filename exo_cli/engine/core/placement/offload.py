@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
-from operator import add
 from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
@@ -168,57 +167,70 @@ class _Planner:
         self._stage = stage
         self._is_first = stage is None or stage.is_first
         # The draft model of an instance from before format 5 has no layout.
-        self._draft = draft if isinstance(draft := command.draft, ModelCard) and draft.gguf_layout else None
+        draft = command.draft
+        self._draft = draft if isinstance(draft, ModelCard) and draft.gguf_layout else None
         self._draft_head = find_draft_head(card, command.draft)
         self._on_gpu = self._size_model(card, on_gpu=True)
         self._layout = layout = self._on_gpu.layout
         # In a split, the head is moved to rank 0 by its name, which a tied head shares with the embeddings.
         self._has_gpu_head = stage is None or (stage.is_first and not layout.is_tied)
         pattern = layout.pattern[stage.layers.start : stage.layers.stop] if stage else layout.pattern
-        self._n_layers, self._end = len(pattern), len(pattern) + self._has_gpu_head
+        self._n_layers = len(pattern)
+        self._end = len(pattern) + self._has_gpu_head
 
-        def sum_up(spec_bytes: Sequence[int], head_bytes: int = 0) -> list[int]:
-            """Return the size of the first n layers for every n."""
-            return [*accumulate([*map(spec_bytes.__getitem__, pattern), head_bytes], initial=0)]
+        def prefix_sums(spec_bytes: Sequence[int], head_bytes: int = 0) -> list[int]:
+            """Return the size of the first n layers for every n, given the size of each distinct layer spec."""
+            layer_bytes = [spec_bytes[index] for index in pattern]
+            return list(accumulate([*layer_bytes, head_bytes], initial=0))
 
         dense_bytes = [spec.dense_bytes for spec in layout.specs]
-        cache_bytes = map(self._on_gpu.cache_bytes, layout.specs)
-        self._dense_sums = sum_up(dense_bytes, layout.output_bytes)
-        self._resident_sums = sum_up([*map(add, dense_bytes, cache_bytes)], layout.output_bytes)
-        self._expert_sums = sum_up([spec.expert_bytes for spec in layout.specs])
-        self._graph_bytes = 0 if self._is_first else sum_up([*map(count_rpc_graph_bytes, layout.specs)])[-1]
+        resident_bytes = [spec.dense_bytes + self._on_gpu.cache_bytes(spec) for spec in layout.specs]
+        self._dense_sums = prefix_sums(dense_bytes, layout.output_bytes)
+        self._resident_sums = prefix_sums(resident_bytes, layout.output_bytes)
+        self._expert_sums = prefix_sums([spec.expert_bytes for spec in layout.specs])
+        self._graph_bytes = 0
+        if not self._is_first:
+            self._graph_bytes = prefix_sums([count_rpc_graph_bytes(spec) for spec in layout.specs])[-1]
         self._cpu_only = _Assignment(self._end, self._end)
 
     def _size_model(self, card: ModelCard, *, on_gpu: bool) -> GgufMemory:
+        """Choose the batch and cache sizes for the model or its draft model, and return its memory with those."""
         # The tokens of an image may attend to each other, so they must fit in one batch.
-        is_large = on_gpu or self._card.projector_bytes or (self._stage and self._stage.group_has_gpu)
-        batch_tokens = self._settings.gpu_batch_tokens if is_large else self._settings.cpu_batch_tokens
+        needs_large_batch = on_gpu or self._card.projector_bytes or (self._stage and self._stage.group_has_gpu)
+        batch_tokens = self._settings.gpu_batch_tokens if needs_large_batch else self._settings.cpu_batch_tokens
         count_image_tokens = find_family(self._card.family).count_image_batch_tokens
         # llama.cpp scales an image down to the batch, which is better than losing a layer, a cache or a second slot.
         if self._card.projector_bytes and count_image_tokens and self._settings.n_slots > 2:
             batch_tokens = max(batch_tokens, count_image_tokens(self._card.hidden_size))
         batch_tokens = self._command.batch_tokens or batch_tokens
-        if (layout := card.gguf_layout) and layout.pooling and not (layout.pooling == "last" and layout.has_cache):
-            batch_tokens = self._context_tokens  # An input must fit in one batch.
+        layout = card.gguf_layout
+        if layout and layout.pooling:
+            can_split_input = layout.pooling == "last" and layout.has_cache
+            if not can_split_input:
+                batch_tokens = self._context_tokens
         cache_tokens = self._settings.n_contexts * self._context_tokens
         kv_bits = self._command.kv_bits if card is self._card else None  # A draft model's cache is not quantized.
         n_snapshots = count_draft_tokens(self._draft_head) if self._draft_head else 0
         return GgufMemory(card, cache_tokens, self._settings.n_slots, batch_tokens, kv_bits, n_snapshots)
 
     def plan(self) -> Offload:
+        """Put as much as fits on the GPUs. If that exceeds the budget, also try them without experts, and the CPU."""
         devices = self._select_devices()
-        options = [self._reserve(self._use_expert_cache(self._assign(devices)))]
+        preferred = self._reserve(self._use_expert_cache(self._assign(devices)))
+        options = [preferred]
         # Metal would wire the whole span of a mapped file in which it has tensors, including the experts between them.
         can_map = all(device.backend != "metal" for device, _ in devices)
-        if options[0].excess_bytes or (options[0].plan.mapped_bytes and not can_map):
+        if preferred.excess_bytes or (preferred.plan.mapped_bytes and not can_map):
             # A GPU needs larger buffers and cannot page its experts, which matters if it shares the RAM or a limit.
-            options += map(self._reserve, (self._assign(devices, with_experts=False), self._cpu_only))
-        allowed = (each for each in options if can_map or not (each.devices and each.plan.mapped_bytes))
-        return min(allowed, key=lambda each: each.excess_bytes)
+            options.append(self._reserve(self._assign(devices, with_experts=False)))
+            options.append(self._reserve(self._cpu_only))
+        if not can_map:
+            options = [option for option in options if not (option.devices and option.plan.mapped_bytes)]
+        return min(options, key=lambda option: option.excess_bytes)
 
     def _select_devices(self) -> list[tuple[Device, int]]:
         """Return the GPUs to use, largest first. An integrated GPU would slow down a card."""
-        cards = [entry for entry in self._budget.devices if not entry[0].shares_ram]
+        cards = [(device, size) for device, size in self._budget.devices if not device.shares_ram]
         return sorted(cards or self._budget.devices, key=lambda entry: -entry[1])
 
     def _assign(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool = True) -> _Assignment:
@@ -240,32 +252,38 @@ class _Planner:
 
     def _list_assignments(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool) -> Iterator[_Assignment]:
         """Yield the assignments that use all of `devices`: without experts, and with as many as fit."""
-        n_layers = self._n_layers
-        options = [self._fill(devices, n_layers if self._is_first else 0)]
+
+        def holds_all_layers(first_expert_layer: int) -> bool:
+            return self._fill(devices, first_expert_layer).first_layer == 0
+
+        # A later rank of a split keeps each layer on one device, so its experts always go with it.
+        options = [self._fill(devices, self._n_layers if self._is_first else 0)]
         if with_experts and self._is_first and options[0].first_layer == 0:
-            first = bisect_left(range(n_layers), True, key=lambda first: self._fill(devices, first).first_layer == 0)
-            options.append(self._fill(devices, first))
+            first_expert_layer = bisect_left(range(self._n_layers), True, key=holds_all_layers)
+            options.append(self._fill(devices, first_expert_layer))
         yield from (option for option in options if len(option.devices) == len(devices))
 
     def _fill(self, devices: Sequence[tuple[Device, int]], first_expert_layer: int) -> _Assignment:
-        """Fill the GPUs from the last layer backwards."""
-        whole = self._fill_around(devices, first_expert_layer, staging_bytes=0)
-        if not self._is_first or (whole.first_layer == 0 and not self._expert_sums[first_expert_layer]):
-            return whole
+        """Fill the GPUs from the last layer backwards. If weights stay in RAM, rank 0 leaves room to stage them."""
+        unstaged = self._fill_around(devices, first_expert_layer, staging_bytes=0)
+        has_weights_in_ram = unstaged.first_layer != 0 or self._expert_sums[first_expert_layer] != 0
+        if not self._is_first or not has_weights_in_ram:
+            return unstaged
         return self._fill_around(devices, first_expert_layer, self._layout.largest_tensor_bytes)
 
     def _fill_around(
         self, devices: Sequence[tuple[Device, int]], first_expert_layer: int, staging_bytes: int
     ) -> _Assignment:
-        """Fill the GPUs, but leave the first `staging_bytes` for the weights that prefill copies from RAM."""
+        """Fill the GPUs, but leave `staging_bytes` on the first for the weights that prefill copies from RAM."""
         end = self._end
         parts = list[_GpuPart]()
         for position, (device, usable_bytes) in reversed(list(enumerate(devices))):
-            fixed_bytes = self._on_gpu.compute_bytes(has_head=self._has_gpu_head and not parts)
+            is_last_gpu = not parts
+            fixed_bytes = self._on_gpu.compute_bytes(has_head=self._has_gpu_head and is_last_gpu)
             fixed_bytes += 0 if device.shares_ram else DEVICE_MARGIN_BYTES
             if position == 0 and self._is_first:
                 fixed_bytes += staging_bytes + self._count_companions(on_gpu=True)
-            if not parts:
+            if is_last_gpu:
                 fixed_bytes += self._count_own_head(on_gpu=True)
             count_bytes = partial(self._count_gpu_bytes, end, first_expert_layer)
             n_layers = bisect_right(range(1, end + 1), usable_bytes - fixed_bytes, key=count_bytes)
@@ -277,7 +295,8 @@ class _Planner:
     def _count_gpu_bytes(self, end: int, first_expert_layer: int, n_layers: int) -> int:
         """Return the weights and caches of the `n_layers` before `end`, without experts before `first_expert_layer`."""
         start = end - n_layers
-        expert_bytes = self._expert_sums[end] - self._expert_sums[min(end, max(start, first_expert_layer))]
+        expert_start = min(end, max(start, first_expert_layer))
+        expert_bytes = self._expert_sums[end] - self._expert_sums[expert_start]
         return self._resident_sums[end] - self._resident_sums[start] + expert_bytes
 
     def _count_gpu_weights(self, assignment: _Assignment) -> tuple[int, int]:
@@ -300,12 +319,13 @@ class _Planner:
         return count_head_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
 
     def _defaults_to_lookup(self, assignment: _Assignment) -> bool:
-        """Decide for the whole instance. The first rank of a split does not know where the others keep experts."""
+        """Return whether the instance speculates with prompt lookup by default. Only the first rank decides."""
         if self._command.draft is not None or not self._is_first:
             return False
-        has_experts_in_ram = (
-            self._layout.has_experts if self._stage else self._expert_sums[assignment.first_expert_layer] > 0
-        )
+        if self._stage:  # The first rank of a split does not know where the others keep experts.
+            has_experts_in_ram = self._layout.has_experts
+        else:
+            has_experts_in_ram = self._expert_sums[assignment.first_expert_layer] > 0
         return is_lookup_cheap(self._card, has_experts_in_ram=has_experts_in_ram)
 
     def _count_speculation_ram(self, plan: OffloadPlan, *, on_gpu: bool) -> int:
@@ -327,15 +347,22 @@ class _Planner:
             size += TUNNEL_BYTES + (2 if self._is_first else 1) * self._layout.largest_tensor_bytes
         memory = self._size_model(card, on_gpu=on_gpu)
         if not self._is_first:
-            return size + self._graph_bytes + (memory.compute_bytes(has_head=False) if assignment.first_layer else 0)
+            has_cpu_layers = assignment.first_layer > 0
+            if has_cpu_layers:
+                size += memory.compute_bytes(has_head=False)
+            return size + self._graph_bytes
         size += (profile.vocab_token_bytes + 4 * plan.n_slots) * card.vocab_size
-        size += 0 if on_gpu else self._count_companions(on_gpu=False)
+        if not on_gpu:
+            size += self._count_companions(on_gpu=False)
         size += self._count_speculation_ram(plan, on_gpu=on_gpu) + memory.pooling_bytes()
         size += memory.compute_bytes(has_head=not (on_gpu and self._has_gpu_head))
         size += plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
-        return size + self._layout.input_bytes + (0 if self._has_gpu_head else self._layout.output_bytes)
+        if not self._has_gpu_head:
+            size += self._layout.output_bytes
+        return size + self._layout.input_bytes
 
     def _reserve(self, assignment: _Assignment) -> Offload:
+        """Turn an assignment into a plan with its memory. With `--mmap-experts`, experts over budget stay on disk."""
         settings = self._settings
         budget = self._budget
         memory = self._size_model(self._card, on_gpu=bool(assignment.devices))
@@ -344,14 +371,15 @@ class _Planner:
         if settings.has_prompt_cache and not self._layout.pooling:
             conversation_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
         split_layers = range(assignment.first_layer, assignment.first_expert_layer)
-        sums = self._expert_sums
+        expert_sums = self._expert_sums
+        cpu_expert_layers = tuple(index for index in split_layers if expert_sums[index + 1] > expert_sums[index])
         plan = OffloadPlan(
             cache_tokens=memory.cache_tokens,
             n_slots=memory.n_slots,
             batch_tokens=memory.batch_tokens,
             prompt_cache_bytes=conversation_bytes,
             n_checkpoints=settings.n_checkpoints,
-            cpu_expert_layers=tuple(index for index in split_layers if sums[index + 1] > sums[index]),
+            cpu_expert_layers=cpu_expert_layers,
             expert_cache_bytes=assignment.expert_cache_bytes,
             has_gpu_head=self._has_gpu_head,
             defaults_to_lookup=self._defaults_to_lookup(assignment),
@@ -364,7 +392,7 @@ class _Planner:
             excess_bytes = max(excess_bytes, total_bytes - budget.total_bytes)
         mapped_bytes = 0
         if self._command.mmap_experts and self._stage is None:
-            mapped_bytes = min(excess_bytes, sums[assignment.first_expert_layer])
+            mapped_bytes = min(excess_bytes, expert_sums[assignment.first_expert_layer])
             plan = plan.model_copy(update={"mapped_bytes": mapped_bytes})
         return Offload(
             plan,

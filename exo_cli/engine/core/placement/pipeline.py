@@ -18,7 +18,9 @@ from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 def choose_plan(state: State, command: PlaceInstance, scope: Scope = Scope()) -> Plan | Rejection:  # noqa: B008
     """Return the best plan, with `missing_bytes` set if none fits, or a rejection if more memory would not help."""
-    plan = choose_unfinished_plan(state, command, scope if scope.memo is not None else scope._replace(memo={}))
+    if scope.memo is None:
+        scope = scope._replace(memo={})
+    plan = choose_unfinished_plan(state, command, scope)
     return finish_plan(plan) if isinstance(plan, Plan) else plan
 
 
@@ -27,7 +29,8 @@ def choose_unfinished_plan(state: State, command: PlaceInstance, scope: Scope) -
     searches = _start_searches(state, command, scope)
     if isinstance(searches, Rejection):
         return searches
-    return choose_best([Candidate(plan) for plan in _list_plans(searches, list_context_lengths(command))]).plan
+    plans = _list_plans(searches, list_context_lengths(command))
+    return choose_best([Candidate(plan) for plan in plans]).plan
 
 
 def finish_plan(plan: Plan) -> Plan:
@@ -66,7 +69,9 @@ def _start_searches(state: State, command: PlaceInstance, scope: Scope) -> list[
     searches = [Search(PlacementProblem(state, command, strategy, node_ids, scope)) for strategy in strategies]
     rejections = [search.check() for search in searches]
     viable = [search for search, rejection in zip(searches, rejections, strict=True) if rejection is None]
-    return viable or next(filter(None, rejections))
+    if viable:
+        return viable
+    return next(rejection for rejection in rejections if rejection)
 
 
 def _list_fitting(searches: Sequence[Search], context_tokens: int) -> Iterator[Plan]:
@@ -79,7 +84,9 @@ def _list_plans(searches: Sequence[Search], lengths: Sequence[int]) -> list[Plan
 
     If all of them run on CPUs, add those at the longest context that would leave room on a GPU.
     """
-    plans = list(_list_fitting(searches, lengths[-1])) or _list_longest(searches, lengths[:-1], bool)
+    plans = list(_list_fitting(searches, lengths[-1]))
+    if not plans:
+        plans = _list_longest(searches, lengths[:-1], lambda _plan: True)
     if not plans:
         return [plan for search in searches for plan in search.list_overcommitted(lengths[0])]
     has_gpus = any(pool != RAM for pools in searches[0].problem.pools.values() for pool in pools)
@@ -97,5 +104,6 @@ def _list_longest(searches: Sequence[Search], lengths: Sequence[int], accepts: C
 
     if not lengths or is_too_long(lengths[0]):
         return []
-    longest = lengths[bisect_left(lengths, True, lo=1, key=is_too_long) - 1]
+    first_too_long = bisect_left(lengths, True, lo=1, key=is_too_long)
+    longest = lengths[first_too_long - 1]
     return list(filter(accepts, _list_fitting(searches, longest)))

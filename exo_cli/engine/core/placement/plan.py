@@ -195,7 +195,10 @@ class Plan:
         return self.shards
 
     def _list_former_layers(self, node_id: str, *, needs_file: bool) -> list[range]:
-        """Return the layers that a node had for a replaced instance. The state forgets the files of a lost node."""
+        """Return the layers that a node had for a replaced instance. The state forgets the files of a lost node.
+
+        With llama.cpp, `needs_file` selects the whole file that it had as rank 0, or else what it cached as another.
+        """
         former = [shard for shards in self.problem.scope.former for shard in shards if shard.node_id == node_id]
         if not self.problem.is_offloaded:
             return [shard.layers for shard in former]
@@ -223,9 +226,8 @@ class Plan:
         n_layers = sum(map(self._count_missing_layers, self.file_shards))
         if self.problem.is_offloaded:  # The other ranks cache what rank 0 has sent them.
             for shard in self.shards[1:]:
-                n_layers += len(
-                    set(shard.layers).difference(*self._list_former_layers(shard.node_id, needs_file=False))
-                )
+                cached = self._list_former_layers(shard.node_id, needs_file=False)
+                n_layers += len(set(shard.layers).difference(*cached))
         return n_layers / self.problem.card.n_layers
 
     @property
@@ -233,13 +235,16 @@ class Plan:
         return int(self.download_fraction * self.problem.card.storage_bytes)
 
     def _count_missing_layers(self, shard: PlannedShard) -> float:
+        """Return how many of a shard's layers its node must fetch. Without a list of its layers, this is prorated."""
         state = self.problem.state
         card = self.problem.card
-        present = self._list_former_layers(shard.node_id, needs_file=True)
+        former_layers = self._list_former_layers(shard.node_id, needs_file=True)
+        missing = set(shard.layers).difference(*former_layers)
         progress = state.downloads.get(shard.node_id, {}).get(card.model_id)
         if progress is not None and progress.layers is not None:
-            return len(set(shard.layers).difference(*present, *(range(*bounds) for bounds in progress.layers)))
-        return len(set(shard.layers).difference(*present)) * (1 - downloaded_fraction(state, shard.node_id, card))
+            downloaded = [range(start, end) for start, end in progress.layers]
+            return len(missing.difference(*downloaded))
+        return len(missing) * (1 - downloaded_fraction(state, shard.node_id, card))
 
     # The instance
 
@@ -264,6 +269,7 @@ class Plan:
             )
             for rank, shard in enumerate(self.shards)
         )
+        options = option_values(self.problem.command, InstanceOptions) | {"threads": self._select_threads(predecessor)}
         return Instance(
             instance_id=instance_id,
             model_card=card,
@@ -273,7 +279,7 @@ class Plan:
             shards=shards,
             keep_alive_seconds=self.problem.command.keep_alive_seconds,
             defaults_to_tls=self._defaults_to_tls(predecessor),
-            **option_values(self.problem.command, InstanceOptions) | {"threads": self._select_threads(predecessor)},
+            **options,
         )
 
     def _select_threads(self, predecessor: Instance | None) -> int | None:
@@ -282,7 +288,8 @@ class Plan:
         nodes = self.problem.state.nodes
         if threads is None or predecessor is None or predecessor.node_ids == self.node_ids:
             return threads
-        return threads if all(threads <= nodes[node_id].facts.cores for node_id in self.node_ids) else None
+        has_enough_cores = all(threads <= nodes[node_id].facts.cores for node_id in self.node_ids)
+        return threads if has_enough_cores else None
 
     def _defaults_to_tls(self, predecessor: Instance | None) -> bool:
         """Encrypt a tensor split on CPUs, where that costs little. A GPU would have to stop for each all-reduce."""

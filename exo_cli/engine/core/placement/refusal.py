@@ -38,7 +38,9 @@ def reject_insufficient_memory(plan: Plan) -> Rejection:
     command = plan.problem.command
     fit = explain_plan(plan)
     # Suggest --force only if freeing memory could make the model fit.
-    could_fit = all(_total_bytes(state.nodes[each.node_id].facts, each) >= each.memory_bytes for each in plan.shards)
+    could_fit = all(
+        _total_bytes(state.nodes[shard.node_id].facts, shard) >= shard.memory_bytes for shard in plan.shards
+    )
     hint = f"{format_place_command(command)} --force" if could_fit else "exo node list"
     suffix = format_cordon_suffix(state, command) + format_broken_link_suffix(state, plan.problem.node_ids)
     lines = [fit.lines[0] + suffix, *fit.lines[1:], *explain_gpu_limits(state, fit)]
@@ -48,9 +50,11 @@ def reject_insufficient_memory(plan: Plan) -> Rejection:
 
 def _total_bytes(facts: NodeFacts, shard: PlannedShard) -> int:
     """Return the size of the memory that a shard could use on an otherwise empty node."""
-    used = {reservation.device_id for reservation in shard.devices}
-    card_bytes = sum(each.memory_bytes for each in facts.devices if each.device_id in used and not each.shares_ram)
-    return card_bytes + facts.memory_bytes if shard.offload or not card_bytes else card_bytes
+    used_ids = {reservation.device_id for reservation in shard.devices}
+    card_bytes = sum(gpu.memory_bytes for gpu in facts.devices if gpu.device_id in used_ids and not gpu.shares_ram)
+    if card_bytes and not shard.offload:
+        return card_bytes
+    return card_bytes + facts.memory_bytes
 
 
 def add_blocking_instances(rejection: Rejection, blockers: Sequence[Instance]) -> Rejection:

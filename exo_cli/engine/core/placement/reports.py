@@ -98,7 +98,9 @@ class Fit(FrozenModel):
             f" with {self.context_tokens} tokens of context{missing}"
         ]
         for node in self.memory[:_MAX_NODE_LINES]:
-            lines += [_format_node_fit(node), *map(_format_pool_fit, node.pools if len(node.pools) > 1 else ())]
+            lines.append(_format_node_fit(node))
+            if len(node.pools) > 1:
+                lines += map(_format_pool_fit, node.pools)
         if len(self.memory) > _MAX_NODE_LINES:
             lines.append(f"and {len(self.memory) - _MAX_NODE_LINES} more nodes")
         return lines
@@ -140,9 +142,12 @@ def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:
 def describe_memory_limits(state: State, model_id: str, node_ids: Iterable[str]) -> Iterator[str]:
     """Yield a line for each learned limit that applies to a model on these nodes."""
     ledger = Ledger(state, model_id)
-    for node_id in filter(state.nodes.__contains__, node_ids):
+    for node_id in node_ids:
+        if node_id not in state.nodes:
+            continue
         facts = state.nodes[node_id].facts
-        for pool in (*(device.device_id for device in facts.devices), RAM):
+        device_ids = [device.device_id for device in facts.devices]
+        for pool in (*device_ids, RAM):
             if limit := ledger.find_limit(node_id, pool):
                 reset = f"exo node uncordon {node_id} --reset-limits"
                 yield f"{limit.describe(shorten_node_name(facts.name))}, after running out of memory (undo: {reset})"
@@ -175,6 +180,7 @@ def _build_fit(model: str, strategy: str, context: int, memory: tuple[NodeFit, .
 
 
 def _build_node_fits(state: State, ledger: Ledger, instance: Instance, others: Iterable[str]) -> tuple[NodeFit, ...]:
+    """Report the memory of each of an instance's nodes, and then of the `others`. Lost nodes are left out."""
     fits = []
     for node_id in dict.fromkeys([*instance.node_ids, *others]):
         if node_id not in state.nodes:
@@ -200,11 +206,13 @@ def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Sh
     """Yield the GPUs in layer order, and then the RAM if llama.cpp runs the shard."""
     layout = instance.model_card.gguf_layout
     devices = state.nodes[shard.node_id].facts.devices
-    with_experts = {index for index, layer in enumerate(layout.layers if layout else ()) if layer.expert_bytes}
+    layer_specs = layout.layers if layout else ()
+    with_experts = {index for index, layer in enumerate(layer_specs) if layer.expert_bytes}
     cpu_layers, *gpu_layers = shard.split_layers_by_device()
-    in_ram = with_experts & {*cpu_layers, *(shard.offload.cpu_expert_layers if shard.offload else ())}
+    cpu_expert_layers = shard.offload.cpu_expert_layers if shard.offload else ()
+    in_ram = with_experts & {*cpu_layers, *cpu_expert_layers}
     for reservation, layers in zip(shard.devices, gpu_layers, strict=True):
-        device = next((each for each in devices if each.device_id == reservation.device_id), None)
+        device = next((device for device in devices if device.device_id == reservation.device_id), None)
         yield PoolFit(
             device_id=reservation.device_id,
             name=device.name if device else "absent",

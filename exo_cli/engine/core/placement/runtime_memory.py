@@ -56,7 +56,8 @@ class RuntimeMemory:
         self._kv_bits = options.kv_bits if options else None
         # To reject a draft, a recurrent model returns to a snapshot, which is as large as a checkpoint.
         speculates = options is None or options.draft != "none"
-        self._n_checkpoints = MAX_CHECKPOINTS + (speculates and any(spec.state_size for spec in self.layout.specs))
+        needs_snapshot = speculates and any(spec.state_size for spec in self.layout.specs)
+        self._n_checkpoints = MAX_CHECKPOINTS + needs_snapshot
         is_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tensor_slice != WHOLE)
         self._element_bytes = 4 if is_float32 else 2
         is_fast = on_cpu and fast_kernels and card.layout is not None
@@ -78,15 +79,15 @@ class RuntimeMemory:
         return MOE_CPU_CHUNK_TOKENS if has_experts else DENSE_CPU_CHUNK_TOKENS
 
     def _size_workspace(self, card: ModelCard) -> int:
+        """Return the memory to reserve for prefill. On a GPU, what large chunks add to it is capped."""
         context_tokens = self._context_tokens
         if self._on_cpu:
             kv_len = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
             return self.prefill_bytes(self.chunk_tokens, kv_len)
         cap = min(max(card.storage_bytes // _WORKSPACE_DIVISOR, _MIN_WORKSPACE_CAP_BYTES), _MAX_WORKSPACE_CAP_BYTES)
-        return min(
-            self.prefill_bytes(min(MAX_CHUNK_TOKENS, context_tokens), context_tokens),
-            self.prefill_bytes(MIN_CHUNK_TOKENS, context_tokens) + cap,
-        )
+        largest_chunk_bytes = self.prefill_bytes(min(MAX_CHUNK_TOKENS, context_tokens), context_tokens)
+        smallest_chunk_bytes = self.prefill_bytes(MIN_CHUNK_TOKENS, context_tokens)
+        return min(largest_chunk_bytes, smallest_chunk_bytes + cap)
 
     def cache_bytes(self, spec: LayerSpec, positions: int) -> int:
         """Return the size of a layer's cache for one sequence, with room for `positions`."""
@@ -127,6 +128,7 @@ class RuntimeMemory:
         return chunk_tokens
 
     def _position_bytes(self, spec: LayerSpec) -> int:
+        """Return the size of one position in a layer's KV cache, with its scales if it is quantized."""
         if (attention := spec.attention) is None:
             return 0
         # A rank holds whole heads, so a latent cache is replicated.
@@ -145,17 +147,20 @@ class RuntimeMemory:
         return 0 if self._on_cpu else math.ceil(4 * spec.scan_size * self.tensor_slice.recurrent)
 
     def _attention_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
+        """Return the temporary memory of a layer's attention over one chunk: its scores and its mask."""
         if (attention := spec.attention) is None:
             return 0
         kv_len = min(kv_len, (attention.window or kv_len) + chunk_tokens)
         n_heads = math.ceil(attention.n_heads * self.tensor_slice.attention)
+        is_latent = bool(attention.expanded_size)
         if self._streams_scores:
             # Latent attention widens each query and result to the size of the cache. A mask takes three steps to build.
-            return chunk_tokens * (bool(attention.expanded_size) * 16 * n_heads * attention.kv_size + 3 * kv_len)
+            widened_bytes = 16 * n_heads * attention.kv_size if is_latent else 0
+            return chunk_tokens * (widened_bytes + 3 * kv_len)
         gpu_copies = 0 if attention.is_fused else _GPU_SCORE_COPIES
         copies = _CPU_SCORE_COPIES if self._on_cpu else gpu_copies
         # Latent attention computes the scores of the rotary dimensions separately.
-        per_head = (copies + bool(attention.expanded_size)) * chunk_tokens + attention.expanded_size
+        per_head = (copies + is_latent) * chunk_tokens + attention.expanded_size
         mask_bytes = chunk_tokens * kv_len
         return self._element_bytes * n_heads * per_head * kv_len + mask_bytes
 
@@ -177,11 +182,14 @@ class CacheBudget:
         self.memory = memory
         self._memories = (memory, *followers)
         layers = memory.layout.layers
-        self._ranks = [
-            (each, Counter(layers[shard.start : shard.stop])) for shard, each in zip(shards, cycle(self._memories))
-        ]
-        self.reserved_bytes = [sum(map(each.reserved_cache_bytes, specs.elements())) for each, specs in self._ranks]
-        self._checkpoint_bytes = [sum(map(each.checkpoint_bytes, specs.elements())) for each, specs in self._ranks]
+        self._ranks = list[tuple[RuntimeMemory, Counter[LayerSpec]]]()
+        self.reserved_bytes = list[int]()
+        self._checkpoint_bytes = list[int]()
+        for shard, rank_memory in zip(shards, cycle(self._memories)):
+            specs = layers[shard.start : shard.stop]
+            self._ranks.append((rank_memory, Counter(specs)))
+            self.reserved_bytes.append(sum(map(rank_memory.reserved_cache_bytes, specs)))
+            self._checkpoint_bytes.append(sum(map(rank_memory.checkpoint_bytes, specs)))
         self._cached_sequence_bytes = lru_cache(maxsize=1024)(self.sequence_bytes)
 
     def fits_workspace(self, rows: int, chunk_tokens: int, kv_len: int) -> bool:
@@ -193,7 +201,7 @@ class CacheBudget:
 
     def sequence_bytes(self, tokens: int) -> list[int]:
         """Return the size of one sequence's cache on each rank."""
-        return [sum(n * each.cache_bytes(spec, tokens) for spec, n in specs.items()) for each, specs in self._ranks]
+        return [sum(n * memory.cache_bytes(spec, tokens) for spec, n in specs.items()) for memory, specs in self._ranks]
 
     def excess_bytes(self, lengths: Iterable[int], n_checkpoints: int, spare_bytes: Sequence[int] = ()) -> int:
         """Return by how much these sequences and checkpoints exceed the memory of the fullest rank, or 0.
@@ -202,10 +210,11 @@ class CacheBudget:
         """
         sizes = [self._cached_sequence_bytes(length + CACHE_GROWTH_TOKENS) for length in lengths]
         limits = map(sum, zip_longest(self.reserved_bytes, spare_bytes, fillvalue=0))
-        return max(
-            max(0, sum(size[rank] for size in sizes) + n_checkpoints * self._checkpoint_bytes[rank] - limit_bytes)
-            for rank, limit_bytes in enumerate(limits)
-        )
+        excess = 0
+        for rank, limit_bytes in enumerate(limits):
+            used_bytes = sum(size[rank] for size in sizes) + n_checkpoints * self._checkpoint_bytes[rank]
+            excess = max(excess, used_bytes - limit_bytes)
+        return excess
 
 
 def _uniform_layout(card: ModelCard) -> ModelLayout:

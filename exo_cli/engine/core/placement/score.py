@@ -71,8 +71,8 @@ def _loses_image_input(candidate: Candidate) -> bool:
     problem = candidate.plan.problem
     if problem.card.source == "gguf" or not problem.card.supports("vision"):
         return False
-    able = [node_id for node_id in problem.node_ids if has_multimodal(problem.state.nodes[node_id].facts)]
-    return bool(able) and plan.node_ids[0] not in able
+    multimodal_ids = [node_id for node_id in problem.node_ids if has_multimodal(problem.state.nodes[node_id].facts)]
+    return bool(multimodal_ids) and plan.node_ids[0] not in multimodal_ids
 
 
 def _lacks_disk(candidate: Candidate) -> bool:
@@ -138,9 +138,11 @@ def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the plans with the longest context. Only twice the context is worth downloading another format."""
     lengths = [min(candidate.plan.context_tokens, CONTEXT_DEFAULT) for candidate in candidates]
     pairs = list(zip(candidates, lengths, strict=True))
+    longest = max(lengths)
     longest_stored = max((length for candidate, length in pairs if candidate.is_stored), default=0)
-    needed = longest_stored if 2 * longest_stored > max(lengths) else max(lengths)
-    return [candidate for candidate, length in pairs if length >= needed]
+    is_worth_downloading = longest >= 2 * longest_stored
+    min_length = longest if is_worth_downloading else longest_stored
+    return [candidate for candidate, length in pairs if length >= min_length]
 
 
 def _select_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
@@ -163,7 +165,8 @@ def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
     """
     is_auto = candidates[0].plan.problem.is_auto
     time = _create_timer(candidates)
-    limit_seconds = (AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO) * min(map(time, candidates))
+    tolerance = AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO
+    limit_seconds = tolerance * min(map(time, candidates))
     fast = [candidate for candidate in candidates if time(candidate) <= limit_seconds]
     if is_auto:
         return fast
@@ -177,13 +180,17 @@ def _identify_hardware(plan: Plan) -> tuple[frozenset[tuple[str, ...]], float]:
 
 
 def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Drop the plans on few nodes if more are clearly faster. Only `auto` adds nodes that put no more on GPUs."""
+    """Drop the plans on few nodes if more nodes are clearly faster.
+
+    Unless the strategy is `auto`, a plan on more nodes counts only if it also puts more of the model on GPUs.
+    """
     n_fewest = min(len(candidate.plan.shards) for candidate in candidates)
     fewest = [candidate for candidate in candidates if len(candidate.plan.shards) == n_fewest]
     contenders = candidates
     if not candidates[0].plan.problem.is_auto:
         gpu_fraction = max(candidate.plan.gpu_fraction for candidate in fewest)
-        contenders = [*fewest, *(candidate for candidate in candidates if candidate.plan.gpu_fraction > gpu_fraction)]
+        more_on_gpus = [candidate for candidate in candidates if candidate.plan.gpu_fraction > gpu_fraction]
+        contenders = fewest + more_on_gpus
     n_nodes = min(len(candidate.plan.shards) for candidate in _select_fast(contenders))
     return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_nodes]
 
@@ -196,14 +203,16 @@ def _list_requested_positions(candidate: Candidate) -> list[int]:
 
 
 def _count_files(candidate: Candidate) -> tuple[bool, float]:
-    """Return less for a plan whose nodes have more of the files."""
-    problem = candidate.plan.problem
-    fractions = (downloaded_fraction(problem.state, each.node_id, problem.card) for each in candidate.plan.file_shards)
+    """Return a sort key that is smaller for a plan whose nodes have more of the files."""
+    plan = candidate.plan
+    fractions = (
+        downloaded_fraction(plan.problem.state, shard.node_id, plan.problem.card) for shard in plan.file_shards
+    )
     return not candidate.is_stored, -sum(fractions)
 
 
 def _converts_weights(candidate: Candidate) -> bool:
-    """Return whether MLX would run a GGUF file at a loss, or convert it where llama.cpp does as well without.
+    """Return whether MLX would run a GGUF file at a loss, or convert it on one node, where llama.cpp need not.
 
     In a split, converting pays: MLX overlaps the stages, and each rank reads only its own weights.
     """
@@ -224,9 +233,10 @@ def _select_fast_links(candidates: Sequence[Candidate]) -> list[Candidate]:
     if len(candidates[0].plan.shards) == 1:
         return list(candidates)
     bandwidths = list[float]()
-    for plan in (candidate.plan for candidate in candidates):
-        speed = plan.problem.speed
-        bandwidths.append(min(speed.link(*hop).bytes_per_second for hop in speed.list_hops(plan.node_ids)))
+    for candidate in candidates:
+        speed = candidate.plan.problem.speed
+        hops = speed.list_hops(candidate.plan.node_ids)
+        bandwidths.append(min(speed.link(*hop).bytes_per_second for hop in hops))
     limit = max(bandwidths) / _FASTER_LINK_RATIO
     return [candidate for candidate, bandwidth in zip(candidates, bandwidths, strict=True) if bandwidth > limit]
 
@@ -276,7 +286,8 @@ def choose_best(candidates: Sequence[Candidate]) -> Candidate:
 def explain_loss(loser: Candidate, winner: Candidate) -> str:
     """Return the first criterion by which a candidate is worse than the winner."""
     for criterion in CRITERIA:
-        if not any(each is loser for each in criterion.select([winner, loser])):
+        kept = criterion.select([winner, loser])
+        if not any(candidate is loser for candidate in kept):
             return criterion.reason
     return "is no better"
 
@@ -284,8 +295,13 @@ def explain_loss(loser: Candidate, winner: Candidate) -> str:
 def keeps_safeguards(plan: Plan, baseline: Plan) -> bool:
     """Return whether a plan fits, and has none of the lasting drawbacks that `baseline` avoids."""
     candidate = Candidate(plan)
-    selections = (criterion.select([Candidate(baseline), candidate]) for criterion in _SAFEGUARDS)
-    return not plan.missing_bytes and all(kept[-1] is candidate for kept in selections)
+    if plan.missing_bytes:
+        return False
+    for criterion in _SAFEGUARDS:
+        kept = criterion.select([Candidate(baseline), candidate])
+        if kept[-1] is not candidate:
+            return False
+    return True
 
 
 def is_nearly_as_good(plan: Plan, baseline: Plan) -> bool:

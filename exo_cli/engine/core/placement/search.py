@@ -70,10 +70,12 @@ class Search:
         """The sets of nodes from which the ranks of a split can be drawn. Those without an impaired link come first."""
         state = self.problem.state
         node_ids = self.problem.node_ids
-        if not (min_size := next((size for size in self._sizes if size > 1), None)):
+        min_size = next((size for size in self._sizes if size > 1), None)
+        if min_size is None:
             return []
         broken = find_broken_links(state, node_ids)
-        impaired = [(each.peer_id, each.node_id) for each in list_impairments(state, node_ids) if each.peer_id]
+        conditions = list_impairments(state, node_ids)
+        impaired = [(condition.peer_id, condition.node_id) for condition in conditions if condition.peer_id]
         connected = find_groups(node_ids, broken)
         if impaired:
             connected = [*find_groups(node_ids, [*broken, *impaired]), *connected]
@@ -97,8 +99,12 @@ class Search:
             return [Layout(problem.command.nodes, [range(problem.card.n_layers)] * len(counts), counts)]
         if counts:
             return [Layout(problem.command.nodes, to_ranges(counts))]
-        layouts = (layout for shards in problem.scope.former for layout in self._adapt_former(shards))
-        return [each for each in layouts if len(each.node_ids) in self._sizes and self._is_connected(each.node_ids)]
+        layouts = list[Layout]()
+        for shards in problem.scope.former:
+            for layout in self._adapt_former(shards):
+                if len(layout.node_ids) in self._sizes and self._is_connected(layout.node_ids):
+                    layouts.append(layout)
+        return layouts
 
     def _adapt_former(self, shards: Sequence[Shard]) -> Iterator[Layout]:
         """Yield a former split as it was, or if it has lost one node, with each other node in that one's place."""
@@ -107,21 +113,24 @@ class Search:
         was_sliced = len(shards) > 1 and shards[0].partial_layers is None
         if was_sliced != problem.is_sliced(len(shards)):  # With `auto`, the strategy may have been another.
             return
-        layout = Layout(node_ids, [shard.layers for shard in shards], [shard.share for shard in shards if was_sliced])
+        shares = [shard.share for shard in shards] if was_sliced else []
+        layout = Layout(node_ids, [shard.layers for shard in shards], shares)
         absent = [node_id for node_id in node_ids if node_id not in problem.positions]
         if not absent:
             yield layout
         elif len(absent) == 1:
             for spare in problem.node_ids:
                 if spare not in node_ids:
-                    yield layout._replace(node_ids=tuple(spare if key in absent else key for key in node_ids))
+                    substituted = tuple(spare if node_id in absent else node_id for node_id in node_ids)
+                    yield layout._replace(node_ids=substituted)
 
     # Candidates
 
     def list_fitting(self, context_tokens: int) -> Iterator[Plan]:
         """Yield the candidates that the ledger accepts."""
         for layout in self._layouts:
-            if not (plan := self.proposer.build(layout, context_tokens)).missing_bytes:
+            plan = self.proposer.build(layout, context_tokens)
+            if not plan.missing_bytes:
                 yield plan
         if self.problem.command.layers:
             return
@@ -153,10 +162,12 @@ class Search:
         return len(group) <= MAX_EXHAUSTIVE_NODES or self._list_split_sizes(group) == [len(group)]
 
     def _list_small_sets(self) -> list[NodeSet]:
+        """Return each single node, and every subset of the groups that are small enough to search exhaustively."""
         sets: list[NodeSet] = [(node_id,) for node_id in self._list_single_nodes()]
         for group in self._groups:
             if self._has_few_sets(group):
-                sets += (each for size in self._list_split_sizes(group) for each in combinations(group, size))
+                for size in self._list_split_sizes(group):
+                    sets += combinations(group, size)
         return list(dict.fromkeys(sets))
 
     def _try_set(self, node_ids: NodeSet, context_tokens: int, tried: dict[frozenset[str], list[Plan]]) -> list[Plan]:
@@ -166,7 +177,8 @@ class Search:
         if len(key) > 1 and sum(problem.memory[node_id].usable_bytes for node_id in key) < self.proposer.min_bytes:
             return []
         if key not in tried:
-            plans = self.proposer.propose(tuple(sorted(key, key=problem.positions.__getitem__)), context_tokens)
+            by_preference = tuple(sorted(key, key=problem.positions.__getitem__))
+            plans = self.proposer.propose(by_preference, context_tokens)
             tried[key] = [plan for plan in plans if not plan.missing_bytes]
         return tried[key]
 
@@ -177,7 +189,8 @@ class Search:
             plans = self._try_set(order[:size], context_tokens, tried)
             seconds = min((plan.expected_seconds for plan in plans), default=math.inf)
             yield from plans
-            if best_seconds < math.inf and AUTO_TOLERANCE * seconds >= best_seconds:
+            has_fit = best_seconds < math.inf
+            if has_fit and AUTO_TOLERANCE * seconds >= best_seconds:
                 return
             best_seconds = seconds
 
@@ -192,7 +205,8 @@ class Search:
             largest_gpus = sorted(largest, key=lambda node_id: -self._count_gpu_bytes(node_id))
             fastest = sorted(largest_gpus, key=lambda node_id: -self.problem.speed.best_rate(node_id).bytes_per_second)
             orders += [tuple(largest), self._defer_neighbors(largest), self._defer_neighbors(largest_gpus)]
-            for order in (group, largest, largest_gpus, fastest, sorted(group, key=self._rate_links)):
+            best_linked = sorted(group, key=self._rate_links)
+            for order in (group, largest, largest_gpus, fastest, best_linked):
                 orders.append(tuple(sorted(order, key=self._rate_drawbacks)))
         return list(dict.fromkeys(orders))
 
@@ -223,6 +237,7 @@ class Search:
 
 
 def _validate_layer_counts(problem: PlacementProblem, counts: Sequence[int]) -> str | None:
+    """Return why the counts of `--layers` are invalid, or None. With tensor parallelism, they are shares."""
     card = problem.card
     names = problem.command.nodes
     if not len(counts) == len(names) == len({*names}):
@@ -233,10 +248,14 @@ def _validate_layer_counts(problem: PlacementProblem, counts: Sequence[int]) -> 
     if sum(counts) != card.n_layers:
         breakdown = f" ({' + '.join(map(str, counts))})" if len(counts) > 1 else ""
         return f"{sum(counts)} layers{breakdown}, but {card.model_id} has {card.n_layers}"
-    if problem.cuts is not None and (invalid := {*accumulate(counts[:-1])} - {*problem.cuts}):
-        nearest = min(problem.cuts, key=lambda cut: abs(cut - min(invalid)))
-        return (
-            f"{card.model_id} cannot be cut after {min(invalid)} layers, where layers share state; "
-            f"the nearest cut is after {nearest}"
-        )
-    return None
+    if problem.cuts is None:
+        return None
+    invalid_cuts = set(accumulate(counts[:-1])) - set(problem.cuts)
+    if not invalid_cuts:
+        return None
+    first_invalid = min(invalid_cuts)
+    nearest = min(problem.cuts, key=lambda cut: abs(cut - first_invalid))
+    return (
+        f"{card.model_id} cannot be cut after {first_invalid} layers, where layers share state; "
+        f"the nearest cut is after {nearest}"
+    )

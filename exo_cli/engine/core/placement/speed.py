@@ -152,8 +152,10 @@ class SpeedModel:
             sizes = [spec.active_bytes for spec in card.layout.layers] if card.layout else []
             self._head_bytes = card.vocab_size * card.hidden_size * bits_per_weight(card) / 8
             self._has_experts = card.layout is not None and any(spec.inactive_bytes for spec in card.layout.specs)
-        self._active_bytes = [*accumulate(sizes or [card.layer_bytes] * card.n_layers, initial=0)]
-        self._observed = [each for each in state.speeds if each.basis.model_class == self._model_class]
+        if not sizes:
+            sizes = [card.layer_bytes] * card.n_layers
+        self._active_bytes = list(accumulate(sizes, initial=0))
+        self._observed = [speed for speed in state.speeds if speed.basis.model_class == self._model_class]
         self._known_rates = self._find_observed_rates()
 
     # Observations
@@ -161,10 +163,13 @@ class SpeedModel:
     def _find_observed_rates(self) -> dict[tuple[str, str | None], Rate]:
         """Return the rate of each processor that has served requests alone, by node and device."""
         rates = dict[tuple[str, str | None], Rate]()
-        for each in self._observed:
-            processor, *others = each.basis.processors
-            if not others and (slowdown := each.decode.value) and self._is_current(processor):
-                rate = Rate(each.basis.bytes_per_second[0] / slowdown, "observed", slowdown)
+        for observed in self._observed:
+            processor, *others = observed.basis.processors
+            if others:
+                continue
+            slowdown = observed.decode.value
+            if slowdown and self._is_current(processor):
+                rate = Rate(observed.basis.bytes_per_second[0] / slowdown, "observed", overhead=slowdown)
                 rates[processor.node_id, processor.device_id] = rate
         return rates
 
@@ -208,9 +213,12 @@ class SpeedModel:
         """Return what requests have shown on exactly the processors of these ranks."""
         if not self._observed:
             return None
-        subject = self._list_processors(ranks), self._is_sliced(ranks)
-        matches = (each for each in self._observed if (each.basis.processors, each.basis.is_tensor_parallel) == subject)
-        return next(matches, None)
+        processors = self._list_processors(ranks)
+        is_sliced = self._is_sliced(ranks)
+        for observed in self._observed:
+            if observed.basis.processors == processors and observed.basis.is_tensor_parallel == is_sliced:
+                return observed
+        return None
 
     @property
     def has_observations(self) -> bool:
@@ -234,7 +242,7 @@ class SpeedModel:
         )
 
     def with_basis(self, basis: SpeedBasis | None) -> Self:
-        """Return the model that knows of no request, with the rates of a basis."""
+        """Return a copy of this model that ignores all observed requests, and uses the rates of `basis` if given."""
         model = copy(self)
         model._observed = []
         model._known_rates = {}
@@ -271,9 +279,9 @@ class SpeedModel:
         """Return the rate of the fastest processor that the command's engine can use on a node."""
         devices = self._state.nodes[node_id].facts.devices
         if self._is_offloaded:
-            return max(
-                [self.cpu_rate(node_id), *(self.gpu_rate(node_id, each) for each in devices if each.llamacpp_name)]
-            )
+            rates = [self.cpu_rate(node_id)]
+            rates += [self.gpu_rate(node_id, device) for device in devices if device.llamacpp_name]
+            return max(rates)
         if not self._runs_on_gpu(node_id):
             return self.cpu_rate(node_id)
         device = next((device for device in devices if device.runs_mlx), None)
@@ -306,8 +314,11 @@ class SpeedModel:
         """Return each node's best rate, or None if they differ by less than their error or only some are measured."""
         rates = [self.best_rate(node_id) for node_id in node_ids]
         speeds = [rate.bytes_per_second for rate in rates]
-        if len(sources := {rate.source for rate in rates}) > 1:
-            return self.with_basis(None).list_distinct_speeds(node_ids) if "observed" in sources else None
+        sources = {rate.source for rate in rates}
+        if len(sources) > 1:
+            if "observed" not in sources:
+                return None
+            return self.with_basis(None).list_distinct_speeds(node_ids)  # Compare them all without observations.
         min_ratio = _MIN_ESTIMATED_RATIO if "estimated" in sources else MIN_SPEED_RATIO
         return speeds if max(speeds) >= min_ratio * min(speeds) else None
 
@@ -332,21 +343,23 @@ class SpeedModel:
         # Nodes on one host read the same RAM, and other load only ever lowers a reading.
         nodes = self._state.all_nodes()
         neighbors = (nodes[other].facts for other in self._ledger.neighbors(node_id))
-        bandwidth = max((each.bytes_per_second or 0 for each in neighbors if not has_gpu(each)), default=0)
+        bandwidth = max((neighbor.bytes_per_second or 0 for neighbor in neighbors if not has_gpu(neighbor)), default=0)
         efficiency = 1 if self._card.bits == 4 else min(1, bits / _UNPACKED_BITS)
         return Rate((bandwidth or _RAM_BYTES_PER_SECOND) * efficiency)
 
     # Ranks
 
     def _count_reads(self, rank: Rank, *, has_head: bool) -> _Reads:
+        """Divide the weights that one token reads on a rank between its GPUs and its CPU."""
         layers = rank.layers
         sums = self._active_bytes
         total_bytes = sums[layers.stop] - sums[layers.start] + has_head * self._head_bytes
         if rank.offload is None:
-            on_gpu = bool(rank.devices) or self._runs_on_gpu(rank.node_id)
-            return _Reads(total_bytes, 0, len(layers)) if on_gpu else _Reads(0, total_bytes, 0)
+            if rank.devices or self._runs_on_gpu(rank.node_id):
+                return _Reads(gpu_bytes=total_bytes, cpu_bytes=0, n_gpu_layers=len(layers))
+            return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
         if not rank.devices:
-            return _Reads(0, total_bytes, 0)
+            return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
         n_gpu_layers = sum(device.n_layers for device in rank.devices) - rank.offload.has_gpu_head
         gpu_bytes = sums[layers.stop] - sums[layers.stop - n_gpu_layers] + rank.offload.has_gpu_head * self._head_bytes
         gpu_bytes -= sum(self._expert_bytes[layer] for layer in rank.offload.cpu_expert_layers)
@@ -389,13 +402,16 @@ class SpeedModel:
     def _layers(self) -> list[_Layer]:
         card = self._card
         if self._is_offloaded and card.gguf_layout:
-            return [_Layer(2 * each.kv_size, each.window) for each in card.gguf_layout.layers]
+            return [_Layer(2 * layer.kv_size, layer.window) for layer in card.gguf_layout.layers]
         if card.layout is None:
             return [_Layer(card.kv_bytes(1, 1, 2))] * card.n_layers
-        return [
-            _Layer(2 * each.n_kv_heads * each.kv_size, each.window) if each else _Layer(0)
-            for each in (spec.attention for spec in card.layout.layers)
-        ]
+        layers = list[_Layer]()
+        for spec in card.layout.layers:
+            if attention := spec.attention:
+                layers.append(_Layer(2 * attention.n_kv_heads * attention.kv_size, attention.window))
+            else:
+                layers.append(_Layer(kv_bytes=0))
+        return layers
 
     def _read_cache_seconds(self, rank: Rank, context_tokens: int) -> float:
         layers = (self._layers[index] for index in rank.layers)
@@ -403,7 +419,7 @@ class SpeedModel:
         return size_bytes / self._find_main_rate(rank).bytes_per_second
 
     def _prefill_stage_seconds(self, rank: Rank, context_tokens: int) -> float:
-        """Return a rank's time per prompt token. A product costs the same with a weight as with a cached value."""
+        """Return a rank's time per prompt token. Multiplying by a cached value costs as much as by a weight."""
         reads = self._count_reads(rank, has_head=False)
         seconds = reads.cpu_bytes / self.cpu_rate(rank.node_id).bytes_per_second
         gain = _CPU_PREFILL_GAIN
@@ -464,8 +480,9 @@ class SpeedModel:
     def gpu_fraction(self, ranks: Sequence[Rank]) -> float:
         """Return the part of a token's weights that GPUs read."""
         reads = [self._count_reads(rank, has_head=index == 0) for index, rank in enumerate(ranks)]
-        gpu_bytes = sum(each.gpu_bytes for each in reads)
-        return gpu_bytes / max(1, gpu_bytes + sum(each.cpu_bytes for each in reads))
+        gpu_bytes = sum(rank_reads.gpu_bytes for rank_reads in reads)
+        cpu_bytes = sum(rank_reads.cpu_bytes for rank_reads in reads)
+        return gpu_bytes / max(1, gpu_bytes + cpu_bytes)
 
     def find_source(self, ranks: Sequence[Rank]) -> SpeedSource:
         """Return the weakest evidence that the decode time of these ranks rests on."""
@@ -480,7 +497,7 @@ class SpeedModel:
         return "measured"
 
     def find_prefill_source(self, ranks: Sequence[Rank]) -> SpeedSource:
-        """Return the same for the prefill time, which no node measures by itself."""
+        """Return the evidence that the prefill time rests on. No node measures prefill by itself."""
         observed = self._find_observed(ranks)
         return "observed" if observed and observed.prefill.value else "estimated"
 
@@ -519,7 +536,8 @@ class SpeedModel:
             return observed.decode.value * self.with_basis(observed.basis).step_seconds(ranks, n_positions)
         hops = self.list_hops([rank.node_id for rank in ranks])
         hop_seconds = [_HOP_SECONDS + self._transfer_seconds(*hop, n_positions) for hop in hops]
-        seconds = _GPU_TOKEN_SECONDS if ranks[0].devices or self._runs_on_gpu(ranks[0].node_id) else _CPU_TOKEN_SECONDS
+        starts_on_gpu = ranks[0].devices or self._runs_on_gpu(ranks[0].node_id)
+        seconds = _GPU_TOKEN_SECONDS if starts_on_gpu else _CPU_TOKEN_SECONDS
         if self._is_sliced(ranks):
             return seconds + sum(hop_seconds[:-1]) + self._sliced_seconds(ranks, n_positions)
         for index, rank in enumerate(ranks):
@@ -530,18 +548,23 @@ class SpeedModel:
         """Return the mean time per token with the placement's speculation, which pays each latency less often."""
         if (observed := self._find_observed(ranks)) and observed.decode.value:
             return observed.decode.value * self.with_basis(observed.basis).speculative_seconds(ranks)
-        plain = self.step_seconds(ranks)
+        new_token_seconds = self.step_seconds(ranks)
         draft = self._command.draft or "lookup"
         if draft == "none" or self._command.engine != "mlx":
-            return plain
-        latency = interval = self.step_seconds(ranks, _WINDOW_POSITIONS)
+            return new_token_seconds
+        # Copied text is verified in windows. The first takes `latency`, and each later one `interval` more.
+        latency = self.step_seconds(ranks, _WINDOW_POSITIONS)
+        interval = latency
         if not self._is_sliced(ranks):  # Windows follow one another through a pipeline.
-            others = (self.stage_seconds(rank, n_positions=_WINDOW_POSITIONS) for rank in ranks[1:])
-            interval = max(self.step_seconds(ranks[:1], _WINDOW_POSITIONS), *others, latency / _WINDOWS_PER_COPY)
-        copied = (latency + (_WINDOWS_PER_COPY - 1) * interval) / ((_WINDOWS_PER_COPY - 0.5) * _WINDOW_POSITIONS)
+            first_stage = self.step_seconds(ranks[:1], _WINDOW_POSITIONS)
+            later_stages = (self.stage_seconds(rank, n_positions=_WINDOW_POSITIONS) for rank in ranks[1:])
+            interval = max(first_stage, *later_stages, latency / _WINDOWS_PER_COPY)
+        copy_seconds = latency + (_WINDOWS_PER_COPY - 1) * interval
+        tokens_per_copy = (_WINDOWS_PER_COPY - 0.5) * _WINDOW_POSITIONS
         if draft != "lookup":  # A model drafts new text too.
-            plain = min(plain, self.step_seconds(ranks, 2) / (1 + _MODEL_ACCEPTANCE))
-        return (1 - COPIED_FRACTION) * plain + COPIED_FRACTION * min(plain, copied)
+            new_token_seconds = min(new_token_seconds, self.step_seconds(ranks, 2) / (1 + _MODEL_ACCEPTANCE))
+        copied_token_seconds = min(new_token_seconds, copy_seconds / tokens_per_copy)
+        return (1 - COPIED_FRACTION) * new_token_seconds + COPIED_FRACTION * copied_token_seconds
 
     def _is_sliced(self, ranks: Sequence[Rank]) -> bool:
         return len(ranks) > 1 and len(ranks[0].layers) == self._card.n_layers
@@ -553,7 +576,7 @@ class SpeedModel:
         return layout.count_block_bytes() if layout else (0, 0, self._active_bytes[-1])
 
     def _sliced_seconds(self, ranks: Sequence[Rank], n_positions: float) -> float:
-        """Each block ends in an all-reduce, so it takes as long as on the rank that is slowest at its part."""
+        """Return the time of a tensor-parallel step. Each block ends in an all-reduce, so its slowest rank counts."""
         node_ids = [rank.node_id for rank in ranks]
         rates = [self.best_rate(node_id).bytes_per_second for node_id in node_ids]
         replicated_bytes = self._active_bytes[-1] - sum(self._block_bytes)
@@ -567,10 +590,14 @@ class SpeedModel:
         return seconds * self._find_position_factor(n_positions) + self._card.n_layers * layer_seconds
 
     def _all_reduce_seconds(self, node_ids: Sequence[str], n_positions: float, *, on_gpu: bool) -> float:
-        """CPU ranks pass whole vectors in N - 1 steps. MLX's ring passes 1/N of one in twice as many."""
+        """Return the time of one all-reduce.
+
+        CPU ranks pass whole vectors in N - 1 steps. MLX's ring passes 1/N of a vector in twice as many steps.
+        """
         n = len(node_ids)
         hops = ring_hops(node_ids)
         if on_gpu:
             slowest = max(self._transfer_seconds(*hop, n_positions / n) for hop in hops)
             return 2 * (n - 1) * (_MLX_RING_STEP_SECONDS + slowest)
-        return (n - 1) * (_DIRECT_STEP_SECONDS + max(self._transfer_seconds(*hop, n_positions) for hop in hops))
+        slowest = max(self._transfer_seconds(*hop, n_positions) for hop in hops)
+        return (n - 1) * (_DIRECT_STEP_SECONDS + slowest)

@@ -66,13 +66,16 @@ class LlamaCppProposer:
 
     def _list_first_ranks(self, node_ids: NodeSet) -> list[str]:
         """Return the nodes to try as rank 0, which needs the whole file and the most memory."""
-        problem, card = self._problem, self._card
+        problem = self._problem
+        card = self._card
 
         def rate_files(node_id: str) -> tuple[bool, float]:
             lacks_disk = storable_layers(problem.state, node_id, card) < card.n_layers
-            return lacks_disk, 0 if problem.command.nodes else -downloaded_fraction(problem.state, node_id, card)
+            downloaded = 0 if problem.command.nodes else downloaded_fraction(problem.state, node_id, card)
+            return lacks_disk, -downloaded
 
-        preferred = sorted(node_ids, key=rate_files)[: 2 if len(node_ids) == 2 else 1]
+        n_preferred = 2 if len(node_ids) == 2 else 1
+        preferred = sorted(node_ids, key=rate_files)[:n_preferred]
         largest = max(node_ids, key=lambda node_id: problem.memory[node_id].usable_bytes)
         return preferred if largest in preferred else [*preferred, largest]
 
@@ -80,7 +83,8 @@ class LlamaCppProposer:
         """Split in proportion to memory over as many nodes as allowed."""
         n_layers = self._card.n_layers
         memory = self._problem.memory
-        node_ids = tuple(sorted(group, key=lambda node_id: -memory[node_id].usable_bytes)[: sizes[-1]])
+        largest_first = sorted(group, key=lambda node_id: -memory[node_id].usable_bytes)
+        node_ids = tuple(largest_first[: sizes[-1]])
         weights = [1.0 + memory[node_id].usable_bytes for node_id in node_ids]
         layers = apportion(n_layers, weights, [n_layers] * len(node_ids))
         assert layers is not None, "`check_node_count` allows no more nodes than layers"
@@ -101,6 +105,7 @@ class LlamaCppProposer:
         return self._stages.improve(best, layout, settings._replace(cpu_batch_tokens=FULL_CPU_BATCH_TOKENS)) or best
 
     def _select_settings(self, plan: Plan, *, may_move_layers: bool) -> tuple[Plan, Settings]:
+        """Return the plan with the most useful `SETTINGS` that fit, and those settings."""
         layout = Layout(plan.node_ids, [shard.layers for shard in plan.shards])
         too_large = list[Settings]()
         best = plan, SETTINGS[-1]
@@ -113,7 +118,10 @@ class LlamaCppProposer:
             return best
         for settings in reversed(too_large):  # Another division may leave every rank the room for more.
             layers = self._stages.divide(plan.node_ids, plan.context_tokens, settings)
-            if not layers or not (roomier := self._stages.improve(plan, Layout(plan.node_ids, layers), settings)):
+            if not layers:
+                break
+            roomier = self._stages.improve(plan, Layout(plan.node_ids, layers), settings)
+            if not roomier:
                 break
             best = roomier, settings
         return best

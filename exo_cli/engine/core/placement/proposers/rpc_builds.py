@@ -24,15 +24,17 @@ def group_by_build(state: State, node_ids: NodeSet) -> list[NodeSet]:
 
 def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
     """Return why llama.cpp cannot split a model over all of these nodes, or None if it can."""
-    builds = dict[str, str]()
-    for facts in (state.nodes[node_id].facts for node_id in node_ids):
+    builds = dict[str, str]()  # By build, the name of the first node that has it.
+    for node_id in node_ids:
+        facts = state.nodes[node_id].facts
         name = shorten_node_name(facts.name)
         rpc = facts.llama_rpc
         if rpc is None:
             reason = f"the llama.cpp of {name} has no RPC server"
             hint: str = llamacpp_install_hint(name)
         elif not rpc.has_secret:
-            reason, hint = "its tunnels need a cluster secret", "exo cluster init"
+            reason = "its tunnels need a cluster secret"
+            hint = "exo cluster init"
         elif rpc.is_exposed:
             reason = f"every user of {name} could reach its RPC port and run code as you"
             hint = Hint("exo node restart --trust-local-users", f"on {name}, if you trust them all")
@@ -62,4 +64,5 @@ def _name_build(state: State, build: str) -> str:
 
 
 def _build_number(build: str) -> int:
+    """Return the number of a build such as `b6500`, or 0 for a commit hash."""
     return int(build[1:]) if build[0] == "b" and build[1:].isdecimal() and len(build) < 7 else 0

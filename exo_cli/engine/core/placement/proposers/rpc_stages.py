@@ -73,7 +73,8 @@ class StagePlanner:
 
     def improve(self, plan: Plan, layout: Layout, settings: Settings) -> Plan | None:
         """Return the plan with larger settings, if they stay within budget and keep as much on the GPUs."""
-        if (offload := plan.shards[0].offload) and offload.batch_tokens in EXPERT_BATCH_TOKENS:
+        offload = plan.shards[0].offload
+        if offload and offload.batch_tokens in EXPERT_BATCH_TOKENS:  # Keep a batch that `enlarge_batch` has chosen.
             settings = settings._replace(gpu_batch_tokens=offload.batch_tokens)
         larger, is_within_budget = self._fit(layout, plan.context_tokens, settings)
         is_as_fast = larger.gpu_fraction >= plan.gpu_fraction and not larger.mapped_bytes
@@ -85,13 +86,14 @@ class StagePlanner:
             return plan
         for batch_tokens in EXPERT_BATCH_TOKENS:
             # A prompt that stays cached saves more than a faster prefill does.
-            with_cache = Settings(1, 1, gpu_batch_tokens=batch_tokens)
+            with_cache = Settings(n_contexts=1, n_slots=1, gpu_batch_tokens=batch_tokens)
             roomy, is_within_budget = self._fit(layout, plan.context_tokens, with_cache)
             if not is_within_budget or roomy.missing_bytes or roomy.mapped_bytes:
                 continue
             larger = self.fit(layout, plan.context_tokens, settings._replace(gpu_batch_tokens=batch_tokens))
             keeps_layers = _count_gpu_layers(larger.shards[0]) >= _count_gpu_layers(plan.shards[0])
-            if keeps_layers and 1 - larger.gpu_fraction <= _MAX_RAM_READ_GROWTH * (1 - plan.gpu_fraction):
+            max_ram_fraction = _MAX_RAM_READ_GROWTH * (1 - plan.gpu_fraction)
+            if keeps_layers and 1 - larger.gpu_fraction <= max_ram_fraction:
                 return larger
         return plan
 
@@ -100,9 +102,10 @@ class StagePlanner:
         if shard.offload is None or not shard.offload.cpu_expert_layers:
             return False
         devices = self._problem.state.nodes[shard.node_id].facts.devices
-        return any(each.device_id == shard.devices[0].device_id and not each.shares_ram for each in devices)
+        return any(device.device_id == shard.devices[0].device_id and not device.shares_ram for device in devices)
 
     def _fit(self, layout: Layout, context_tokens: int, settings: Settings) -> tuple[Plan, bool]:
+        """Return the plan for a layout, and whether every stage stays within the budget that these settings allow."""
         problem = self._problem
         has_gpu = self._has_gpu(layout.node_ids)
         shards = list[PlannedShard]()
@@ -133,22 +136,25 @@ class StagePlanner:
         for rank, node_id in enumerate(node_ids):
             budget = self._read_budget(node_id, budgets[node_id])
             is_last = rank == len(node_ids) - 1
-            rank_rooms = self._get_rooms(_Role(node_id, rank == 0, is_last, has_gpu, budget, context_tokens, settings))
+            role = _Role(node_id, rank == 0, is_last, has_gpu, budget, context_tokens, settings)
+            rank_rooms = self._get_rooms(role)
             if rank_rooms is None:
                 return None
             rooms += (room._replace(rank=rank) for room in rank_rooms)
             limits.append(1 + sum(room.n_layers for room in rank_rooms))
         if sum(limits) < self._n_layers:
             return None
-        return align_to_cuts(to_ranges(self._fill(rooms, len(node_ids))), self._problem.cuts, limits)
+        counts = self._fill(rooms, len(node_ids))
+        return align_to_cuts(to_ranges(counts), self._problem.cuts, limits)
 
     def _fill(self, rooms: Sequence[_Room], n_ranks: int) -> list[int]:
-        """Return each rank's number of layers."""
+        """Return each rank's number of layers: one each, and the rest in the fastest rooms, the emptiest first."""
         counts = [1] * n_ranks
         for tier in _group_by_speed(rooms):
             free = [room.n_layers for room in tier]
             free_fractions = [1.0] * len(tier)
-            for _ in range(min(self._n_layers - sum(counts), sum(free))):
+            n_unassigned = self._n_layers - sum(counts)
+            for _ in range(min(n_unassigned, sum(free))):
                 emptiest = free_fractions.index(max(free_fractions))
                 free[emptiest] -= 1
                 free_fractions[emptiest] = free[emptiest] / tier[emptiest].n_layers
@@ -170,7 +176,8 @@ class StagePlanner:
         gpu_bytes = sum(usable_bytes for _, usable_bytes in role.budget.devices)
         counts = range(1, self._n_layers + 1 - n_other_ranks)
         counts = counts[: (role.budget.ram_bytes + gpu_bytes) // self._min_layer_bytes]
-        if not (limit := bisect_left(counts, True, key=lambda count: plan(count).excess_bytes > 0)):
+        limit = bisect_left(counts, True, key=lambda count: plan(count).excess_bytes > 0)
+        if limit == 0:
             return None
         gpu_counts = counts[: min(limit, gpu_bytes // self._min_layer_bytes)]
         gpu_limit = bisect_left(gpu_counts, True, key=lambda count: not plan(count).holds_on_gpus(count))
@@ -178,11 +185,14 @@ class StagePlanner:
         fast_limit = limit
         if plan(1).devices and not plan(limit).devices:
             fast_limit = bisect_left(counts[:limit], True, key=lambda count: not plan(count).devices)
-        rooms = [
-            _Room((estimate_seconds(high) - estimate_seconds(low)) / (high - low), high - low)
-            for low, high in pairwise(sorted({1, max(1, gpu_limit), fast_limit}))
-        ]
-        return rooms if fast_limit == limit else [*rooms, _Room(math.inf, limit - fast_limit)]
+        breakpoints = sorted({1, max(1, gpu_limit), fast_limit})
+        rooms = list[_Room]()
+        for low, high in pairwise(breakpoints):
+            layer_seconds = (estimate_seconds(high) - estimate_seconds(low)) / (high - low)
+            rooms.append(_Room(layer_seconds, n_layers=high - low))
+        if fast_limit != limit:
+            rooms.append(_Room(math.inf, n_layers=limit - fast_limit))
+        return rooms
 
     def _select_layers(self, role: _Role, count: int) -> range:
         """Return the layers of a rank that has `count`. For a middle rank, assume the largest that it could get."""
@@ -210,5 +220,6 @@ def _group_by_speed(rooms: Sequence[_Room]) -> Iterator[list[_Room]]:
     remaining = sorted(rooms, key=lambda room: room.layer_seconds)
     while remaining:
         slowest = max(remaining[0].layer_seconds, MIN_SPEED_RATIO * remaining[0].layer_seconds)
-        yield (tier := [room for room in remaining if room.layer_seconds <= slowest])
+        tier = [room for room in remaining if room.layer_seconds <= slowest]
+        yield tier
         remaining = remaining[len(tier) :]

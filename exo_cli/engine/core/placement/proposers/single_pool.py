@@ -53,6 +53,7 @@ def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> st
 
 
 def _validate_architecture(card: ModelCard, strategy: str) -> str | None:
+    """Return why a model's architecture cannot be split with a strategy, or None."""
     if card.split_refusal is not None and strategy == "pipeline":
         return f"{card.model_id} cannot be split by layer: {card.split_refusal}"
     is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
@@ -95,11 +96,14 @@ class SinglePoolProposer:
         self._problem = problem
         self._card = problem.card
         self._facts = {node_id: problem.state.nodes[node_id].facts for node_id in problem.node_ids}
-        self._cpu_ids = {key for key, facts in self._facts.items() if runs_on_cpu(problem.command.engine, facts)}
-        self._slow_ids = {key for key in self._cpu_ids if not have_fast_kernels(problem.state, [key])}
-        can_see = self._card.supports("vision")
-        self._vision_ids = {key for key, facts in self._facts.items() if can_see and has_multimodal(facts)}
-        self._get_cost, self._get_capacity = cache(self._estimate_cost), cache(self._find_capacity)
+        engine = problem.command.engine
+        self._cpu_ids = {node_id for node_id, facts in self._facts.items() if runs_on_cpu(engine, facts)}
+        self._slow_ids = {node_id for node_id in self._cpu_ids if not have_fast_kernels(problem.state, [node_id])}
+        self._vision_ids = set[str]()
+        if self._card.supports("vision"):
+            self._vision_ids = {node_id for node_id, facts in self._facts.items() if has_multimodal(facts)}
+        self._get_cost = cache(self._estimate_cost)
+        self._get_capacity = cache(self._find_capacity)
         self._get_share_cost = cache(self._estimate_share_cost)
         self.min_bytes = min(self._card.weight_bytes, sum(self._card.native_bytes or [self._card.weight_bytes]))
 
@@ -110,13 +114,18 @@ class SinglePoolProposer:
 
     @property
     def _needs_one_kind(self) -> bool:
-        """Metal aborts a command buffer that waits a few seconds for a slower rank, and the activation types differ."""
+        """Whether the ranks must all be GPUs or all be CPUs, as in a tensor split on MLX.
+
+        Metal aborts a command buffer that waits a few seconds for a slower rank, and the activation types differ.
+        """
         return self._problem.command.engine == "mlx" and self._problem.is_sliced(2)
 
     def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
         parts = [group]
         if self._needs_one_kind:
-            parts = [tuple(key for key in group if (key in self._cpu_ids) == on_cpu) for on_cpu in (False, True)]
+            on_gpus = tuple(node_id for node_id in group if node_id not in self._cpu_ids)
+            on_cpus = tuple(node_id for node_id in group if node_id in self._cpu_ids)
+            parts = [on_gpus, on_cpus]
         if self._problem.command.transport == "rdma":
             links = rdma_links(self._facts)
             parts = [mesh for part in parts for mesh in find_meshes(part, links)]
@@ -126,7 +135,8 @@ class SinglePoolProposer:
             yield tuple(node_id for node_id in part if node_id not in self._slow_ids)
 
     def reject_nodes(self, node_ids: NodeSet) -> Rejection | None:
-        if self._needs_one_kind and 0 < len(self._cpu_ids.intersection(node_ids)) < len(node_ids):
+        is_mixed = 0 < len(self._cpu_ids.intersection(node_ids)) < len(node_ids)
+        if self._needs_one_kind and is_mixed:
             n_needed = max(2, self._problem.command.min_nodes)
             reason = f"tensor parallelism cannot mix GPU and CPU nodes, and needs {n_needed} of one kind"
             return reject_infeasible(reason, "exo node list")
@@ -153,7 +163,8 @@ class SinglePoolProposer:
         if is_auto and len(members) <= _MAX_PERMUTED_NODES:
             return [plan for order in permutations(members) for plan in self._divide(order)]
         if is_auto:
-            members = sorted(members, key=lambda each: -self._problem.speed.best_rate(each.node_id).bytes_per_second)
+            speed = self._problem.speed
+            members = sorted(members, key=lambda member: -speed.best_rate(member.node_id).bytes_per_second)
         for order in self._list_rank_orders(members):
             if plans := list(self._divide(order)):
                 return plans
@@ -161,9 +172,8 @@ class SinglePoolProposer:
 
     def _list_rank_orders(self, members: Sequence[_Member]) -> Iterator[Sequence[_Member]]:
         """Yield an order for each choice of rank 0, which should be able to encode images."""
-        if not can_hold_model(
-            self._list_capacities(members, has_rank0=False), self._card.n_layers, self._problem.rules
-        ):
+        best_case = self._list_capacities(members, has_rank0=False)  # Without the extra memory that rank 0 needs.
+        if not can_hold_model(best_case, self._card.n_layers, self._problem.rules):
             return
         for first in sorted(members, key=lambda member: member.node_id not in self._vision_ids):
             yield [first, *(member for member in members if member is not first)]
@@ -189,10 +199,12 @@ class SinglePoolProposer:
                 yield self._build_plan(order, layers, shares)
 
     def _fill_fastest_first(self, node_ids: NodeSet, limits: Sequence[int]) -> list[range]:
+        """Give each rank one layer, and the rest to the fastest ranks, up to their limits."""
         counts = [1] * len(node_ids)
         rates = [self._problem.speed.best_rate(node_id) for node_id in node_ids]
         for rank in sorted(range(len(node_ids)), key=lambda rank: -rates[rank].bytes_per_second):
-            counts[rank] = min(limits[rank], 1 + self._card.n_layers - sum(counts))
+            n_unassigned = self._card.n_layers - sum(counts)
+            counts[rank] = min(limits[rank], 1 + n_unassigned)
         return to_ranges(counts)
 
     def overcommit(self, group: NodeSet, sizes: Sequence[int], context_tokens: int) -> Plan:
@@ -226,6 +238,7 @@ class SinglePoolProposer:
     def _build_shard(
         self, member: _Member, layers: range, tensor_slice: TensorSlice, *, is_first: bool
     ) -> PlannedShard:
+        """Size a member's shard. A CPU that prefers float32 weights gets them only if they fit."""
         engine = self._problem.command.engine
         facts = self._facts[member.node_id]
 
@@ -268,19 +281,25 @@ class SinglePoolProposer:
 
     def _list_capacities(self, order: Sequence[_Member], *, has_rank0: bool = True) -> list[RankCapacity]:
         # Only in an even tensor split does a rank's capacity depend on how many others there are.
-        n_nodes = (
-            len(order) if self._problem.is_sliced(len(order)) and not self._card.tensor_units else min(2, len(order))
-        )
-        return [self._get_capacity(each, n_nodes, is_first=has_rank0 and rank == 0) for rank, each in enumerate(order)]
+        is_even_split = self._problem.is_sliced(len(order)) and not self._card.tensor_units
+        n_nodes = len(order) if is_even_split else min(2, len(order))
+        return [
+            self._get_capacity(member, n_nodes, is_first=has_rank0 and rank == 0) for rank, member in enumerate(order)
+        ]
 
     def _find_capacity(self, member: _Member, n_nodes: int, *, is_first: bool) -> RankCapacity:
-        card, runner = self._card, member.runner
-        units = card.tensor_units if self._problem.is_sliced(n_nodes) else None
+        """Return how many layers a member can hold, and in an uneven tensor split how large a share of each."""
+        card = self._card
+        runner = member.runner
+        is_sliced = self._problem.is_sliced(n_nodes)
+        units = card.tensor_units if is_sliced else None
         if units:
             cost = self._get_share_cost(runner, 1)
-        else:
+        elif is_sliced:
             even = TensorSlice.even(self._problem.rules.tensor_parallel_size(n_nodes))
-            cost = self._get_cost(runner._replace(tensor_slice=even) if self._problem.is_sliced(n_nodes) else runner)
+            cost = self._get_cost(runner._replace(tensor_slice=even))
+        else:
+            cost = self._get_cost(runner)
         spare_bytes = member.usable_bytes - cost.total_bytes(0, is_first=is_first)
         max_layers = min(member.max_layers, cost.max_layers(member.usable_bytes, is_first=is_first))
         if units is None:

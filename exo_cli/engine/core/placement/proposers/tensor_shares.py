@@ -24,8 +24,10 @@ def split_shares(problem: PlacementProblem, ranks: Sequence[RankCapacity]) -> tu
     total = units.total_share
     fractions = [rank.max_share for rank in ranks]
     limits = [int(total * fraction) for fraction in fractions]
-    if min(limits) < 1 or sum(limits) < total:
-        return _reduce(_divide(total, [max(1, rank.spare_bytes) for rank in ranks], [total] * len(ranks)))
+    fits = min(limits) >= 1 and sum(limits) >= total
+    if not fits:
+        spare_bytes = [max(1, rank.spare_bytes) for rank in ranks]
+        return _reduce(_divide(total, spare_bytes, [total] * len(ranks)))
     node_ids = [rank.node_id for rank in ranks]
     weights = _weigh_by_speed(problem, node_ids, total)
     is_even = len({*weights}) == 1 and min(limits) * len(ranks) >= total
