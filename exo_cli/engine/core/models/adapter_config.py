@@ -42,8 +42,12 @@ class AdapterConfig:
     def scale(self, module: str, rank: int) -> float:
         """Return the factor of the update `B @ A` to a module, given its name in the adapter."""
         names = module, f"{module}.weight"  # `target_parameters` names a router by its weight.
-        alphas = (alpha for pattern, alpha in self.alpha_patterns.items() if any(map(pattern.match, names)))
-        return next(alphas, self.alpha) / math.pow(rank, self.rank_exponent)
+        alpha = self.alpha
+        for pattern, module_alpha in self.alpha_patterns.items():
+            if any(map(pattern.match, names)):
+                alpha = module_alpha
+                break
+        return alpha / math.pow(rank, self.rank_exponent)
 
 
 def is_adapter(names: Collection[str]) -> bool:
@@ -60,7 +64,8 @@ def parse_adapter_config(config: Mapping[str, object]) -> AdapterConfig:
     """Parse an untrusted adapter_config.json. Raises ValueError, naming any setting that cannot be honored."""
     if "peft_type" in config:
         return _parse_peft_config(config)
-    if not isinstance(parameters := config.get("lora_parameters"), dict):
+    parameters = config.get("lora_parameters")
+    if not isinstance(parameters, dict):
         raise ValueError(f"{ADAPTER_CONFIG} has neither peft_type (PEFT) nor lora_parameters (mlx-lm)")
     _require(config, "fine_tune_type", (None, "lora"))
     _require(config, "use_dora", (None, False))
@@ -92,10 +97,13 @@ def _parse_peft_config(config: Mapping[str, object]) -> AdapterConfig:
         raise ValueError(f"{ADAPTER_CONFIG}: alpha_pattern has an invalid regular expression: {error}") from None
     base_model = config.get("base_model_name_or_path")
     revision = config.get("revision")
+    revision_suffix = f"@{revision}" if revision else ""
+    default_rank = _parse_rank(config.get("r", 8), "r")
+    module_ranks = [_parse_rank(rank, "rank_pattern") for rank in rank_pattern.values()]
     return AdapterConfig(
         is_peft=True,
-        base_model=f"{base_model}{f'@{revision}' if revision else ''}" if base_model else None,
-        ranks=(_parse_rank(config.get("r", 8), "r"), *(_parse_rank(r, "rank_pattern") for r in rank_pattern.values())),
+        base_model=f"{base_model}{revision_suffix}" if base_model else None,
+        ranks=(default_rank, *module_ranks),
         alpha=_parse_number(config.get("lora_alpha", 8), "lora_alpha"),
         rank_exponent=0.5 if config.get("use_rslora") else 1.0,
         alpha_patterns=alpha_patterns,

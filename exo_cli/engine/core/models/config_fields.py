@@ -44,10 +44,12 @@ def get_rope_parameters(fields: Config, layer_type: str = "full_attention") -> C
         parameters = parameters.get(layer_type) or {}
     inherited = {key: fields[key] for key in ("rope_theta", "partial_rotary_factor") if fields.get(key) is not None}
     # As in transformers, `rope_scaling` wins. Model cards tell users to add it for long contexts.
-    scaling = fields.get("rope_scaling") or {} if layer_type == "full_attention" else {}
-    kinds = (source.get(key) for source in (scaling, parameters) for key in ("rope_type", "type"))
-    kind = next(filter(None, kinds), "default")
-    return {**inherited, **parameters, **scaling, "rope_type": kind, "type": kind}
+    scaling: Config = {}
+    if layer_type == "full_attention":
+        scaling = fields.get("rope_scaling") or {}
+    stated_types = (source.get(key) for source in (scaling, parameters) for key in ("rope_type", "type"))
+    rope_type = next(filter(None, stated_types), "default")
+    return {**inherited, **parameters, **scaling, "rope_type": rope_type, "type": rope_type}
 
 
 def has_rope_per_layer_type(fields: Config) -> bool:

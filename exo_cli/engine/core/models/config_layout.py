@@ -123,7 +123,8 @@ class _Config:
         self._layout = _find_layout(card.family, fields) if self.is_known else CacheLayout()
         self._block_kinds = [] if has_remote_code else list_blocks(fields)
         self._n_experts = self._size("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
-        self._n_kv_shared = self._size(key) if (key := self._layout.kv_shared_layers_key) else 0
+        kv_shared_key = self._layout.kv_shared_layers_key
+        self._n_kv_shared = self._size(kv_shared_key) if kv_shared_key else 0
         self._dense_layers = {str(index) for index in as_sequence(fields.get("mlp_only_layers"))}
 
     def _size(self, *keys: str, default: int = 0) -> int:
@@ -132,7 +133,9 @@ class _Config:
     def stored_bits(self, bits: int | None) -> float:
         """Return the bits per weight, with a 16-bit scale and bias per quantization group."""
         group_size = self._card.group_size
-        return max(1, min(32, bits or 16)) + (32 / group_size if bits and group_size else 0)
+        weight_bits = max(1, min(32, bits or 16))
+        overhead_bits = 32 / group_size if bits and group_size else 0
+        return weight_bits + overhead_bits
 
     def layer_bits(self, pattern: re.Pattern[str], n_matrices: int) -> list[float]:
         """Return each layer's mean bits per weight in the matching matrices, which mixed quantization varies."""
@@ -148,17 +151,23 @@ class _Config:
     def blocks(self, index: int) -> tuple[_Block, _Block]:
         """Return a layer's token mixer and MLP."""
         if self._block_kinds:
-            kind = self._block_kinds[index]
-            if kind in ("-", "E"):
-                return _Block(), self._mlp(index, is_moe=kind == "E", n_matrices=2)
-            return self._mamba2() if kind == "M" else self._attention(index), _Block()
+            block = self._block_kinds[index]
+            if block in ("-", "E"):  # A dense MLP, or experts.
+                return _Block(), self._mlp(index, is_moe=block == "E", n_matrices=2)
+            if block == "M":
+                return self._mamba2(), _Block()
+            return self._attention(index), _Block()
         if self._layout.mixer in _LATENT_MIXERS:
             mixer = self._latent_attention()
-        elif self._layout.mixer == "gated_delta" and (index + 1) % self._size("full_attention_interval", default=4):
+        elif self._layout.mixer == "gated_delta" and not self._is_full_attention(index):
             mixer = self._gated_delta_net()
         else:
             mixer = self._attention(index)
         return mixer, self._mlp(index, is_moe=self._is_moe(index))
+
+    def _is_full_attention(self, index: int) -> bool:
+        """Return whether a layer of a gated delta model has full attention instead."""
+        return (index + 1) % self._size("full_attention_interval", default=4) == 0
 
     def count_scan_values(self) -> int:
         """Return the `scan_size` of the model's gated delta layers, or 0 if it has none."""
@@ -176,15 +185,18 @@ class _Config:
         if self._layout.window_period is None:
             return False
         layer_types = as_sequence(self._fields.get("layer_types"))
-        if index < len(layer_types) and not find_family(self._card.family).config.layer_interval_key:
+        follows_interval = find_family(self._card.family).config.layer_interval_key
+        if index < len(layer_types) and not follows_interval:
             return layer_types[index] == "sliding_attention"
-        return (index + 1) % self._size("sliding_window_pattern", default=self._layout.window_period) != 0
+        period = self._size("sliding_window_pattern", default=self._layout.window_period)
+        return (index + 1) % period != 0
 
     def _head_shape(self, index: int) -> HeadShape:
         shape = HeadShape(self._card.n_heads, self._card.n_kv_heads, self._card.head_dim)
         if self._layout.read_head_shape:
             shape = self._layout.read_head_shape(self._fields, shape, self._is_sliding(index))
-        if index >= self._card.n_layers - self._n_kv_shared:
+        shares_cache = index >= self._card.n_layers - self._n_kv_shared
+        if shares_cache:
             return shape._replace(n_kv_heads=0)
         return shape
 
@@ -198,9 +210,10 @@ class _Config:
         # Queries and outputs have a row per head, and so has the gate of gated attention.
         n_per_head = 3 if self._layout.mixer == "gated_delta" else 2
         width = (n_per_head * n_heads + 2 * n_kv_heads) * head_dim
-        return _Block(self._hidden * width, width, attention=spec)
+        return _Block(n_weights=self._hidden * width, activation_size=width, attention=spec)
 
     def _latent_attention(self) -> _Block:
+        """Describe multi-head latent attention. Every tensor-parallel rank holds its down projections and indexer."""
         n_heads = self._card.n_heads
         q_rank = self._size("q_lora_rank")
         kv_rank = self._size("kv_lora_rank", default=512)
@@ -216,14 +229,16 @@ class _Config:
             expanded_size=key_dim + value_dim,
         )
         if self._layout.mixer == "expanded_latent":
-            group_size = None if (key_dim + rope_dim) % KV_GROUP_SIZE or value_dim % KV_GROUP_SIZE else KV_GROUP_SIZE
+            can_quantize = (key_dim + rope_dim) % KV_GROUP_SIZE == 0 and value_dim % KV_GROUP_SIZE == 0
+            group_size = KV_GROUP_SIZE if can_quantize else None
             kv_size = key_dim + rope_dim + value_dim
             spec = AttentionSpec(n_heads=n_heads, n_kv_heads=n_heads, kv_size=kv_size, kv_group_size=group_size)
         n_replicated = self._hidden * (q_rank + kv_rank + rope_dim + index_dim)
         n_replicated += q_rank * self._size("index_n_heads") * index_dim
         per_head = (q_rank or self._hidden) * (key_dim + rope_dim) + kv_rank * (key_dim + value_dim)
         n_weights = n_replicated + n_heads * (per_head + value_dim * self._hidden)
-        return _Block(n_weights, n_heads * (key_dim + rope_dim + value_dim), n_replicated, spec)
+        activation_size = n_heads * (key_dim + rope_dim + value_dim)
+        return _Block(n_weights, activation_size, n_replicated, attention=spec)
 
     def _gated_delta_net(self) -> _Block:
         key_dim = self._size("linear_key_head_dim", default=192)
@@ -249,7 +264,8 @@ class _Config:
         )
 
     def _is_moe(self, index: int) -> bool:
-        if index < len(flags := as_sequence(self._fields.get("is_moe_layer"))):
+        flags = as_sequence(self._fields.get("is_moe_layer"))
+        if index < len(flags):
             return bool(flags[index])
         if self._layout.has_experts:
             return self._layout.has_experts(self._fields, index)
@@ -262,6 +278,7 @@ class _Config:
         )
 
     def _mlp(self, index: int, *, is_moe: bool, n_matrices: int = 3) -> _Block:
+        """Describe a dense MLP, or a router with its routed and shared experts. Each MLP has `n_matrices`."""
         hidden = self._hidden
         inner = self._size("intermediate_size", default=4 * self._hidden)
         if self._fields.get("use_double_wide_mlp") and index >= self._card.n_layers - self._n_kv_shared:
@@ -278,9 +295,11 @@ class _Config:
         n_routed = self._n_experts * self._size("moe_latent_size", default=hidden) * expert_inner
         n_active = self._size("num_experts_per_tok", "moe_top_k", "top_k_experts", default=8)
         n_router = self._n_experts * hidden
+        n_idle_experts = max(0, self._n_experts - n_active)
+        routed_activations = n_active * mlp_activation_size(hidden, expert_inner)
         return _Block(
-            n_matrices * (n_routed + hidden * shared_inner) + n_router,
-            n_active * mlp_activation_size(hidden, expert_inner) + mlp_activation_size(hidden, shared_inner),
-            n_router,
-            n_inactive=n_matrices * n_routed * max(0, self._n_experts - n_active) // max(1, self._n_experts),
+            n_weights=n_matrices * (n_routed + hidden * shared_inner) + n_router,
+            activation_size=routed_activations + mlp_activation_size(hidden, shared_inner),
+            n_replicated=n_router,
+            n_inactive=n_matrices * n_routed * n_idle_experts // max(1, self._n_experts),
         )

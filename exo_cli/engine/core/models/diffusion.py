@@ -17,15 +17,20 @@ KLEIN_9B_LAYERS = 8
 
 def component_config(config: Mapping[str, object], component: str) -> Mapping[str, object]:
     """Return the config of one component of a pipeline; empty if it has none."""
-    return fields if isinstance(fields := config.get(component), dict) else {}
+    fields = config.get(component)
+    return fields if isinstance(fields, dict) else {}
 
 
 def card_from_pipeline_config(model_id: str, config: Mapping[str, object], storage_bytes: int) -> ModelCard:
     """Build a hub card from the result of `read_pipeline_config`. An unknown pipeline's class name is its family."""
-    transformer, pipeline = component_config(config, "transformer"), str(config.get("_class_name", "unknown"))
+    transformer = component_config(config, "transformer")
+    pipeline = str(config.get("_class_name", "unknown"))
 
     def size(*keys: str, default: int) -> int:
-        return next(filter(None, (parse_optional_size(transformer.get(key)) for key in keys)), default)
+        for key in keys:
+            if value := parse_optional_size(transformer.get(key)):
+                return value
+        return default
 
     n_layers = size("num_layers", "n_layers", default=1)
     n_heads = size("num_attention_heads", "n_heads", default=32 if n_layers == KLEIN_9B_LAYERS else 24)

@@ -86,7 +86,10 @@ def _read_rope_scaling(metadata: GgufMetadata, config: Config, architecture: Ggu
 
 
 def _read_latent_attention(metadata: GgufMetadata, config: Config) -> None:
-    """Files with a split `attn_kv_b` describe one latent KV head, and have the real head sizes under other keys."""
+    """Set the head sizes of latent attention.
+
+    Files with a split `attn_kv_b` describe one latent KV head, and have the real head sizes under other keys.
+    """
     key_dim = metadata.get_number("attention.key_length_mla", config.pop("head_dim"))
     config.update(
         num_key_value_heads=config["num_attention_heads"],
@@ -95,5 +98,6 @@ def _read_latent_attention(metadata: GgufMetadata, config: Config) -> None:
         v_head_dim=metadata.get_number("attention.value_length_mla", metadata.get_number("attention.value_length")),
     )
     # The converter stores a tenth of `mscale_all_dim` and omits `mscale`, which is the same in all published models.
-    if (mscale := 10 * metadata.get_number("rope.scaling.yarn_log_multiplier", 0.0)) and "rope_scaling" in config:
+    mscale = 10 * metadata.get_number("rope.scaling.yarn_log_multiplier", 0.0)
+    if mscale and "rope_scaling" in config:
         config["rope_scaling"].update(mscale=mscale, mscale_all_dim=mscale)

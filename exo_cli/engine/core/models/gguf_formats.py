@@ -69,17 +69,22 @@ def select_formats(n_weights: Counter[Source], other_stored_bytes: int, other_by
 
     stored_bits = sum(count * source.type.bits_per_weight for source, count in n_weights.items())
     limit_bits = MAX_GROWTH * (stored_bits + 8 * other_stored_bytes) - 8 * other_bytes
-    for percent in range(220, 99, -1):
-        formats = select(percent / 100)
-        if sum(count * formats[source].bits_per_weight for source, count in n_weights.items()) <= limit_bits:
+    for growth_percent in range(220, 99, -1):
+        formats = select(growth_percent / 100)
+        total_bits = sum(count * formats[source].bits_per_weight for source, count in n_weights.items())
+        if total_bits <= limit_bits:
             return formats
     return select(MAX_GROWTH)
 
 
 def _select_format(source: Source, growth: float) -> Format:
+    """Return the exact format if it is small enough, else the largest lossy one within `growth`, else the smallest."""
     stored_bits = source.type.bits_per_weight
     exact = EXACT_FORMATS.get(source.type.name)
     if exact and exact.bits_per_weight <= max(growth, MAX_GROWTH) * stored_bits:
         return exact
     formats = [lossy for lossy in _LOSSY_FORMATS if source.columns % lossy.group_size == 0]
-    return next((lossy for lossy in reversed(formats) if lossy.bits_per_weight <= growth * stored_bits), formats[0])
+    for lossy in reversed(formats):
+        if lossy.bits_per_weight <= growth * stored_bits:
+            return lossy
+    return formats[0]

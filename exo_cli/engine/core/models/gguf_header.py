@@ -149,7 +149,10 @@ class _Reader:
         return self.head[start : self.offset].decode("utf-8", "replace") if size <= limit_bytes else ""
 
     def read_value(self, type_id: int, *, full_array: bool = False) -> object:
-        """Read a metadata value. Unless `full_array` is set, an array other than flags is (length, maximum)."""
+        """Read a metadata value. Unless `full_array` is set, an array is summarized as (length, maximum).
+
+        An array of per-layer flags is always read in full.
+        """
         if type_id in _SCALAR_FORMATS:
             return self.read_scalar(_SCALAR_FORMATS[type_id])
         if type_id == _STRING:
@@ -159,13 +162,12 @@ class _Reader:
         element_type = self.read_scalar("I")
         count = self.read_scalar("Q")
         if element_type in _SCALAR_FORMATS:
-            width = struct.calcsize("<" + _SCALAR_FORMATS[element_type])
-            start = self.skip(count * width)
-            if full_array or (element_type == _BOOL and count <= _MAX_LAYERS):
-                return list(struct.unpack_from(f"<{count}{_SCALAR_FORMATS[element_type]}", self.head, start))
-            per_layer = struct.unpack_from(
-                f"<{min(count, _MAX_LAYERS)}{_SCALAR_FORMATS[element_type]}", self.head, start
-            )
+            fmt = _SCALAR_FORMATS[element_type]
+            start = self.skip(count * struct.calcsize("<" + fmt))
+            is_layer_flags = element_type == _BOOL and count <= _MAX_LAYERS
+            if full_array or is_layer_flags:
+                return list(struct.unpack_from(f"<{count}{fmt}", self.head, start))
+            per_layer = struct.unpack_from(f"<{min(count, _MAX_LAYERS)}{fmt}", self.head, start)
             return (count, max(per_layer, default=None))
         if element_type != _STRING or count > self.strings_left:
             raise ValueError(f"the GGUF header has an unsupported array of {count} values of type {element_type}")
@@ -174,20 +176,21 @@ class _Reader:
         return (count, None) if strings is None else strings
 
     def _scan_strings(self, count: int, strings: list[str] | None) -> None:
+        """Advance past `count` length-prefixed strings, and append them to `strings` if it is given."""
         self.strings_left -= count
         if self.offset + 8 * count > self.file_bytes:
             raise ValueError("the GGUF header extends past the end of the file")
-        last = len(self.head) - 8
-        length = _LENGTH.unpack_from
+        last_length_offset = len(self.head) - 8
+        unpack_length = _LENGTH.unpack_from
         for _ in range(count):
-            if self.offset > last:
-                self.skip(8)
+            if self.offset > last_length_offset:
+                self.skip(8)  # Raises the error that applies.
             start = self.offset + 8
-            self.offset = start + length(self.head, self.offset)[0]
+            self.offset = start + unpack_length(self.head, self.offset)[0]
             if strings is not None:
                 text = self.head[start : self.offset] if self.offset - start <= _MAX_TEXT_BYTES else b""
                 strings.append(text.decode("utf-8", "replace"))
-        self.skip(0)
+        self.skip(0)  # Checks that the last string is within bounds.
 
     def read_tensor(self) -> Tensor:
         """Read one entry of the tensor table."""
@@ -219,7 +222,8 @@ def parse_header(head: bytes, file_bytes: int, arrays: Collection[str] = ()) -> 
         raise ValueError(f"the GGUF header has an invalid alignment of {alignment}")
     data_offset = -(-reader.offset // alignment) * alignment
     storage_bytes = max(0, file_bytes - data_offset)
-    if (end := max((tensor.offset + tensor.size_bytes for tensor in tensors), default=0)) > storage_bytes:
+    end = max((tensor.offset + tensor.size_bytes for tensor in tensors), default=0)
+    if end > storage_bytes:
         raise ValueError(f"the GGUF file is truncated: {end - storage_bytes} bytes are missing")
     return Header(metadata, tensors, data_offset, storage_bytes)
 
@@ -262,7 +266,8 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     heads = _require_positive_int(metadata, f"{architecture}.attention.head_count", 1)
     n_layers = _require_positive_int(metadata, f"{architecture}.block_count")
     _check_layer_count(n_layers, tensors)
-    bits = max(tensors, key=lambda tensor: tensor.size_bytes if tensor.name.startswith("blk.") else -1).type.bits
+    largest_in_layers = max(tensors, key=lambda tensor: tensor.size_bytes if tensor.name.startswith("blk.") else -1)
+    bits = largest_in_layers.type.bits
     card = ModelCard(
         model_id=model_id,
         n_layers=n_layers,
@@ -315,16 +320,21 @@ def read_pooling(headers: Sequence[Header]) -> Pooling | None:
     if pooling == "rank" or is_causal(headers[0]):
         return pooling
     shapes = {tensor.name: tensor.shape for header in headers for tensor in header.tensors}
-    if classifier := shapes.get("cls.output.weight") or shapes.get("cls.weight"):
-        return "rank" if math.prod(classifier[:-1]) == 1 else None
+    classifier_shape = shapes.get("cls.output.weight") or shapes.get("cls.weight")
+    if classifier_shape:
+        n_labels = math.prod(classifier_shape[:-1])
+        return "rank" if n_labels == 1 else None
+    if pooling:
+        return pooling
     # Diffusion language models are not causal either.
-    return pooling or ("mean" if "bert" in architecture else None)
+    return "mean" if "bert" in architecture else None
 
 
 def _require_positive_int(metadata: Mapping[str, object], name: str, default: int | None = None) -> int:
     value = metadata.get(name, default)
     # Some models have a value for each layer; the largest is an upper bound for memory.
-    value = value[1] if isinstance(value, tuple) else value
+    if isinstance(value, tuple):
+        _length, value = value
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise ValueError(f"GGUF header: {name[:80]!a} must be a positive integer, got {ascii(value)[:80]}")
     return value

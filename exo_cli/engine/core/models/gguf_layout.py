@@ -7,6 +7,7 @@ that cannot be recognized is charged full attention.
 import math
 import re
 from collections.abc import Collection, Mapping, Sequence
+from typing import Literal
 
 from exo_cli.engine.core.cards import ModelCard, parse_optional_size
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -30,7 +31,8 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     """Return the card of a GGUF model with its `gguf_layout`."""
     by_layer: list[dict[str, Tensor]] = [{} for _ in range(card.n_layers)]
     others: dict[str, int] = {}
-    for tensor in (tensor for header in headers for tensor in header.tensors):
+    all_tensors = [tensor for header in headers for tensor in header.tensors]
+    for tensor in all_tensors:
         match = _LAYER_TENSOR.fullmatch(tensor.name)
         if match and int(match[1]) < card.n_layers:
             by_layer[int(match[1])][match[2]] = tensor
@@ -41,15 +43,15 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     is_encoder = pooling is not None and not is_causal(headers[0])
     tied_bytes = _count_tied_bytes(others, is_encoder=is_encoder)
     reader = _LayerReader(card, headers[0].metadata, is_encoder=is_encoder)
-    indexes: dict[GgufLayer, int] = {}
-    layers = (reader.read_layer(index, tensors) for index, tensors in enumerate(by_layer))
-    pattern = tuple(indexes.setdefault(layer, len(indexes)) for layer in layers)
+    layers = [reader.read_layer(index, tensors) for index, tensors in enumerate(by_layer)]
+    spec_indexes = {spec: index for index, spec in enumerate(dict.fromkeys(layers))}
+    tensor_sizes = [tensor.size_bytes for tensors in by_layer for tensor in tensors.values()]
     layout = GgufLayout(
-        specs=tuple(indexes),
-        pattern=pattern,
+        specs=tuple(spec_indexes),
+        pattern=tuple(spec_indexes[layer] for layer in layers),
         input_bytes=input_bytes,
         output_bytes=sum(others.values()) - input_bytes + tied_bytes,
-        largest_tensor_bytes=max((tensor.size_bytes for each in by_layer for tensor in each.values()), default=0),
+        largest_tensor_bytes=max(tensor_sizes, default=0),
         activation_size=min(_MAX_SIZE, max(map(reader.count_activations, by_layer))),
         is_tied=bool(tied_bytes),
         draft_head=reader.read_draft_head(by_layer, others),
@@ -79,14 +81,16 @@ class _LayerReader:
         return parse_optional_size(value[1] if isinstance(value, tuple) else value) or 0
 
     def _read_window_pattern(self) -> list[bool]:
+        """Return whether each layer has a sliding window: from the header's flags or period, else from the family."""
         architecture = self._card.family
         n_layers = self._card.n_layers
         pattern = self._metadata.get(f"{architecture}.attention.sliding_window_pattern")
         if isinstance(pattern, list) and len(pattern) == n_layers:
             return [flag is True for flag in pattern]
-        named = (family for family in FAMILIES if any(each.name == architecture for each in family.gguf))
-        period = next(named, find_family(architecture)).layout.window_period
-        return flag_all_but_every(parse_optional_size(pattern) or period or 1, n_layers)
+        families = (family for family in FAMILIES if any(entry.name == architecture for entry in family.gguf))
+        family = next(families, find_family(architecture))
+        period = parse_optional_size(pattern) or family.layout.window_period or 1
+        return flag_all_but_every(period, n_layers)
 
     def read_layer(self, index: int, tensors: Tensors) -> GgufLayer:
         expert_bytes = sum(tensor.size_bytes for name, tensor in tensors.items() if _EXPERT_TENSOR.match(name))
@@ -107,9 +111,9 @@ class _LayerReader:
         card = self._card
         if card.family in {"eagle3", "dflash"}:
             inputs = self._metadata.get(f"{card.family}.target_layers")
-            is_dspark = "markov_w1.weight" in other_names
+            dflash_kind: Literal["dspark", "dflash"] = "dspark" if "markov_w1.weight" in other_names else "dflash"
             return DraftHead(
-                kind="eagle3" if card.family == "eagle3" else "dspark" if is_dspark else "dflash",
+                kind="eagle3" if card.family == "eagle3" else dflash_kind,
                 hidden_size=self._get_size("target_hidden_size") or card.hidden_size,
                 n_inputs=inputs[0] if isinstance(inputs, tuple) else 0,
                 last_input_layer=self._get_size("target_layers"),
@@ -128,9 +132,11 @@ class _LayerReader:
         return expert_bytes * (n_experts - n_used) // n_experts if 0 < n_used < n_experts else 0
 
     def _count_kv(self, tensors: Tensors) -> int:
+        """Return the cache elements per position of a layer, or 0 if it has no attention."""
         indexer_size = self._get_size("attention.indexer.key_length")
-        if keys := _count_rows(tensors, "attn_k"):
-            return keys + (_count_rows(tensors, "attn_v") or keys) + indexer_size
+        if key_size := _count_rows(tensors, "attn_k"):
+            value_size = _count_rows(tensors, "attn_v") or key_size
+            return key_size + value_size + indexer_size
         if "attn_k_b.weight" in tensors:  # Latent attention caches one vector, which serves as key and value.
             return _count_rows(tensors, "attn_kv_a_mqa") + indexer_size
         if not any(name.startswith("attn_q") for name in tensors):
@@ -140,8 +146,12 @@ class _LayerReader:
         return card.n_kv_heads * (card.head_dim + value_dim) + indexer_size
 
     def _count_state(self, tensors: Tensors) -> int:
-        filters = (tensor.shape for name, tensor in tensors.items() if "conv" in name and "proj" not in name)
-        conv_size = sum(math.prod(shape[:-1]) * max(0, shape[-1] - 1) for shape in filters if len(shape) > 1)
+        """Return the elements of a recurrent layer's convolution state and recurrent state, per sequence."""
+        conv_size = 0
+        for name, tensor in tensors.items():
+            if "conv" in name and "proj" not in name and len(tensor.shape) > 1:
+                *channels, kernel_size = tensor.shape
+                conv_size += math.prod(channels) * max(0, kernel_size - 1)
         # Mamba and gated delta, Kimi's delta attention, and RWKV. A model has the settings of only one.
         return conv_size + max(
             self._get_size("ssm.state_size") * self._get_size("ssm.inner_size"),
@@ -153,15 +163,10 @@ class _LayerReader:
         """Count the values per token at a layer's peak: three per MLP or Mamba unit, and some hidden states."""
         n_active = self._get_size("expert_used_count") if "ffn_down_exps.weight" in tensors else 0
         inner_size = self._get_size("ssm.inner_size") if "ssm_in.weight" in tensors else 0
-        inner_size += sum(
-            tensors[name].shape[-1] * count
-            for name, count in (
-                ("ffn_down.weight", 1),
-                ("ffn_down_shexp.weight", 1),
-                ("ffn_down_exps.weight", n_active),
-            )
-            if name in tensors
-        )
+        uses_per_token = {"ffn_down.weight": 1, "ffn_down_shexp.weight": 1, "ffn_down_exps.weight": n_active}
+        for name, n_uses in uses_per_token.items():
+            if name in tensors:
+                inner_size += tensors[name].shape[-1] * n_uses
         return 3 * inner_size + (6 + n_active) * self._card.hidden_size
 
 

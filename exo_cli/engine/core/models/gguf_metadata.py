@@ -32,14 +32,17 @@ class GgufMetadata:
 
     def __init__(self, metadata: Mapping[str, object], per_layer_keys: Collection[str] = ()) -> None:
         self._prefix = f"{metadata['general.architecture']}."
-        self._values = {
-            key.removeprefix(self._prefix): value
-            for key, value in metadata.items()
-            if key.startswith((self._prefix, _ROTATED_WEIGHTS_PREFIX)) and (value != 0 or value is False)
-        }
+        self._values = dict[str, object]()
+        for key, value in metadata.items():
+            if not key.startswith((self._prefix, _ROTATED_WEIGHTS_PREFIX)):
+                continue
+            if value != 0 or value is False:  # False equals 0, but is a value.
+                self._values[key.removeprefix(self._prefix)] = value
         for key in per_layer_keys:
-            if isinstance(summary := self._values.get(key), tuple):
-                self._values[key] = summary[1] or None
+            summary = self._values.get(key)
+            if isinstance(summary, tuple):
+                _length, maximum = summary
+                self._values[key] = maximum or None
         self._unread = {key: None for key, value in self._values.items() if value is not False}
 
     def get(self, key: str) -> object:
@@ -83,6 +86,7 @@ class GgufMetadata:
             raise self.refuse("attention.key_length")
 
     def check_all_read(self) -> None:
+        """Raise UnsupportedGgufError for a setting that nothing has read, unless it has no effect."""
         for key, value in _FIXED_VALUES.items():
             if key in self._unread or self._values.get(key) is False:
                 self.require(key, value)

@@ -104,15 +104,18 @@ class Weight:
     def parameters(self) -> tuple[Parameter, ...]:
         """One float array, or packed weights, scales and, in the affine mode, biases."""
         if self.format is None:
-            dtype = self.tensor.type.name if self.tensor.type.block_size == 1 else "F16"
+            is_stored_as_float = self.tensor.type.block_size == 1
+            dtype = self.tensor.type.name if is_stored_as_float else "F16"
             return (Parameter(self.name, "F32" if self.function else dtype, self.shape),)
         module = self.name.removesuffix(".weight")
-        (*rows, columns) = self.shape
-        dtype, names = ("F16", ("scales", "biases")) if self.format.mode == "affine" else ("U8", ("scales",))
-        return (
-            Parameter(self.name, "U32", (*rows, columns * self.format.bits // 32)),
-            *(Parameter(f"{module}.{name}", dtype, (*rows, columns // self.format.group_size)) for name in names),
-        )
+        *rows, columns = self.shape
+        packed = Parameter(self.name, "U32", (*rows, columns * self.format.bits // 32))
+        groups_shape = (*rows, columns // self.format.group_size)
+        if self.format.mode != "affine":
+            return packed, Parameter(f"{module}.scales", "U8", groups_shape)
+        scales = Parameter(f"{module}.scales", "F16", groups_shape)
+        biases = Parameter(f"{module}.biases", "F16", groups_shape)
+        return packed, scales, biases
 
     @property
     def size_bytes(self) -> int:
@@ -167,6 +170,7 @@ def _select_architecture(name: str, tensor_names: Iterable[str]) -> GgufArchitec
 def _plan_weights(
     architecture: GgufArchitecture, config: Config, tensors: Sequence[Tensor], *, native: bool
 ) -> tuple[Weight, ...]:
+    """Map each tensor to its weights and choose their formats. With `native`, leave as stored those that can be."""
     pairs = [pair for tensor in tensors for pair in _map_tensor(architecture, config, tensor)]
     weights = _assign_formats([(weight, _find_source(weight, target)) for weight, target in pairs])
     if native:
@@ -203,7 +207,7 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
         return
     targets = _find_targets(architecture, config, stem, layer)
     backbone = ARCHITECTURES[architecture.model_type].backbone_name
-    if not targets or targets[0].path.startswith((f"{backbone}.", "lm_head")) != (layer is None):
+    if not targets or _is_outside_layers(targets[0], backbone) != (layer is None):
         raise UnsupportedGgufError(f"tensor {tensor.name!a:.80}")
     if tensor.type.name in UNDECODABLE_TYPES:
         raise UnsupportedGgufError(f"tensor type {tensor.type.name}")
@@ -219,6 +223,10 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
     if is_quantized_vector or not _covers_tensor(weights, tensor, row_axis):
         raise UnsupportedGgufError(f"{tensor.type.name} tensor {tensor.name!a:.80} of shape {tensor.shape}")
     yield from zip(weights, targets, strict=True)
+
+
+def _is_outside_layers(target: Target, backbone: str) -> bool:
+    return target.path.startswith((f"{backbone}.", "lm_head"))
 
 
 def _is_unused(architecture: GgufArchitecture, config: Config, layer: int | None, stem: str) -> bool:
@@ -240,6 +248,7 @@ def _find_targets(architecture: GgufArchitecture, config: Config, stem: str, lay
 
 
 def _plan_weight(name: str, layer: int | None, tensor: Tensor, row_axis: int, target: Target, config: Config) -> Weight:
+    """Return the weight that a target takes from a tensor, with the shape that it has after conversion."""
     rows = target.rows(config) if target.rows else [Rows(0, tensor.shape[row_axis])]
     swapped_columns = target.swapped_columns(config) if target.swapped_columns else (1, 1)
     shape = list(tensor.shape)
@@ -273,20 +282,24 @@ def _find_source(weight: Weight, target: Target) -> Source | None:
 
 
 def _can_stay_native(weight: Weight, target: Target) -> bool:
-    if target.is_float or target.is_parameter or target.function or weight.row_axis == len(weight.shape) - 1:
+    """Return whether the CPU kernels can read a weight as the file stores it."""
+    is_vector = weight.row_axis == len(weight.shape) - 1
+    if target.is_float or target.is_parameter or target.function or is_vector:
         return False
     if weight.tensor.type.block_size == 1:
         return True
     *experts, n_rows, n_columns = weight.shape
     has_kernel = weight.tensor.type.name in NATIVE_TYPES and n_columns <= _MAX_NATIVE_COLUMNS
-    return has_kernel and not (experts and n_rows % _PANEL_ROWS)
+    has_whole_panels = not experts or n_rows % _PANEL_ROWS == 0
+    return has_kernel and has_whole_panels
 
 
 def _divides(grid: tuple[int, ...], size: int) -> bool:
-    return 0 not in grid and size % math.prod(grid) == 0 < size
+    return 0 not in grid and size > 0 and size % math.prod(grid) == 0
 
 
 def _assign_formats(pairs: Sequence[tuple[Weight, Source | None]]) -> tuple[Weight, ...]:
+    """Give each weight that has a `Source` its MLX format. The others stay floats, and count toward the size limit."""
     n_weights = Counter[Source]()
     for weight, source in pairs:
         if source:
@@ -298,13 +311,16 @@ def _assign_formats(pairs: Sequence[tuple[Weight, Source | None]]) -> tuple[Weig
 
 
 def _describe_quantization(weights: Sequence[Weight]) -> Config:
-    modules = {
-        weight.name.removesuffix(".weight"): {key: getattr(weight.format, key) for key in _DEFAULT_QUANTIZATION}
-        for weight in weights
-        if weight.format
-    }
+    """Return the config's `quantization`: the default format, and that of each module which differs from it."""
+    modules = dict[str, Config]()
+    for weight in weights:
+        if weight.format:
+            path = weight.name.removesuffix(".weight")
+            modules[path] = {key: getattr(weight.format, key) for key in _DEFAULT_QUANTIZATION}
+    if not modules:
+        return {}
     overrides = {path: options for path, options in modules.items() if options != _DEFAULT_QUANTIZATION}
-    return {"quantization": _DEFAULT_QUANTIZATION | overrides} if modules else {}
+    return {"quantization": _DEFAULT_QUANTIZATION | overrides}
 
 
 def unsupported_feature(headers: Sequence[Header]) -> str | None:
@@ -325,7 +341,8 @@ def describe_conversion_loss(name: str, headers: Sequence[Header], *, native: bo
     """Return a warning if much of a model is requantized to under eight bits. Raises UnsupportedGgufError."""
     weights = plan_conversion(headers, native=native).weights
     lossy = [weight for weight in weights if weight.format and weight.is_requantized and weight.format.bits < 8]
-    n_lossy, n_total = (sum(math.prod(weight.shape) for weight in group) for group in (lossy, weights))
+    n_lossy = sum(math.prod(weight.shape) for weight in lossy)
+    n_total = sum(math.prod(weight.shape) for weight in weights)
     if n_lossy <= _NOTICEABLE_SHARE * n_total:
         return None
     types = ", ".join(_list_types(lossy))
@@ -349,14 +366,19 @@ def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     estimate = card_from_config(card.model_id, plan.config, 1 << 50)
     assert estimate.layout is not None
     layers = [_resize_layer(layer, sizes[index]) for index, layer in enumerate(estimate.layout.layers)]
-    totals = {"storage_bytes": sizes.total(), "embedding_bytes": embedding_bytes}
-    stored = {name: getattr(card, name) for name in _STORED_FIELDS}
-    native_bytes = tuple(native_sizes[layer] for layer in (*range(len(layers)), None))
-    if plan.cuts is not None and len(plan.cuts) < len(layers) - 1:
-        stored |= {"cuts": plan.cuts} if plan.cuts else {"splittable": False}
-    return estimate.model_copy(
-        update={**stored, **totals, "layout": ModelLayout.from_layers(layers), "native_bytes": native_bytes}
-    )
+    update = {name: getattr(card, name) for name in _STORED_FIELDS}
+    limits_cuts = plan.cuts is not None and len(plan.cuts) < len(layers) - 1
+    if limits_cuts:
+        update |= {"cuts": plan.cuts} if plan.cuts else {"splittable": False}
+    native_layer_bytes = [native_sizes[index] for index in range(len(layers))]
+    native_outer_bytes = native_sizes[None]
+    update |= {
+        "storage_bytes": sizes.total(),
+        "embedding_bytes": embedding_bytes,
+        "layout": ModelLayout.from_layers(layers),
+        "native_bytes": (*native_layer_bytes, native_outer_bytes),
+    }
+    return estimate.model_copy(update=update)
 
 
 def _count_layer_bytes(plan: ConversionPlan) -> Counter[int | None]:
@@ -379,6 +401,7 @@ def expanded_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         bits = exact.bits_per_weight if exact and exact.mode == "affine" else max(16, tensor.type.bits)
         return int(math.prod(tensor.shape) * bits) // 8
 
-    sizes = {t.name: count_bytes(t) for header in headers for t in header.tensors if t.name != ROPE_FREQS}
+    tensors = [tensor for header in headers for tensor in header.tensors]
+    sizes = {tensor.name: count_bytes(tensor) for tensor in tensors if tensor.name != ROPE_FREQS}
     embedding_bytes = sum(size for name, size in sizes.items() if name.startswith(EMBEDDING_PREFIXES))
     return card.model_copy(update={"storage_bytes": sum(sizes.values()), "embedding_bytes": embedding_bytes})

@@ -34,23 +34,29 @@ def select_projector(
     name = _parse_model_name(model)
 
     def rank(path: str) -> tuple[bool, int, int, str]:
-        preference = (*_PREFERRED_TYPES, kind := split_gguf_name(path)[1]).index(kind)
+        _, tensor_type = split_gguf_name(path)
+        preference = (*_PREFERRED_TYPES, tensor_type).index(tensor_type)  # Any other type comes last.
         return _parse_model_name(path) != name, -path.count("/"), preference, path
 
     candidates = [path for path in paths if is_projector_file(path) and _is_beside_or_above(path, model)]
-    if not candidates or model in candidates or (model_header := read_header(model)) is None:
+    if not candidates or model in candidates:
+        return None
+    model_header = read_header(model)
+    if model_header is None:
         return None
     variants = gguf_variants(paths)
-    is_only_model = all(_parse_model_name(variants[each]) == name for each in exclude_draft_heads(variants))
+    is_only_model = all(_parse_model_name(variants[variant]) == name for variant in exclude_draft_heads(variants))
     fallback = None
     for path in sorted(candidates, key=rank):
-        if (header := read_header(path)) is None or not projects_into(header, model_header):
+        header = read_header(path)
+        if header is None or not projects_into(header, model_header):
             continue
         file_name = _parse_model_name(path)
         header_name = _read_model_name(header)
         if file_name == name or (header_name and header_name == _normalize(model_header.metadata.get("general.name"))):
             return path
-        if is_only_model and (is_repository or (file_name in _GENERIC_NAMES and not header_name)):
+        is_unnamed = file_name in _GENERIC_NAMES and not header_name
+        if is_only_model and (is_repository or is_unnamed):
             fallback = fallback or path
     return fallback
 

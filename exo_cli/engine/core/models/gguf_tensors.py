@@ -1,6 +1,7 @@
 """The parts of GGUF mappings that describe a kind of block, from which family records compose theirs."""
 
 from collections.abc import Callable
+from functools import partial
 
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Rows, Settings, Target, Tensors
@@ -13,24 +14,29 @@ _QKV: Tensors = {f"attn_{name}": f"self_attn.{name}_proj" for name in "qkv"}
 
 def complete_tensors(architecture: GgufArchitecture) -> Tensors:
     """Return the mapping of all tensors of an architecture, of which its record has only the exceptions."""
-    rows = MODEL_TYPES_BY_TENSOR.items()
-    mapping: Tensors = dict(pair for pair, model_types in rows if architecture.model_type in model_types.split())
-    mapping = {**mapping, **architecture.tensors}
-    if all(mapping.get(name) == path for name, path in _QKV.items()):
+    mapping = dict[str, str | Target | tuple[Target, ...]]()
+    for (name, module), model_types in MODEL_TYPES_BY_TENSOR.items():
+        if architecture.model_type in model_types.split():
+            mapping[name] = module
+    mapping.update(architecture.tensors)
+    has_plain_qkv = all(mapping.get(name) == path for name, path in _QKV.items())
+    if has_plain_qkv:
         mapping = {**map_fused_qkv(), **mapping}
     if architecture.has_offset_norms:
-        norms = {name: path for name, path in mapping.items() if isinstance(path, str) and path.endswith("norm")}
-        mapping = {**mapping, **{name: Target(path, function="decrement") for name, path in norms.items()}}
+        for name, path in mapping.items():
+            if isinstance(path, str) and path.endswith("norm"):
+                mapping[name] = Target(path, function="decrement")
     return mapping
 
 
 def _split(*parts: tuple[str, Callable[[Config], int]]) -> tuple[Target, ...]:
     """Return the targets of a tensor that concatenates modules, given each one's path and number of rows."""
 
-    def select(index: int) -> Callable[[Config], list[Rows]]:
-        return lambda config: [Rows(sum(count(config) for _, count in parts[:index]), parts[index][1](config))]
+    def select_rows(index: int, config: Config) -> list[Rows]:
+        *earlier_sizes, size = [count_rows(config) for _, count_rows in parts[: index + 1]]
+        return [Rows(start=sum(earlier_sizes), size=size)]
 
-    return tuple(Target(path, select(index)) for index, (path, _) in enumerate(parts))
+    return tuple(Target(path, partial(select_rows, index)) for index, (path, _) in enumerate(parts))
 
 
 def _count_head_rows(key: str, copies: int = 1) -> Callable[[Config], int]:

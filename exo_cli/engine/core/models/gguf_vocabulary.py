@@ -100,18 +100,22 @@ def check_vocabulary(metadata: Mapping[str, object]) -> int:
     if model not in _REQUIRED_KEYS:
         raise UnsupportedGgufError(f"tokenizer {model!a:.80}")
     if model == BYTE_LEVEL:
-        get_pre_tokenizer(metadata)
+        get_pre_tokenizer(metadata)  # Raises if it is unsupported.
     size = _count_entries(metadata, "tokens")
-    if _count_entries(metadata, _REQUIRED_KEYS[model]) != size and model == SENTENCEPIECE:
+    n_merges_or_scores = _count_entries(metadata, _REQUIRED_KEYS[model])
+    if model == SENTENCEPIECE and n_merges_or_scores != size:
         raise UnsupportedGgufError("vocabulary without a score for each token")
     for name in ("eos", "bos", "eot", "eom", "unknown"):
-        token_id = metadata.get(key := f"tokenizer.ggml.{name}_token_id", None if name == "eos" else 0)
+        key = f"tokenizer.ggml.{name}_token_id"
+        token_id = metadata.get(key, None if name == "eos" else 0)  # Only the EOS token is required.
         if not isinstance(token_id, int) or not 0 <= token_id < size:
             raise UnsupportedGgufError(f"header without a valid {key}")
     return size
 
 
 def _count_entries(metadata: Mapping[str, object], name: str) -> int:
-    if not isinstance(summary := metadata.get(key := f"tokenizer.ggml.{name}"), tuple):
+    key = f"tokenizer.ggml.{name}"
+    summary = metadata.get(key)
+    if not isinstance(summary, tuple):
         raise UnsupportedGgufError(f"header without {key}")
     return int(summary[0])

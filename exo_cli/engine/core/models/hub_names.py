@@ -43,8 +43,11 @@ def normalize_hub_name(name: str) -> str:
         path = url["path"] or ""
         if path.endswith(".gguf") or _QUANTIZATION.search(path.upper()):
             tag = _strip_model_name(_gguf_stem(path), repository)
-        name = str(HubName(repository, tag, revision if url["revision"] in {None, "main"} else url["revision"]))
-    if not re.fullmatch(r"\w[\w.-]*/[\w.-]+:[\w.-]+(?:@.+)?", name, re.ASCII):
+        if url["revision"] not in {None, "main"}:
+            revision = url["revision"]
+        name = str(HubName(repository, tag, revision))
+    is_tagged_name = re.fullmatch(r"\w[\w.-]*/[\w.-]+:[\w.-]+(?:@.+)?", name, re.ASCII)
+    if not is_tagged_name:
         return name
     repository, tag, revision = parse_hub_name(name)
     return str(HubName(repository, "" if tag.upper() == "LATEST" else tag.upper(), revision))
@@ -57,7 +60,10 @@ def gguf_variants(paths: Iterable[str]) -> dict[str, str]:
     """
     variants = dict[str, str]()
     for path in sorted(paths, key=lambda path: (path.count("/"), path)):
-        if path.endswith(".gguf") and not _COMPANION_FILE.search(stem := _gguf_stem(path)):
+        if not path.endswith(".gguf"):
+            continue
+        stem = _gguf_stem(path)
+        if not _COMPANION_FILE.search(stem):
             variants.setdefault(stem, path)
     return variants
 
@@ -67,8 +73,9 @@ def exclude_draft_heads(variants: Collection[str]) -> list[str]:
 
     A head's name usually starts with its kind. Within a name, the kind may also mark a model that includes a head.
     """
+    unmarked = [variant for variant in variants if not _DRAFT_HEAD.search(variant)]
     unprefixed = [variant for variant in variants if not _DRAFT_HEAD.match(variant)]
-    return [variant for variant in variants if not _DRAFT_HEAD.search(variant)] or unprefixed or list(variants)
+    return unmarked or unprefixed or list(variants)
 
 
 def match_gguf_tag(variants: list[str], tag: str, repository: str) -> list[str]:
@@ -78,8 +85,10 @@ def match_gguf_tag(variants: list[str], tag: str, repository: str) -> list[str]:
     """
     models = exclude_draft_heads(variants)
     if not tag:
-        defaults = (match_gguf_tag(models, default, repository) for default in _DEFAULT_TAGS)
-        return next(filter(None, defaults), models)
+        for default in _DEFAULT_TAGS:
+            if matches := match_gguf_tag(models, default, repository):
+                return matches
+        return models
     return (
         [variant for variant in variants if tag in {variant, _strip_model_name(variant, repository)}]
         or [variant for variant in models if _quantization(variant) == tag]
@@ -102,7 +111,9 @@ def is_projector_file(path: str) -> bool:
 def split_gguf_name(path: str) -> tuple[str, str]:
     """Return the model and the quantization, if any, that a file is named after, in uppercase and without `mmproj`."""
     stem = re.sub(r"[-._]?MMPROJ", "", _gguf_stem(path))
-    return (stem[: match.start()], match[1]) if (match := _QUANTIZATION.search(stem)) else (stem, "")
+    if match := _QUANTIZATION.search(stem):
+        return stem[: match.start()], match[1]
+    return stem, ""
 
 
 def _gguf_stem(path: str) -> str:

@@ -81,6 +81,7 @@ def _merge_outer_fields(config: Config, fields: Config, rules: ConfigRules) -> N
 
 
 def _apply_rules(fields: Config, rules: ConfigRules) -> None:
+    """Apply a family's rules to the language model's settings, in place."""
     for key, value in rules.implied.items():
         fields.setdefault(key, value)
     if fields.get("rope_parameters") or (rules.needs_rope_parameters and "rope_theta" in fields):
@@ -98,26 +99,28 @@ def _apply_rules(fields: Config, rules: ConfigRules) -> None:
 def _flatten_rope(fields: Config) -> None:
     """Write the RoPE settings under their older keys: those of full attention, and the base of sliding attention."""
     rope = get_rope_parameters(fields)
+    shared_keys = ("rope_theta", "partial_rotary_factor")
     if not has_rope_per_layer_type(fields):
         fields["rope_parameters"] = rope
     elif local_base := get_rope_parameters(fields, "sliding_attention").get("rope_theta"):
         fields["rope_local_base_freq"] = local_base
-    shared_keys = ("rope_theta", "partial_rotary_factor")
     if not has_rope_per_layer_type(fields):
         fields.update({key: rope[key] for key in shared_keys if key in rope})
     elif "rope_theta" in rope:
         fields["rope_theta"] = rope["rope_theta"]
     is_scaled = rope["rope_type"] != "default" or "mrope_section" in rope
-    fields["rope_scaling"] = (
-        {key: value for key, value in rope.items() if key not in shared_keys} if is_scaled else None
-    )
+    scaling = {key: value for key, value in rope.items() if key not in shared_keys}
+    fields["rope_scaling"] = scaling if is_scaled else None
     if "original_max_position_embeddings" in rope:
         fields.setdefault("original_max_position_embeddings", rope["original_max_position_embeddings"])
 
 
 def _derive_layer_schedule(fields: Config, rules: ConfigRules) -> None:
     """Turn per-layer lists into the intervals and counts that mlx-lm reads."""
-    if (key := rules.layer_interval_key) and (layer_types := fields.get("layer_types")):
+    # The type that is appended stands in for a list that has no such layer.
+    key = rules.layer_interval_key
+    layer_types = fields.get("layer_types")
+    if key and layer_types:
         fields[key] = [*layer_types, "full_attention"].index("full_attention") + 1
     if mlp_types := fields.get("mlp_layer_types"):
         fields["first_k_dense_replace"] = [*mlp_types, "sparse"].index("sparse")

@@ -25,14 +25,14 @@ def _as_mapping(value: object) -> Mapping[str, object]:
 
 
 def _read_int(settings: Mapping[str, object], key: str, default: int) -> int:
-    return value if type(value := settings.get(key)) is int and 0 < value <= 1_000_000 else default
+    value = settings.get(key)
+    return value if type(value) is int and 0 < value <= 1_000_000 else default
 
 
 def weight_schemes(settings: Mapping[str, object]) -> list[Mapping[str, object]]:
     """Return the weight settings of each group of modules in a compressed-tensors config."""
-    return [
-        _as_mapping(_as_mapping(group).get("weights")) for group in _as_mapping(settings.get("config_groups")).values()
-    ]
+    groups = _as_mapping(settings.get("config_groups")).values()
+    return [_as_mapping(_as_mapping(group).get("weights")) for group in groups]
 
 
 def read_foreign_quantization(config: Mapping[str, object]) -> ForeignQuantization | None:
@@ -40,7 +40,8 @@ def read_foreign_quantization(config: Mapping[str, object]) -> ForeignQuantizati
     settings = _as_mapping(config.get("quantization_config") or get_text_config(config).get("quantization_config"))
     if isinstance(config.get("quantization"), dict) or "quant_method" not in settings:
         return None
-    match method := str(settings["quant_method"]):
+    method = str(settings["quant_method"])
+    match method:
         case "fp8" if settings.get("scale_fmt") == "ue8m0" and settings.get("weight_block_size") == [32, 32]:
             return ForeignQuantization(method, settings, 8, 33 / 32)  # Becomes mxfp8, with a scale per 32 weights.
         case "fp8":
@@ -52,10 +53,11 @@ def read_foreign_quantization(config: Mapping[str, object]) -> ForeignQuantizati
             return ForeignQuantization(method, settings, bits, (group_bits + 32) / (group_bits + 16))
         case "compressed-tensors" if settings.get("format") == "pack-quantized":
             # Each group gains a 16-bit bias.
-            group_bits = 4 * min(
-                (_read_int(scheme, "group_size", 32) for scheme in weight_schemes(settings)), default=32
-            )
+            group_sizes = [_read_int(scheme, "group_size", 32) for scheme in weight_schemes(settings)]
+            group_bits = 4 * min(group_sizes, default=32)
             return ForeignQuantization(method, settings, 4, (group_bits + 32) / (group_bits + 16))
         case _:
             is_fp4 = "fp4" in f"{method} {settings.get('format')} {settings.get('quant_algo')}".lower()
-            return ForeignQuantization(method, settings, 4 if is_fp4 else 8 if method == "mxfp8" else None)
+            if is_fp4:
+                return ForeignQuantization(method, settings, 4)
+            return ForeignQuantization(method, settings, 8 if method == "mxfp8" else None)

@@ -50,15 +50,15 @@ def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension
         return None
     fields = get_text_config(config)
     attention = [_attention_dimension(fields)]
-    if isinstance(sliding_fields := fields.get("attention_other_setting"), dict):
+    sliding_fields = fields.get("attention_other_setting")
+    if isinstance(sliding_fields, dict):
         attention.append(_attention_dimension({**fields, **sliding_fields}))
     recurrent = []
     if n_groups := read_size(fields, "linear_num_key_heads"):
         n_heads = read_size(fields, "linear_num_value_heads")
         head_size = read_size(fields, "linear_value_head_dim")
-        recurrent.append(
-            SplitDimension(n_groups, n_heads // n_groups or 1, head_size, _max_group_size(fields, "out_proj"))
-        )
+        heads_per_group = n_heads // n_groups or 1
+        recurrent.append(SplitDimension(n_groups, heads_per_group, head_size, _max_group_size(fields, "out_proj")))
     widths = (read_size(fields, key) for key in _MLP_KEYS)
     alignment = _max_group_size(fields, "down_proj")
     return attention, recurrent, [SplitDimension(width, alignment=alignment) for width in widths if width]

@@ -39,6 +39,7 @@ def iter_shrunken_configs(config: Config, hidden_size: int) -> Iterator[Config]:
 
 
 def _shrink(key: str, value: Any, factor: int) -> Any:
+    """Return a copy of the setting `key`, with each size in it divided by `factor` or capped by `_LIMITS`."""
     if isinstance(value, Mapping):
         fields: Mapping[str, Any] = value
         return {name: _shrink(name, item, factor) for name, item in fields.items()}
@@ -49,4 +50,7 @@ def _shrink(key: str, value: Any, factor: int) -> Any:
         return value
     if _DIVIDED.search(key):
         return max(1, value // factor)
-    return next((min(value, limit) for pattern, limit in _LIMITS.items() if re.search(pattern, key)), value)
+    for pattern, limit in _LIMITS.items():
+        if re.search(pattern, key):
+            return min(value, limit)
+    return value

@@ -40,6 +40,7 @@ class SplitReport(FrozenModel):
 
 
 def _correct_layer(card: ModelCard, estimate: LayerSpec, measured: MeasuredLayer) -> LayerSpec:
+    """Scale a layer's estimated sizes to its measured weights. An unlisted architecture also takes the caches."""
     update: dict[str, object] = {
         name: size * measured.weight_bytes // max(1, estimate.weight_bytes)
         for name, size in estimate

@@ -52,6 +52,7 @@ class SplitDimension:
 
     @property
     def max_ranks(self) -> int:
+        """The most ranks that can each hold a part. They can share a group only if each group is a unit."""
         if self.n_units < self.n_groups:
             return self.n_units
         return self.n_groups * self.heads_per_group // self._count_aligned(self.heads_per_group, self.head_size)
@@ -66,14 +67,14 @@ class SplitDimension:
         if len(shares) <= self.n_units:
             parts = _split_range(range(self.n_groups), self.n_units, shares)
             return [HeadRange(range(groups.start * size, groups.stop * size), groups) for groups in parts]
-        bounds = pairwise(group * len(shares) // self.n_groups for group in range(self.n_groups + 1))
-        return [
-            HeadRange(heads, range(group, group + 1))
-            for group, (first, last) in enumerate(bounds)
-            for heads in _split_range(
-                range(group * size, (group + 1) * size), self.max_ranks // self.n_groups, shares[first:last]
-            )
-        ]
+        rank_bounds = pairwise(group * len(shares) // self.n_groups for group in range(self.n_groups + 1))
+        units_per_group = self.max_ranks // self.n_groups
+        ranges = list[HeadRange]()
+        for group, (first_rank, end_rank) in enumerate(rank_bounds):
+            group_heads = range(group * size, (group + 1) * size)
+            for heads in _split_range(group_heads, units_per_group, shares[first_rank:end_rank]):
+                ranges.append(HeadRange(heads, range(group, group + 1)))
+        return ranges
 
     def _count_aligned(self, n_items: int, item_size: int) -> int:
         """Return the fewest items that fill whole quantization groups, as a divisor of `n_items`."""
@@ -124,13 +125,14 @@ class TensorUnits(FrozenModel):
 
     def split(self, shares: Sequence[int]) -> list[TensorSlice]:
         """Return each rank's slice. A rank that shares a unit is charged for all of it."""
-        by_kind = [
-            [Fraction(len(part), n) for part in _split_range(range(n), n, shares)]
-            if len(shares) <= n
-            else [Fraction(1, n)] * len(shares)
-            for n in self._counts
-        ]
-        return [TensorSlice(*fractions) for fractions in zip(*by_kind, strict=True)]
+        by_block = list[list[Fraction]]()
+        for n_units in self._counts:
+            if len(shares) <= n_units:
+                parts = _split_range(range(n_units), n_units, shares)
+                by_block.append([Fraction(len(part), n_units) for part in parts])
+            else:
+                by_block.append([Fraction(1, n_units)] * len(shares))
+        return [TensorSlice(*fractions) for fractions in zip(*by_block, strict=True)]
 
     @property
     def _counts(self) -> tuple[int, ...]:

@@ -18,7 +18,8 @@ def is_text_half(config: Mapping[str, object]) -> bool:
     family = find_family(model_type)
     if not model_type.endswith("_text") or not family.is_verified or model_type in family.architectures:
         return False
-    if (rules := family.limits.rules_by_type.get(model_type)) is None:
+    rules = family.limits.rules_by_type.get(model_type)
+    if rules is None:
         return True
     # mlx-lm has a separate text model, which is enough for some configs.
     return any(config.get(key) is not None and not holds(config[key], dict(config)) for key, _, holds in rules)

@@ -92,7 +92,8 @@ def create_key_value_syntax(tag: str, section_header: str = "") -> ToolSyntax:
     section, call, key, value = map(tag.format, ("tool_calls", "tool_call", "arg_key", "arg_value"))
     closing = f"</{call}>" if section_header else ""
     arguments = ArgumentSyntax(f"<{key}>{KEY}</{key}>\n<{value}>", f"</{value}>", closing)
-    outer, header = (section, f"<{call}>\n{section_header}") if section_header else (call, NAME)
+    outer = section if section_header else call
+    header = f"<{call}>\n{section_header}" if section_header else NAME
     return ToolSyntax(f"<{outer}>", f"</{outer}>", "arguments", header=header, arguments=arguments)
 
 

@@ -138,7 +138,8 @@ def parse_file_selection(argument: str) -> FileSelection:
     if (match := _SELECTION_PATTERN.fullmatch(argument)) is None:
         raise ValueError(f"invalid file selection {argument!a}")
     start, end, code, projector = match.groups()
-    return FileSelection(None if start is None else range(int(start), int(end)), bool(code), bool(projector))
+    layers = None if start is None else range(int(start), int(end))
+    return FileSelection(layers, code=bool(code), projector=bool(projector))
 
 
 def is_code_file(file: str) -> bool:

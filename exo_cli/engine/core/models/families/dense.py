@@ -52,7 +52,8 @@ def _read_phi3_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) -> N
     config["sliding_window"] = metadata.get_number("attention.sliding_window", 0) or None
     config["original_max_position_embeddings"] = metadata.get_original_context(config)
     has_factors = [name in shapes for name in tensors.LONGROPE_FACTORS.values()]
-    if "rope_scaling" in config or any(has_factors) != all(has_factors):
+    has_partial_factors = any(has_factors) and not all(has_factors)
+    if "rope_scaling" in config or has_partial_factors:
         raise UnsupportedGgufError("RoPE scaling other than LongRoPE")
     if all(has_factors):
         scale = metadata.get_number("rope.scaling.attn_factor", 1.0)

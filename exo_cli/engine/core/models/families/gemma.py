@@ -42,7 +42,7 @@ _GEMMA4_KV_TENSORS = ("attn_k", "attn_k_norm", "attn_v")
 
 
 def _read_gemma3_heads(fields: Fields, _shape: HeadShape, _is_sliding: bool) -> HeadShape:
-    """Published configs omit the values that equal the defaults."""
+    """Return the head shape. Published configs omit the values that equal the defaults."""
     keys = ("num_attention_heads", "num_key_value_heads", "head_dim")
     return HeadShape(*(read_size(fields, key, default=_GEMMA3_DEFAULTS[key]) for key in keys))
 
@@ -66,9 +66,11 @@ def _read_gemma3_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -
 
 
 def _read_gemma4_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) -> None:
+    """Add Gemma 4's sliding and full attention settings. The header's plain keys describe full attention."""
     is_sliding = metadata.get_flags("attention.sliding_window_pattern", [False] * config["num_hidden_layers"])
     config["layer_types"] = ["sliding_attention" if flag else "full_attention" for flag in is_sliding]
-    config["global_head_dim"], config["head_dim"] = config["head_dim"], metadata.get_number("attention.key_length_swa")
+    config["global_head_dim"] = config["head_dim"]
+    config["head_dim"] = metadata.get_number("attention.key_length_swa")
     metadata.require("attention.value_length_swa", config["head_dim"])
     metadata.require("rope.dimension_count_swa", config["head_dim"])
     config["final_logit_softcapping"] = metadata.get_number("final_logit_softcapping", 0.0) or None
@@ -79,7 +81,8 @@ def _read_gemma4_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) ->
     config["enable_moe_block"] = "ffn_gate_inp.weight" in shapes
     config["vocab_size_per_layer_input"] = shapes.get("per_layer_token_embd.weight", (0,))[0]
     n_own_caches = len(is_sliding) - config["num_kv_shared_layers"]
-    if n_own_caches < 1 or {*is_sliding[:n_own_caches]} != {*is_sliding}:
+    # A layer without a cache needs an earlier one of its own type.
+    if n_own_caches < 1 or set(is_sliding[:n_own_caches]) != set(is_sliding):
         raise metadata.refuse("attention.shared_kv_layers")
     if tensors.ROPE_FREQS not in shapes:
         raise UnsupportedGgufError(f"model without the tensor {tensors.ROPE_FREQS}")
@@ -92,16 +95,20 @@ def _count_rows(shapes: Shapes, layer: int, name: str) -> int:
 
 
 def _read_gemma4_mlp_width(metadata: GgufMetadata, config: Config, shapes: Shapes, n_own_caches: int) -> None:
-    """The layers that share a cache may have twice the width."""
+    """Read the MLP width from the tensors. The layers that share a cache may have twice the width."""
     widths = [_count_rows(shapes, layer, "ffn_up") for layer in range(config["num_hidden_layers"])]
     is_doubled = widths[-1] != widths[0]
-    if {*widths[:n_own_caches]} != {widths[0]} or {*widths[n_own_caches:]} - {widths[0] * (2 if is_doubled else 1)}:
+    shared_width = 2 * widths[0] if is_doubled else widths[0]
+    if set(widths[:n_own_caches]) != {widths[0]} or any(width != shared_width for width in widths[n_own_caches:]):
         raise metadata.refuse("feed_forward_length")
     config.update(intermediate_size=widths[0], use_double_wide_mlp=is_doubled)
 
 
 def _read_gemma4_kv_heads(metadata: GgufMetadata, config: Config, shapes: Shapes, is_sliding: list[bool]) -> None:
-    """Full attention may use its keys as values, and only then can it have another number of KV heads."""
+    """Read the KV heads of full attention from the tensors, and check those of every layer.
+
+    Full attention may use its keys as values, and only then can it have another number of KV heads.
+    """
     if False in is_sliding:
         layer = is_sliding.index(False)
         config["attention_k_eq_v"] = not _count_rows(shapes, layer, "attn_v")
@@ -120,7 +127,10 @@ def _is_shared_kv(config: Config, layer: int, name: str) -> bool:
 
 
 def _list_gemma4_cuts(config: Config) -> range:
-    """A layer without a cache attends to the last one of its kind, which must be in the same stage."""
+    """Return the layers that can start a stage.
+
+    A layer without a cache attends to the last cache of its type, which must be in the same stage.
+    """
     layer_types = config["layer_types"]
     n_own_caches = len(layer_types) - config["num_kv_shared_layers"]
     last_by_type = {kind: layer for layer, kind in enumerate(layer_types[:n_own_caches])}

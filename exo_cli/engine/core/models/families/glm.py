@@ -27,6 +27,7 @@ def _read_glm4_moe_gguf(_metadata: GgufMetadata, config: Config, shapes: Shapes)
 
 
 def _read_dsa_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
+    """Read which layers have their own sparse attention indexer. The first must have one."""
     key = "attention.indexer.types"
     # For a file of GLM-5.2 without this key, llama.cpp has a built-in list. It tells them by their context.
     if config["max_position_embeddings"] >= _SHARED_INDEXERS_CONTEXT and not metadata.get(key):

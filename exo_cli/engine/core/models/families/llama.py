@@ -56,6 +56,7 @@ def _derive_llama4(fields: Config) -> None:
 
 
 def _has_regular_experts(moe_layers: list[int], fields: Config) -> bool:
+    """Return whether `moe_layers` lists exactly every n-th layer."""
     step = fields["interleave_moe_layer_step"]
     return (
         step > 0

@@ -31,11 +31,12 @@ def _derive_exaone_moe(fields: Config) -> None:
 
 
 def _derive_mimo(fields: Config) -> None:
+    """Translate between the published keys and those of transformers, whichever the config lacks."""
     layer_types = fields.get("layer_types")
     is_moe = list_moe_flags(fields)
     if not layer_types:
-        kinds = ("full_attention", "sliding_attention")
-        fields["layer_types"] = [kinds[flag] for flag in fields["hybrid_layer_pattern"]]
+        layer_type_by_flag = ("full_attention", "sliding_attention")
+        fields["layer_types"] = [layer_type_by_flag[flag] for flag in fields["hybrid_layer_pattern"]]
         # The published window size leaves out the query's own position.
         fields["sliding_window"] = fields["sliding_window_size"] = fields["sliding_window_size"] + 1
     elif is_moe:

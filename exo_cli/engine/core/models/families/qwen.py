@@ -93,8 +93,13 @@ def _take_from_key_heads(list_sizes: Callable[[Config], list[int]], *parts: int)
 
     def select_rows(config: Config) -> list[Rows]:
         sizes = list_sizes(config)
-        heads = range(config["linear_num_key_heads"])
-        return [Rows(head * sum(sizes) + sum(sizes[:part]), sizes[part]) for part in parts for head in heads]
+        n_heads = config["linear_num_key_heads"]
+        head_rows = sum(sizes)
+        rows = list[Rows]()
+        for part in parts:
+            offset = sum(sizes[:part])
+            rows += [Rows(head * head_rows + offset, sizes[part]) for head in range(n_heads)]
+        return rows
 
     return select_rows
 
