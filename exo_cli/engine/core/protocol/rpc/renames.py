@@ -140,7 +140,8 @@ def standard_kind(kind: str) -> str:
 def add_aliases(kind: str, item: Any, within: tuple[str, ...] = ()) -> Any:
     """Return a copy of an item, or of the items `within` these keys, that has every renamed key under both names."""
     for path, released in RELEASED_KEYS.get(kind, {}).items():
-        for full_path in [f"{key}.{path}" for key in within] or [path]:
+        full_paths = [f"{key}.{path}" for key in within] if within else [path]
+        for full_path in full_paths:
             item = _rewrite(item, full_path, released, keep=True)
     return item
 
@@ -153,6 +154,7 @@ def hide_aliases(kind: str, item: Any, *, keep_values: bool = False) -> Any:
 
 
 def _rewrite(value: Any, path: str, released: Released, *, keep: bool) -> Any:
+    """Return a copy of `value` that has the standard key at the dotted `path`, and the released key only if `keep`."""
     key, _, rest = path.partition(".")
     if isinstance(value, list):
         return [_rewrite(element, path, released, keep=keep) for element in value]
@@ -164,9 +166,13 @@ def _rewrite(value: Any, path: str, released: Released, *, keep: bool) -> Any:
 
 
 def _with_both_names(item: Mapping[str, Any], key: str, released: Released) -> Iterator[tuple[str, Any]]:
+    """Yield an item's fields. If it has only one of the standard and released keys, the other follows that one."""
+    renamed_values = (released.values or {}).items()
     for name, value in item.items():
         yield name, value
         if name == key and released.key not in item:
-            yield released.key, next((old for new, old in (released.values or {}).items() if new == value), value)
+            released_value = next((old for new, old in renamed_values if new == value), value)
+            yield released.key, released_value
         elif name == released.key and key not in item:
-            yield key, next((new for new, old in (released.values or {}).items() if old == value), value)
+            standard_value = next((new for new, old in renamed_values if old == value), value)
+            yield key, standard_value

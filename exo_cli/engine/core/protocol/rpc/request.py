@@ -37,8 +37,10 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
     def add_aliases(self, result: Any) -> Any:
         """Return a result whose resources have both their standard and their released keys."""
         # The resource type is the argument of a generic result, or else the type of its `item`.
-        resources = get_args(self._result) or [getattr(self._result, "__annotations__", {}).get("item")]
-        return add_aliases(getattr(resources[0], "__name__", ""), result, within=("item", "items"))
+        type_args = get_args(self._result)
+        resource_type = type_args[0] if type_args else getattr(self._result, "__annotations__", {}).get("item")
+        kind = getattr(resource_type, "__name__", "")
+        return add_aliases(kind, result, within=("item", "items"))
 
 
 class Request(Generic[_ResultT_co, _EventT_co]):

@@ -19,20 +19,25 @@ def to_pydantic(hint: Any) -> Any:
     """
     if is_typeddict(hint):
         required = hint.__required_keys__
-        fields: JsonObject = {
-            key: (to_pydantic(field), ... if key in required else None)
-            for key, field in sorted(get_type_hints(hint).items(), key=lambda pair: pair[0] not in required)
-        }
+        field_hints = get_type_hints(hint)
+        required_first = sorted(field_hints, key=lambda key: key not in required)
+        fields: JsonObject = {}
+        for key in required_first:
+            default = ... if key in required else None
+            fields[key] = (to_pydantic(field_hints[key]), default)
         return create_model(hint.__name__.removesuffix("Json"), __doc__=hint.__doc__, **fields)
     if get_origin(hint) in {Union, UnionType}:
         return reduce(operator.or_, map(to_pydantic, get_args(hint)))
-    return list[to_pydantic(*get_args(hint))] if get_origin(hint) is list else hint  # type: ignore[misc]  # a value
+    if get_origin(hint) is list:
+        return list[to_pydantic(*get_args(hint))]  # type: ignore[misc]  # a value
+    return hint
 
 
 def validate_params(params_type: Any, params: JsonObject) -> Any:
     """Drop nulls and check the declared keys. Other keys pass through. Raises ValidationError."""
     given = {key: value for key, value in params.items() if value is not None}
-    return given | {key: value for key, value in to_pydantic(params_type).model_validate(given) if key in given}
+    validated = to_pydantic(params_type).model_validate(given)
+    return given | {key: value for key, value in validated if key in given}
 
 
 def sanitize_item(item_type: Any, item: object) -> Any:
@@ -43,11 +48,13 @@ def sanitize_item(item_type: Any, item: object) -> Any:
     given = item if isinstance(item, dict) else {}
     fields = {}
     for key, adapter in _field_adapters(item_type).items():
-        for value in (given.get(key), None):
+        for candidate in (given.get(key), None):  # The first that validates is kept.
             with suppress(ValidationError):
-                fields[key] = adapter.dump_python(adapter.validate_python(value, strict=True), exclude_unset=True)
+                validated = adapter.validate_python(candidate, strict=True)
+                fields[key] = adapter.dump_python(validated, exclude_unset=True)
                 break
-    return fields if all(key in fields for key in item_type.__required_keys__) else None
+    has_required_keys = all(key in fields for key in item_type.__required_keys__)
+    return fields if has_required_keys else None
 
 
 @cache

@@ -36,9 +36,11 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
     fault = _find_latest(history, condition)
     if fault is None or not _continues(history, fault, condition, now):
         start = _find_onset(condition, signal.peer_id, now)
-        fault = Incident("condition", _classify(condition), start, condition.node_id, "", logged=now)
-        fault.peer_id = (condition.peer_id or "") if condition.kind in LINK_KINDS else ""
-        fault.runner_id = condition.subject if fault.root_cause == "runner" else ""
+        fault = Incident("condition", _classify(condition), start, condition.node_id, cause="", logged=now)
+        if condition.kind in LINK_KINDS:
+            fault.peer_id = condition.peer_id or ""
+        if fault.root_cause == "runner":
+            fault.runner_id = condition.subject
         fault.latency_seconds = CONDITION_DETECTION_SECONDS + (now.seconds_since(start) or 0.0)
         history.add_incident(fault)
     fault.condition = condition
@@ -46,7 +48,9 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
     fault.awaited_ids = []
     # The report replaces IDs with names that are current and unambiguous.
     fault.cause, fault.remedy = diagnose_condition(condition.model_copy(update={"host": "", "peer_host": ""}))
-    fault.exposed |= {key: item.model_id for key, item in history.instances.items() if bears_on(fault, item)}
+    for instance_id, instance in history.instances.items():
+        if bears_on(fault, instance):
+            fault.exposed[instance_id] = instance.model_id
 
 
 def on_cleared(history: FaultHistory, signal: Signal, now: Position) -> None:
@@ -65,7 +69,7 @@ def on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
 
 
 def confirm_recovery(history: FaultHistory, node_id: str, now: Position) -> None:
-    """End the conditions that were last cleared for the absence of a node, which is back."""
+    """Stop waiting for a node that is back, and end each condition that waits for no other absent node."""
     for fault in history.iter_uncleared("condition"):
         if node_id in fault.awaited_ids:
             fault.awaited_ids.remove(node_id)
@@ -102,11 +106,16 @@ def _continues(history: FaultHistory, fault: Incident, condition: Condition, now
         return True
     if impact_of(condition) is Impact.DISABLE:
         return False  # Its node could not have joined.
-    joins = (host.joined for node_id in _list_nodes(condition) if (host := history.hosts.get(node_id)))
-    return now.is_within(CORRELATION_SECONDS, fault.cleared) and any(
-        joined and joined.index > fault.detected.index and now.is_within(CORRELATION_SECONDS, joined)
-        for joined in joins
-    )
+    if not now.is_within(CORRELATION_SECONDS, fault.cleared):
+        return False
+    for node_id in _list_nodes(condition):
+        host = history.hosts.get(node_id)
+        if host is None or host.joined is None:
+            continue
+        has_joined_since = host.joined.index > fault.detected.index
+        if has_joined_since and now.is_within(CORRELATION_SECONDS, host.joined):
+            return True
+    return False
 
 
 def _find_onset(condition: Condition, master: str, now: Position) -> Position:
@@ -120,7 +129,10 @@ def _find_onset(condition: Condition, master: str, now: Position) -> Position:
 
 
 def _classify(condition: Condition) -> RootCause:
-    default: RootCause = (
-        "link" if condition.kind in LINK_KINDS else "runner" if condition.kind.startswith("runner_") else "host"
-    )
-    return default if condition.is_mutual else _ROOT_CAUSES.get(condition.kind, default)
+    if condition.kind in _ROOT_CAUSES and not condition.is_mutual:
+        return _ROOT_CAUSES[condition.kind]
+    if condition.kind in LINK_KINDS:
+        return "link"
+    if condition.kind.startswith("runner_"):
+        return "runner"
+    return "host"

@@ -76,7 +76,8 @@ class Position:
     def earliest(self, other: "Position") -> "Position":
         """Return the lower index with the earlier time. They differ for a condition that was logged late."""
         first, second = (self, other) if self.index <= other.index else (other, self)
-        return replace(second, index=first.index) if first.seconds_since(second) else first
+        is_second_earlier = bool(first.seconds_since(second))
+        return replace(second, index=first.index) if is_second_earlier else first
 
     def is_within(self, seconds: float, start: "Position") -> bool:
         """Return whether at most `seconds` passed since `start`, assuming so if the time is unknown."""
@@ -121,6 +122,11 @@ class InstanceInfo:
         """Describe the instance that a signal introduces."""
         return cls(signal.model_id, signal.path, signal.placement_id, signal.node_ids, signal.runner_ids)
 
+    @property
+    def is_serving(self) -> bool:
+        """Whether the instance became ready and has not gone down since."""
+        return self.was_ready and self.down_since is None
+
 
 @dataclass(slots=True)
 class Outage:
@@ -140,11 +146,18 @@ class Outage:
     is_resumed: bool = False
     end: Position | None = None
 
+    @property
+    def latest_instance_id(self) -> str:
+        """The latest replacement, or else the instance that went down."""
+        return self.instance_ids[-1]
+
     def move_to(self, instance_id: str, instance: InstanceInfo) -> None:
-        """Wait for a replacement instance instead."""
+        """Make the outage wait for a replacement instance, or for the original one if that has resumed."""
         self.is_resumed = instance_id == self.instance_ids[0]
         self.instance_ids[1:] = [] if self.is_resumed else [instance_id]
-        self.status, self.placement_id, self.node_ids = "down", instance.placement_id, instance.node_ids
+        self.status = "down"
+        self.placement_id = instance.placement_id
+        self.node_ids = instance.node_ids
 
 
 @dataclass(slots=True)
@@ -236,16 +249,17 @@ class Incident:
     def end(self) -> Position | None:
         """The end of the last outage and condition, or of the faults if there are none. None while it is ongoing."""
         ends = [occurrence.end for occurrence in self.occurrences]
-        ends = ends or [
-            *(outage.end for outage in self.outages),
-            *(fault.cleared for fault in self.faults if self.condition and fault.condition),
-        ]
-        ends = ends or [
-            fault.start if fault.kind == "node_stopped" else fault.cleared
-            for fault in self.faults
-            if fault.condition is None
-        ]
-        return None if None in ends else max(filter(None, ends), key=lambda end: end.index)
+        if not ends:
+            ends = [outage.end for outage in self.outages]
+            if self.condition:
+                ends += [fault.cleared for fault in self.faults if fault.condition]
+        if not ends:
+            for fault in self.faults:
+                if fault.condition is None:
+                    ends.append(fault.start if fault.kind == "node_stopped" else fault.cleared)
+        if None in ends:
+            return None
+        return max(filter(None, ends), key=lambda end: end.index)
 
     @property
     def downed_ids(self) -> set[str]:

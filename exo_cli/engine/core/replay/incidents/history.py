@@ -44,26 +44,29 @@ class FaultHistory:
 
     def add_incident(self, incident: Incident) -> Incident:
         """Append an incident. If the history is full, make room at the expense of a repeated or an old one."""
-        if len(self.incidents) >= MAX_INCIDENTS and not self._fold_occurrence():
-            del self.incidents[next((number for number, old in enumerate(self.incidents) if old.end is not None), 0)]
-            self.n_omitted += 1
+        if len(self.incidents) >= MAX_INCIDENTS:
+            has_room = self._fold_occurrence()
+            if not has_room:
+                ended_indexes = (index for index, old in enumerate(self.incidents) if old.end is not None)
+                del self.incidents[next(ended_indexes, 0)]
+                self.n_omitted += 1
         self.incidents.append(incident)
         return incident
 
     def _fold_occurrence(self) -> bool:
-        """Count the oldest occurrence of the most frequent fault in the next one, and drop it."""
+        """Merge the oldest occurrence of the most frequent fault into its next one. Return whether that was allowed."""
         signatures = [incident.signature for incident in self.incidents]
         [(signature, count)] = Counter(signatures).most_common(1)
-        number = signatures.index(signature)
-        oldest = self.incidents[number]
+        oldest_index = signatures.index(signature)
+        oldest = self.incidents[oldest_index]
         if count <= MAX_OCCURRENCES or oldest.cleared is None or not oldest.can_recur:
             return False
-        following = self.incidents[signatures.index(signature, number + 1)]
+        following = self.incidents[signatures.index(signature, oldest_index + 1)]
         if not following.start.is_within(RECURRENCE_SECONDS, oldest.cleared):
             return False
         following.count += oldest.count
         following.first_start = oldest.first_start or oldest.start
-        del self.incidents[number]
+        del self.incidents[oldest_index]
         return True
 
     def list_open_outages(self, instance_id: str | None = None) -> list[tuple[Incident, Outage]]:
@@ -72,11 +75,14 @@ class FaultHistory:
             return []
         outages = [(incident, outage) for incident in self.incidents for outage in incident.outages if not outage.end]
         self.may_have_outages = bool(outages)
-        return [(incident, outage) for incident, outage in outages if instance_id in {None, outage.instance_ids[-1]}]
+        if instance_id is None:
+            return outages
+        return [(incident, outage) for incident, outage in outages if outage.latest_instance_id == instance_id]
 
     def count_omitted(self, first_index: int) -> int:
         """Return how many dropped incidents may lie at or after an index. The oldest that had ended go first."""
-        return 0 if any(each.end and each.start.index < first_index for each in self.incidents) else self.n_omitted
+        has_older_incident = any(incident.end and incident.start.index < first_index for incident in self.incidents)
+        return 0 if has_older_incident else self.n_omitted
 
     def list_expected(self) -> list[str]:
         """Return the nodes whose absence would be a fault."""
@@ -98,10 +104,11 @@ class FaultHistory:
             if incident.start.is_within(REQUEST_LEAD_SECONDS, position)
         )
         # A request can resume on a replica before the fault is logged.
-        for other in [other for other in self.incidents if other.kind == "request_migrated"]:
-            if other.runner_id in instance.runner_ids and incident.may_precede(other.start):
-                incident.absorb(other)
-                self.incidents.remove(other)
+        migrations = [other for other in self.incidents if other.kind == "request_migrated"]
+        for migration in migrations:
+            if migration.runner_id in instance.runner_ids and incident.may_precede(migration.start):
+                incident.absorb(migration)
+                self.incidents.remove(migration)
         instance.interrupted.clear()
         self.may_have_outages = True
 
@@ -112,7 +119,7 @@ class FaultHistory:
             for instance_id, other in self.instances.items():
                 if other.placement_id == instance.placement_id:
                     outage.move_to(instance_id, other)
-                    if other.was_ready and other.down_since is None:
+                    if other.is_serving:
                         outage.status, outage.end = "recovered", instance.deleted
         elif instance.delete_reason == DeleteReason.NODE_LOST:
             outage.status = "unplaced"

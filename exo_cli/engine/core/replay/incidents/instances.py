@@ -42,11 +42,14 @@ def on_instance_created(history: FaultHistory, signal: Signal, _now: Position) -
     known = history.instances.get(signal.instance_id)
     if known is not None and known.runner_ids == signal.runner_ids:
         return
-    instance = history.instances[signal.instance_id] = InstanceInfo.from_signal(signal)
+    instance = InstanceInfo.from_signal(signal)
+    history.instances[signal.instance_id] = instance
     history.deleted_instances.pop(signal.instance_id, None)
     outages = [outage for _, outage in history.list_open_outages() if outage.model_id == signal.model_id]
     pending = [item for item in outages if item.status == "pending" and item.placement_id == signal.placement_id]
-    for outage in pending or [item for item in outages if item.status == "unplaced"]:
+    unplaced = [item for item in outages if item.status == "unplaced"]
+    replaced_outages = pending or unplaced
+    for outage in replaced_outages:
         outage.move_to(signal.instance_id, instance)
 
 
@@ -55,9 +58,12 @@ def on_placement_pending(history: FaultHistory, signal: Signal, now: Position) -
     if any(outage.placement_id == signal.placement_id for _, outage in history.list_open_outages()):
         return
     instance = InstanceInfo.from_signal(signal)
-    instance.deleted, instance.delete_reason, instance.is_rescheduled = now, DeleteReason.NODE_LOST.value, True
+    instance.deleted = now
+    instance.delete_reason = DeleteReason.NODE_LOST.value
+    instance.is_rescheduled = True
     put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
-    incident = history.add_incident(Incident("placement_pending", "other", now, "", signal.detail, now))
+    incident = Incident("placement_pending", "other", now, node_id="", cause=signal.detail, cleared=now)
+    history.add_incident(incident)
     history.open_outage(incident, signal.instance_id, instance)
 
 
@@ -83,7 +89,8 @@ def on_instance_ready(history: FaultHistory, signal: Signal, now: Position) -> N
         instance.down_since = None
         instance.interrupted.clear()
     for incident, outage in history.list_open_outages(signal.instance_id):
-        if incident.kind not in ABSENCE_KINDS or incident.cleared or incident.node_id not in outage.node_ids:
+        is_node_away = incident.kind in ABSENCE_KINDS and not incident.cleared and incident.node_id in outage.node_ids
+        if not is_node_away:
             outage.status = "recovered"
             outage.end = now
 
@@ -93,21 +100,27 @@ def on_instance_down(history: FaultHistory, signal: Signal, now: Position) -> No
     if (instance := history.instances.get(signal.instance_id)) is not None:
         instance.down_since = instance.down_since or now
         last = history.incidents[-1] if history.incidents else None
-        if (
-            last is not None
-            and last.kind == "address_changed"
-            and last.node_id in instance.node_ids
-            and now.is_within(ADDRESS_CHANGE_SECONDS, last.start)
-            and all(signal.instance_id not in outage.instance_ids for outage in last.outages)
-        ):
-            history.open_outage(last, signal.instance_id, instance)
+        if last is not None and _is_recent_move(last, instance, now):
+            has_outage = any(signal.instance_id in outage.instance_ids for outage in last.outages)
+            if not has_outage:
+                history.open_outage(last, signal.instance_id, instance)
     on_task_failed(history, signal, now)
+
+
+def _is_recent_move(incident: Incident, instance: InstanceInfo, now: Position) -> bool:
+    """Return whether an incident says that one of an instance's nodes has just changed its address."""
+    return (
+        incident.kind == "address_changed"
+        and incident.node_id in instance.node_ids
+        and now.is_within(ADDRESS_CHANGE_SECONDS, incident.start)
+    )
 
 
 def on_task_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Attribute failed requests to their instance's outage, or hold them until it is known."""
     if outages := history.list_open_outages(signal.instance_id):
-        outages[-1][0].add_requests(signal.task_ids)
+        latest_incident, _ = outages[-1]
+        latest_incident.add_requests(signal.task_ids)
     elif (instance := history.instances.get(signal.instance_id)) is not None:
         for task_id in signal.task_ids:
             put_bounded(instance.interrupted, task_id, now, MAX_REQUESTS)
@@ -115,28 +128,39 @@ def on_task_failed(history: FaultHistory, signal: Signal, now: Position) -> None
 
 def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Attribute a resumed request to the outage that interrupted it, or else report it on its own."""
-    for incident in reversed(history.incidents):
-        is_recent = incident.end is None or now.is_within(CORRELATION_SECONDS, incident.end)
-        if is_recent and any(signal.instance_id in outage.instance_ids for outage in incident.outages):
-            break
-    else:
+    incident = _find_recent_incident(history, signal.instance_id, now)
+    if incident is None:
+        incident = Incident("request_migrated", "other", now, node_id="", cause=signal.detail, cleared=now)
+        history.add_incident(incident)
         instance = history.instances.get(signal.instance_id) or history.deleted_instances.get(signal.instance_id)
-        incident = history.add_incident(Incident("request_migrated", "other", now, "", signal.detail, now))
         if instance is not None:
-            incident.node_id, incident.model_id = instance.node_ids[0], instance.model_id
-            incident.runner_id, incident.exposed = instance.runner_ids[0], {signal.instance_id: instance.model_id}
+            incident.node_id = instance.node_ids[0]
+            incident.model_id = instance.model_id
+            incident.runner_id = instance.runner_ids[0]
+            incident.exposed = {signal.instance_id: instance.model_id}
             instance.interrupted.pop(signal.task_ids[0], None)
     incident.add_requests(signal.task_ids)
     incident.n_migrated += 1
     incident.pause_seconds = max(incident.pause_seconds, signal.pause_seconds)
 
 
+def _find_recent_incident(history: FaultHistory, instance_id: str, now: Position) -> Incident | None:
+    """Return the latest incident with an outage of an instance, among those that are open or have just ended."""
+    for incident in reversed(history.incidents):
+        is_recent = incident.end is None or now.is_within(CORRELATION_SECONDS, incident.end)
+        if is_recent and any(instance_id in outage.instance_ids for outage in incident.outages):
+            return incident
+    return None
+
+
 def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Update the outages of a deleted instance."""
     on_task_failed(history, signal, now)
-    if (instance := history.instances.pop(signal.instance_id, None)) is None:
+    instance = history.instances.pop(signal.instance_id, None)
+    if instance is None:
         return
-    instance.deleted, instance.delete_reason = now, signal.detail
+    instance.deleted = now
+    instance.delete_reason = signal.detail
     instance.is_rescheduled = instance.placement_id in signal.placement_ids
     put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
     outages = history.list_open_outages(signal.instance_id)
@@ -154,10 +178,10 @@ def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> No
         return
     on_instance_down(history, signal, now)
     is_down = bool(history.list_open_outages(signal.instance_id))
-    kind: IncidentKind = "runner_crashed" if instance.was_ready or signal.is_repeat else "placement_failed"
-    kind = "connection_lost" if signal.is_network else kind
+    kind = _classify_failure(signal, instance)
     incident = _find_runner_incident(history, signal, kind, now)
-    if signal.is_network and is_down and (incident is None or incident.end or incident.kind != kind):
+    continues_open_incident = incident is not None and not incident.end and incident.kind == kind
+    if signal.is_network and is_down and not continues_open_incident:
         return  # a symptom of an open incident
     if incident is None:
         incident = history.add_incident(Incident(kind, "runner", now, signal.node_id, signal.detail, now))
@@ -165,35 +189,54 @@ def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> No
         incident.count += 1
     elif signal.is_network or incident.kind != "connection_lost":
         return  # a second rank adds nothing, unless its crash is what broke the connection
-    elif incident.count == 1 and (earlier := _find_runner_incident(history, signal, kind, now, incident)):
-        earlier.absorb(incident)
-        earlier.count += 1
-        history.incidents.remove(incident)
-        incident = earlier
-    incident.kind, incident.node_id, incident.cause = kind, signal.node_id, signal.detail
-    incident.root_cause = "link" if signal.is_network else _ROOT_CAUSES.get(signal.failure_cause, "runner")
-    incident.failure_cause = signal.failure_cause
-    incident.runner_id, incident.peer_id = signal.runner_ids[0], signal.peer_id
-    incident.logged, incident.is_timeout = now, signal.is_timeout
+    elif incident.count == 1:
+        # The lost connection was a symptom of this crash, which may repeat an earlier one.
+        earlier = _find_runner_incident(history, signal, kind, now, excluded=incident)
+        if earlier is not None:
+            earlier.absorb(incident)
+            earlier.count += 1
+            history.incidents.remove(incident)
+            incident = earlier
+    _record_failure(incident, signal, kind, now)
     incident.outages.clear()
     history.open_outage(incident, signal.instance_id, instance)
+
+
+def _classify_failure(signal: Signal, instance: InstanceInfo) -> IncidentKind:
+    if signal.is_network:
+        return "connection_lost"
+    if instance.was_ready or signal.is_repeat:
+        return "runner_crashed"
+    return "placement_failed"
+
+
+def _record_failure(incident: Incident, signal: Signal, kind: IncidentKind, now: Position) -> None:
+    """Overwrite an incident's details with those of its latest runner failure."""
+    incident.kind = kind
+    incident.node_id = signal.node_id
+    incident.cause = signal.detail
+    incident.root_cause = "link" if signal.is_network else _ROOT_CAUSES.get(signal.failure_cause, "runner")
+    incident.failure_cause = signal.failure_cause
+    incident.runner_id = signal.runner_ids[0]
+    incident.peer_id = signal.peer_id
+    incident.logged = now
+    incident.is_timeout = signal.is_timeout
 
 
 def _find_runner_incident(
     history: FaultHistory, signal: Signal, kind: IncidentKind, now: Position, excluded: Incident | None = None
 ) -> Incident | None:
     """Return the incident that a runner failure continues: an open one, or a recent one of its kind and cause."""
+    window_seconds = STABLE_CONNECTION_SECONDS if kind == "connection_lost" else CORRELATION_SECONDS
     for incident in reversed(history.incidents):
-        if (
-            incident is not excluded
-            and incident.kind in RUNNER_KINDS
-            and signal.instance_id in incident.outages[0].instance_ids
-        ):
-            end = incident.end
-            seconds = STABLE_CONNECTION_SECONDS if kind == "connection_lost" else CORRELATION_SECONDS
-            is_same_failure = (incident.kind, incident.failure_cause) == (kind, signal.failure_cause)
-            if end is None or (is_same_failure and now.is_within(seconds, end)):
-                return incident
+        if incident is excluded or incident.kind not in RUNNER_KINDS:
+            continue
+        if signal.instance_id not in incident.outages[0].instance_ids:
+            continue
+        end = incident.end
+        is_same_failure = (incident.kind, incident.failure_cause) == (kind, signal.failure_cause)
+        if end is None or (is_same_failure and now.is_within(window_seconds, end)):
+            return incident
     return None
 
 
@@ -201,15 +244,17 @@ def on_files_damaged(history: FaultHistory, signal: Signal, now: Position) -> No
     """Open one incident for the files that a download replaces. Each report of the download names them."""
     known = ((incident.node_id, incident.model_id) for incident in history.iter_uncleared("files_damaged"))
     if signal.files and (signal.node_id, signal.model_id) not in known:
-        cause = f"{', '.join(signal.files)} {'was' if len(signal.files) == 1 else 'were'} deleted or corrupt"
+        verb = "was" if len(signal.files) == 1 else "were"
+        cause = f"{', '.join(signal.files)} {verb} deleted or corrupt"
         incident = Incident("files_damaged", "files", now, signal.node_id, cause, model_id=signal.model_id)
-        _open_download_outages(history, history.add_incident(incident))
+        history.add_incident(incident)
+        _open_download_outages(history, incident)
 
 
 def _open_download_outages(history: FaultHistory, incident: Incident) -> None:
     for instance_id, instance in history.instances.items():
-        is_waiting = not instance.was_ready or instance.down_since is not None
-        if is_waiting and instance.model_id == incident.model_id and incident.node_id in instance.node_ids:
+        needs_download = instance.model_id == incident.model_id and incident.node_id in instance.node_ids
+        if needs_download and not instance.is_serving:
             history.open_outage(incident, instance_id, instance)
 
 
@@ -219,11 +264,15 @@ def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> 
     root_cause = _ROOT_CAUSES.get(signal.failure_cause, "other")
     for incident in history.iter_uncleared("download_failed"):
         if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id) and incident.end is None:
-            incident.cause, incident.count = signal.detail, incident.count + (not signal.is_repeat)
-            incident.root_cause, incident.failure_cause = root_cause, signal.failure_cause
+            incident.cause = signal.detail
+            incident.root_cause = root_cause
+            incident.failure_cause = signal.failure_cause
+            if not signal.is_repeat:
+                incident.count += 1
             return
     incident = Incident("download_failed", root_cause, now, signal.node_id, signal.detail, model_id=signal.model_id)
-    incident.failure_cause, incident.is_timeout = signal.failure_cause, signal.is_timeout
+    incident.failure_cause = signal.failure_cause
+    incident.is_timeout = signal.is_timeout
     _open_download_outages(history, incident)
     if incident.outages or not signal.is_repeat:
         history.add_incident(incident)

@@ -26,6 +26,7 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
     node_id = signal.node_id
     old = history.hosts.get(signal.node_id)
     has_restarted = old is not None and old.incarnation != signal.incarnation
+    is_upstream = now.at is None and not signal.addresses
     move = _describe_move(old, signal)
     # Upstream exo reports a node before its name, for which the ID stands in.
     name = history.host_names.get(node_id, node_id) if signal.detail == node_id else signal.detail
@@ -37,6 +38,7 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
             incident.cleared = now
             if incident.kind != "node_lost" or incident.reason == "impaired":
                 continue
+            # How the node came back shows why it was lost.
             if has_restarted:
                 incident.cause += ", and it restarted"
             elif move:
@@ -44,17 +46,25 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
                 incident.cause = move
                 move = None  # It needs no incident of its own.
             else:
-                incident.root_cause, incident.cause = "partition", _describe_partition(incident)
-        elif now.at is None and not signal.addresses and history.host_names.get(incident.node_id) == name:
+                incident.root_cause = "partition"
+                incident.cause = _describe_partition(incident)
+        elif is_upstream and history.host_names.get(incident.node_id) == name:
             incident.cleared = now  # an upstream node gets a new ID at each start
     if old is not None and old.is_expected and has_restarted:
-        restart = Incident("node_restarted", "host", now, node_id, "the node process restarted", now)
-        restart.member_ids = history.list_expected()
-        restart.reason = "alone" if restart.member_ids == [node_id] else ""
-        _open_node_outages(history, history.add_incident(restart), now)
+        _report_restart(history, node_id, now)
     if move and not signal.is_client:
-        incident = Incident("address_changed", "address", now, node_id, move, now)
-        _open_node_outages(history, history.add_incident(incident), now)
+        incident = history.add_incident(Incident("address_changed", "address", now, node_id, move, cleared=now))
+        _open_node_outages(history, incident, now)
+
+
+def _report_restart(history: FaultHistory, node_id: str, now: Position) -> None:
+    """Open the incident of a member that restarted before the master noticed its absence."""
+    restart = Incident("node_restarted", "host", now, node_id, "the node process restarted", cleared=now)
+    restart.member_ids = history.list_expected()
+    if restart.member_ids == [node_id]:
+        restart.reason = "alone"
+    history.add_incident(restart)
+    _open_node_outages(history, restart, now)
 
 
 def _update_host(old: HostInfo | None, signal: Signal, now: Position) -> HostInfo:
@@ -114,11 +124,12 @@ def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
 
 def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
     """End the faults of a machine that will not return."""
-    for incident in [incident for incident in history.incidents if incident.cleared is None]:
-        observer_ids = (
-            incident.awaited_ids if incident.kind in ABSENCE_KINDS else [incident.peer_id, *incident.awaited_ids]
-        )
-        if node_id not in {incident.node_id, *observer_ids}:
+    uncleared = [incident for incident in history.incidents if incident.cleared is None]
+    for incident in uncleared:
+        involved_ids = {incident.node_id, *incident.awaited_ids}
+        if incident.kind not in ABSENCE_KINDS:
+            involved_ids.add(incident.peer_id)
+        if node_id not in involved_ids:
             continue
         incident.cleared = now
         incident.is_retired = True
@@ -133,12 +144,7 @@ def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
 
 def _open_node_outages(history: FaultHistory, incident: Incident, now: Position) -> None:
     """Attribute the instances on a node to its incident, with the symptoms that preceded its detection."""
-    # A model that is paused for another node needs this one too.
-    is_absent = incident.kind in ABSENCE_KINDS
-    paused_ids = [
-        item.instance_ids[-1] for _, item in history.list_open_outages() if item.status == "pending" and is_absent
-    ]
-    for instance_id in dict.fromkeys([*history.instances, *history.lost_instance_ids, *paused_ids]):
+    for instance_id in _list_candidate_instances(history, incident):
         instance = history.instances.get(instance_id) or history.deleted_instances.get(instance_id)
         if instance is None or incident.node_id not in instance.node_ids:
             continue
@@ -157,6 +163,16 @@ def _open_node_outages(history: FaultHistory, incident: Incident, now: Position)
     history.lost_instance_ids.clear()
 
 
+def _list_candidate_instances(history: FaultHistory, incident: Incident) -> list[str]:
+    """Return the IDs of the instances, live or deleted, that a node's incident can affect if they use that node."""
+    instance_ids = [*history.instances, *history.lost_instance_ids]
+    for _, outage in history.list_open_outages():
+        # A model that is paused for another node needs this one too.
+        if outage.status == "pending" and incident.kind in ABSENCE_KINDS:
+            instance_ids.append(outage.latest_instance_id)
+    return list(dict.fromkeys(instance_ids))
+
+
 def on_node_refused(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open one incident for a node that runs another version."""
     if all(incident.node_id != signal.node_id for incident in history.iter_uncleared("version_mismatch")):
@@ -168,11 +184,14 @@ def on_link_fault(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open an outage for each instance whose ring needs a link that is lost or blocked."""
     is_blocked = signal.kind == "port_blocked"
     kind: IncidentKind = "port_blocked" if is_blocked else "link_lost"
-    known = {outage.instance_ids[-1] for incident, outage in history.list_open_outages() if incident.kind == kind}
+    down_ids = {outage.latest_instance_id for incident, outage in history.list_open_outages() if incident.kind == kind}
     incident = Incident(kind, "firewall" if is_blocked else "link", now, signal.node_id, signal.detail)
-    incident.peer_id, incident.address, incident.remedy = signal.peer_id, signal.addresses[0], signal.remedy
+    incident.peer_id = signal.peer_id
+    incident.address = signal.addresses[0]
+    incident.remedy = signal.remedy
     for instance_id in signal.instance_ids:
-        if instance_id not in known and (instance := history.instances.get(instance_id)) is not None:
+        instance = history.instances.get(instance_id)
+        if instance is not None and instance_id not in down_ids:
             history.open_outage(incident, instance_id, instance)
     if incident.outages:
         history.add_incident(incident)
@@ -184,8 +203,8 @@ def on_link_restored(history: FaultHistory, signal: Signal, now: Position) -> No
         if (incident.node_id, incident.address) == (signal.node_id, signal.addresses[0]):
             incident.cleared = now
             for outage in incident.outages:  # an idle ring may have outlasted the fault
-                instance = history.instances.get(outage.instance_ids[-1])
-                if outage.end is None and instance and instance.was_ready and instance.down_since is None:
+                instance = history.instances.get(outage.latest_instance_id)
+                if outage.end is None and instance and instance.is_serving:
                     outage.status = "recovered"
                     outage.end = now
 

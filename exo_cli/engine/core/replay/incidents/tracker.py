@@ -23,7 +23,7 @@ class IncidentTracker(FaultHistory):
     setback_seconds: float = 0.0
 
     def observe(self, signal: Signal, index: int, at: datetime | None) -> None:
-        """Process the next signal."""
+        """Pass the next signal to its handler, and add up the backward steps of the log's clock."""
         if at is not None:
             at = at.replace(tzinfo=UTC) if at.tzinfo is None else at
             if self.last_at is not None and at < self.last_at:
@@ -42,6 +42,7 @@ class IncidentTracker(FaultHistory):
 
 
 def _on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Report the gap before a snapshot, and end the nodes, instances, placements and conditions that it lacks."""
     if history.hosts:
         cause = "the log continues from a snapshot"
         note = "incidents in the gap may be missing"
