@@ -50,7 +50,8 @@ def drop_outbound(node: SimNode, is_on: bool) -> None:
 
 
 def lose_packets(node: SimNode, is_on: bool) -> None:
-    node.world.packet_loss |= dict.fromkeys(_inbound(node) | _outbound(node), LOSS_PROBABILITY * is_on)
+    directions = sorted(_inbound(node) | _outbound(node))  # A set's order would make a seed depend on the hash seed.
+    node.world.packet_loss |= dict.fromkeys(directions, LOSS_PROBABILITY * is_on)
 
 
 def suspend_runners(node: SimNode, is_on: bool) -> None:
