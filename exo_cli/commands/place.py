@@ -1,5 +1,6 @@
 """`exo place`: place a model on the cluster and wait until every runner is ready."""
 
+import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Annotated, Any, cast
 
@@ -11,6 +12,7 @@ from exo_cli.config.input_files import load_json
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
@@ -134,6 +136,8 @@ def place(
             if not flags["reschedule"] and reply["item"].get("reschedule"):
                 host.console.info("warning: --no-reschedule does not change an existing placement; delete it first")
             _report_and_wait(host, client, reply, timeout, wait=wait)
+            if wait and not params.get("new"):
+                _report_other_instances(host, client, str(params["model"]), reply["item"])
 
 
 def _show_plans(host: Host, reply: rpc.Placement) -> None:
@@ -185,6 +189,18 @@ def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: 
         reply["item"] = host.wait_until_ready(client, item, timeout)
     if host.format in MACHINE_FORMATS:
         host.show_field(views.INSTANCE, reply, "instance_id")
+
+
+def _report_other_instances(host: Host, client: Client, model: str, item: rpc.Instance) -> None:
+    """Say if a new instance shares the model's requests with others, which its options do not affect."""
+    if item.get("changed") != "created":
+        return
+    # The model is placed, so a failure of this query must not fail the command.
+    with contextlib.suppress(ExoError):
+        matches = client.call(rpc.instances(model=model)).get("matches", [])
+        if others := " ".join(instance_id for instance_id in matches if instance_id != item["instance_id"]):
+            host.console.info("this model was already placed with other options, and requests may go to any instance")
+            host.console.info(f"to use only the new one, run: exo delete {others}")
 
 
 def _print_pools(host: Host, item: rpc.Instance) -> None:

@@ -86,6 +86,18 @@ def test_place_supports_json_and_name_output(exo, node):
     assert exo("place", "smollm2", "-o", "name").out == "instance/i-abc\n"
 
 
+@pytest.mark.parametrize(
+    ("matches", "flags", "is_reported"),
+    [(["i-old", "i-abc"], [], True), (["i-old", "i-abc"], ["--new"], False), (["i-abc"], [], False)],
+)
+def test_place_names_the_instances_that_share_its_requests(exo, node, matches, flags, is_reported):
+    node(place=PLACED, wait=BECOMES_READY, instances=reply_with({"items": [], "matches": matches}))
+    outcome = exo("place", "smollm2", "--min-nodes", "2", *flags)
+    assert (outcome.code, outcome.out) == (0, "i-abc\n")
+    last_line = "to use only the new one, run: exo delete i-old" if is_reported else "smollm2: ready"
+    assert outcome.err.splitlines()[-1] == last_line
+
+
 def test_place_does_not_wait_for_ready_instance(exo, node):
     requests = node(place=reply_with({"revision": 8, "item": {**READY["item"], "changed": "unchanged"}})).requests
     assert exo("place", "smollm2").out == "i-abc\n"
