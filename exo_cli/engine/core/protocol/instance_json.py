@@ -10,6 +10,7 @@ from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition, ConditionKind, describe_condition
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import FailedPlan, Instance, Shard, display_value
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol import rpc
@@ -240,7 +241,7 @@ def deleting_instance_item(state: State, instance_id: str) -> rpc.Instance:
     return {
         "instance_id": instance_id,
         "status": "deleting",
-        "progress": f"{len(runner_ids)} runners shutting down" if runner_ids else "deleted",
+        "progress": f"{format_count(len(runner_ids), 'runner')} shutting down" if runner_ids else "deleted",
         "runners": runner_ids,
     }
 
