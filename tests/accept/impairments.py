@@ -307,7 +307,9 @@ def observe_fault(cluster: Cluster, fault: Fault) -> tuple[dict[str, float], lis
         assert not missing, "\n".join(missing)
         # A machine whose disk fails has no record of that, so ask all of them.
         incidents = [incident for machine in reachable for incident in list_incidents(machine)]
-    return seconds, clients, sorted({incident["remedy"] for incident in incidents if incident["remedy"]})
+    # Its own log may end with a symptom, whose remedy can work only once the node has rejoined.
+    remedies = {incident["remedy"] for incident in incidents if incident["remedy"]}
+    return seconds, clients, sorted(remedies, key=lambda remedy: (remedy.startswith("exo runners"), remedy))
 
 
 def test_fault(cluster, fault, record_metric, request):

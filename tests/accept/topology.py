@@ -26,7 +26,7 @@ from tests.support.output_schemas import validate_output
 pytestmark = pytest.mark.model
 
 IDLE_SECONDS = 30.0
-PUBLISH_PORT, DATA_PORT = 7102, 7103
+PUBLISH_PORT = 7102
 PACKET_HEADER_BYTES = 66
 DIAL_RANK = """
 import sys, pynng
@@ -57,11 +57,10 @@ def sockets(machine: Machine, *arguments: str) -> str:
     return run_ip("netns", "exec", machine.namespace, "ss", "-Htn", *arguments)
 
 
-def port_bytes(machine: Machine, port: int, *, received: bool = False) -> int:
-    """Return the bytes sent or received, with packet headers, on the open connections to or from a port."""
+def port_bytes(machine: Machine, port: int) -> int:
+    """Return the bytes sent, with packet headers, on the open connections to or from a port."""
     report = sockets(machine, "-i", f"sport = :{port} or dport = :{port}")
-    names = ("bytes_received", "segs_in") if received else ("bytes_sent", "segs_out")
-    payload, packets = (sum(map(int, re.findall(rf"\b{name}:(\d+)", report))) for name in names)
+    payload, packets = (sum(map(int, re.findall(rf"\b{name}:(\d+)", report))) for name in ("bytes_sent", "segs_out"))
     return payload + PACKET_HEADER_BYTES * packets
 
 
@@ -137,15 +136,14 @@ def test_measurements(lan, record_metric):
 
 
 def test_idle_probing(lan, record_metric):
-    def data_port_bytes(machine: Machine) -> int:
-        return port_bytes(machine, DATA_PORT) + port_bytes(machine, DATA_PORT, received=True)
+    def count_probe_bytes() -> int:
+        """A probe closes its connection, so count all that is sent except for heartbeats and events."""
+        switch = sum(sent_bytes(machine) - port_bytes(machine, PUBLISH_PORT) for machine in lan.machines)
+        return switch + sum(sent_bytes(machine, lan.cable.device) for machine in lan.pair)
 
-    before, records = list(map(data_port_bytes, lan.machines)), lan.desk.record_counts()
+    before, records = count_probe_bytes(), lan.desk.record_counts()
     time.sleep(IDLE_SECONDS)
-    rate = (
-        max(data_port_bytes(machine) - start for machine, start in zip(lan.machines, before, strict=True))
-        / IDLE_SECONDS
-    )
+    rate = 2 * (count_probe_bytes() - before) / len(lan.machines) / IDLE_SECONDS  # Each byte is also received.
     record_metric("idle probing per node, sent and received", f"{rate:.0f} B/s", "< 2000")
     assert 0 < rate < 2000
     assert (lan.desk.record_counts() - records).keys() <= {"NodeGatheredInfo"}  # other processes change free memory
@@ -191,10 +189,14 @@ def test_three_way_split(lan):
 def test_host_without_the_secret_cannot_connect_as_a_rank(lan):
     place(lan.desk, "--nodes", "desk,laptop", "--min-nodes", 2)
     state = json.loads(lan.desk.exo("state").ok().out)
-    [instance_id], runners = state["instances"], state["runners"].values()
-    keys = (None, Secret(bytes(32)), read_secret(lan.desk.paths.secret).derive_ring_key(instance_id))
-    outcomes = [[can_dial_rank(lan.guest, runner["ring_endpoint"], key) for key in keys] for runner in runners]
-    assert outcomes == [[False, False, True]] * 2  # the real key shows that only authentication stops the others
+    [instance_id] = state["instances"]
+    ring = [state["runners"][f"{instance_id}-{rank}"]["ring_endpoint"] for rank in range(2)]
+    ring_key = read_secret(lan.desk.paths.secret).derive_ring_key(instance_id)
+    ports = [int(address.rpartition(":")[2]) for address in ring]
+    for rank, address in enumerate(ring):
+        keys = (None, Secret(bytes(32)), ring_key.derive_hop_key(ports, rank))
+        outcomes = [can_dial_rank(lan.guest, address, key) for key in keys]
+        assert outcomes == [False, False, True]  # the real key shows that only authentication stops the others
     assert "Paris" in lan.laptop.exo(*CHAT, *QUESTION, seconds=60).ok().out
     lan.desk.clear()
 
@@ -206,7 +208,7 @@ def test_one_way_link_is_named_and_avoided(lan):
     wait_for(lambda: links(lan.desk)["mini", lan.laptop.ip]["state"] == "one-way", "a one-way link")
     problem = "mini cannot connect to laptop"
     wait_for(lambda: problem in str(lan.desk.call("status")["item"]["faults"]), "the condition")
-    lan.desk.exo("status", "--check").failed(8, problem)
+    lan.desk.exo("status", "--check").failed(7, problem)
     assert problem in lan.desk.exo("doctor", seconds=120).out
     plan = lan.desk.exo("place", "smollm2", "--nodes", "mini,laptop", "--min-nodes", 2, "--dry-run", seconds=60)
     run_ip("-n", lan.mini.namespace, "rule", "delete", *rule)
