@@ -33,6 +33,13 @@ from exo_cli.engine.system.software.llama_server import locate_program
 Cancelled = Callable[[], bool]
 Progress = Callable[[int, int], None]
 """Load progress callback, called with (layers loaded, layers in the shard)."""
+REPORT_SECONDS = 0.03
+"""Each report of tokens takes the node and the server about a millisecond, on the cores that a CPU model needs."""
+SAMPLING_RANGE = 20.0
+"""No engine samples a token whose logit, divided by the temperature, is this far below the best.
+
+Gumbel noise from 32 random bits lies between -3.1 and 16.7, so it cannot lift such a token.
+"""
 
 
 class EngineError(Exception):

@@ -21,7 +21,15 @@ from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.inference import Engine, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
+from exo_cli.engine.inference import (
+    Engine,
+    EngineError,
+    EngineOutput,
+    GenerationResult,
+    GroupLostError,
+    ServerEngine,
+    TextDelta,
+)
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.runner import oneshot
 from exo_cli.engine.runner.health import HealthCheckError, HealthJudge
@@ -294,6 +302,7 @@ class Worker:
         self._judge = HealthJudge(engine, rank, writer.send)
         self._digests: dict[str, str] = {}
         self._report_seconds: float = getattr(engine, "report_seconds", 0.0)
+        self._has_server = isinstance(engine, ServerEngine)
         self._next_report = 0.0
         self.prompt_tokens = self.cached_tokens = 0
 
@@ -359,10 +368,14 @@ class Worker:
             self._judge.check_if_due(self._inbox.is_stopping)
 
     def _step_engine(self, outputs: list[tuple[str, EngineOutput]]) -> bool:
-        """Append a step's outputs. Return whether every task only decoded, so that the next step will be as quick."""
+        """Append a step's outputs. Return whether they are only tokens, and the next step will be as quick.
+
+        It will if every task has decoded, or if a step only collects what a server has computed meanwhile.
+        """
         outputs += (latest := list(self._engine.step()))
-        is_decoding = bool(latest) and all(isinstance(output, TextDelta) and output.tokens for _, output in latest)
-        return is_decoding and {task_id for task_id, _ in latest} == set(self._digests)
+        if not all(isinstance(output, TextDelta) and output.tokens for _, output in latest):
+            return False
+        return self._has_server or {task_id for task_id, _ in latest} == set(self._digests)
 
     def _is_cancelled(self, task_id: str) -> bool:
         # After a failed step the engine may still hold tasks that have already been reported as failed.

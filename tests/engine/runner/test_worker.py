@@ -100,9 +100,14 @@ def test_exit_code_marks_permanent_errors(code, cause, exit_code):
     assert select_exit_code(error) == exit_code
 
 
-def collect_frames(pipe, steps, task_ids="a"):
+class FakeServerEngine(FakeEngine):
+    def poll_server(self):
+        return True
+
+
+def collect_frames(pipe, steps, task_ids="a", engine_type=FakeEngine):
     """Run an engine that allows an hour between reports, and return the text of each frame."""
-    engine = FakeEngine(*steps)
+    engine = engine_type(*steps)
     engine.report_seconds = 3600
     worker = Worker(engine, 0, Inbox(pipe[0], print), ReportWriter(pipe[1]))
     params = ChatParams(messages=(ChatMessage(role="user", content="x"),))
@@ -117,6 +122,12 @@ def collect_frames(pipe, steps, task_ids="a"):
 def test_tokens_after_the_first_share_a_frame_and_survive_a_failed_step(pipe):
     steps = [[("a", TextDelta(text, 1))] for text in "wxyz"]
     assert collect_frames(pipe, [*steps, map(int, "!")]) == [["w"], ["x", "y", "z"]]
+
+
+def test_tokens_that_a_server_streams_one_by_one_share_a_frame(pipe):
+    steps = [[("a", TextDelta("x", 1))], [("b", TextDelta("y", 1))], [], [("a", TextDelta("z", 1))]]
+    done = [(task_id, GenerationResult("stop")) for task_id in "ab"]
+    assert collect_frames(pipe, [*steps, done], "ab", FakeServerEngine) == [["x"], ["y", "z"]]
 
 
 def test_tokens_do_not_wait_for_the_prefill_of_another_task(pipe):

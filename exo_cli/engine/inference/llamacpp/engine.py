@@ -20,6 +20,7 @@ from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement.gguf_memory import count_cache_bytes, count_weight_bytes
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.inference import (
+    REPORT_SECONDS,
     Cancelled,
     EngineConfig,
     EngineError,
@@ -62,6 +63,7 @@ class LlamaCppEngine:
     """An `Engine` backed by llama.cpp, which is not imported until `load` because a download may take hours."""
 
     redials = False
+    report_seconds = REPORT_SECONDS
 
     def __init__(self, setting: EngineConfig, argument: str) -> None:
         if argument:

@@ -4,6 +4,7 @@ Chat templates, output parsing and stop strings are handled here, not by the ser
 to the reported usage, which excludes the EOS token.
 """
 
+import math
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -22,6 +23,7 @@ from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import (
+    SAMPLING_RANGE,
     Cancelled,
     ContextOverflowError,
     EngineError,
@@ -457,6 +459,8 @@ def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) ->
         values[name] = max(values[name], MIN_SAMPLING_VALUE)
     if values["temperature"] < MIN_SAMPLING_VALUE:
         values["temperature"] = 0.0
+    # Without any filter, the server would compute a softmax over the whole vocabulary for each token.
+    values["min_p"] = max(values["min_p"], math.exp(-SAMPLING_RANGE * values["temperature"]))
     return sampling.model_copy(update=values)
 
 

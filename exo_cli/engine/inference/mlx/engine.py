@@ -13,6 +13,7 @@ from exo_cli.engine.core.fair_share import MLX_SEATS
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.inference import (
+    REPORT_SECONDS,
     Cancelled,
     EngineConfig,
     EngineError,
@@ -41,8 +42,7 @@ _CPU_WARMUP_CHUNK_TOKENS = 2
 class MlxEngine:
     """An `Engine` that runs models with MLX."""
 
-    report_seconds = 0.03
-    """Each report takes the node and the server about a millisecond, on the cores that a CPU model needs."""
+    report_seconds = REPORT_SECONDS
 
     def __init__(self, setting: EngineConfig, argument: str) -> None:
         if argument:

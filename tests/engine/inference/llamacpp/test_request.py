@@ -1,5 +1,6 @@
 """llama.cpp request payloads and response parsing. Test chunks match the server's, minus unused fields."""
 
+import math
 from pathlib import Path
 
 import pytest
@@ -193,7 +194,7 @@ def test_missing_finish_reason_is_an_error(make_request):
 def test_default_sampling_matches_other_engines(make_request):
     payload = make_request().build_payload()
     names = ("temperature", "top_k", "top_p", "min_p", "repeat_penalty", "n_predict")
-    assert [payload[name] for name in names] == [0.7, 0, 1.0, 0.0, 1.0, -1]
+    assert [payload[name] for name in names] == [0.7, 0, 1.0, math.exp(-20 * 0.7), 1.0, -1]
     assert make_request(sampling={"seed": 2**32 - 1}).build_payload()["seed"] != 2**32 - 1, (
         "llama.cpp treats this value as a request for a random seed"
     )

@@ -9,12 +9,11 @@ from typing import Any
 import mlx.core as mx
 import numpy as np
 
+from exo_cli.engine.inference import SAMPLING_RANGE
 from exo_cli.engine.inference.mlx import device
 
 Array = Any
 """An MLX or NumPy array."""
-_GUMBEL_RANGE = 20.0
-"""Noise from 32 random bits lies between -3.1 and 16.7, so a token this far below the best is never sampled."""
 
 
 def localize(x: Array) -> Array:
@@ -65,7 +64,7 @@ def gumbel_argmax(scores: Array, seed: int) -> Array:
     if isinstance(scores, mx.array):
         return mx.argmax(scores + mx.random.gumbel(scores.shape, key=mx.random.key(seed)), axis=-1)
     [row] = scores
-    candidates = np.flatnonzero(~(row < row.max() - _GUMBEL_RANGE))
+    candidates = np.flatnonzero(~(row < row.max() - SAMPLING_RANGE))
     if device.has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.random_kernel import uniform_at
 
