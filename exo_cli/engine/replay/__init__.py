@@ -57,14 +57,17 @@ def replay(
     must_read_in_order = check or skip_bad or skip_unknown
     use_sidecar = query.can_use_sidecar(at) and not must_read_in_order
     with LogSource(path) as source:
-        if use_sidecar and cache is not None and (sidecar := open_or_build_sidecar(source, cache)) is not None:
+        # Try the sidecar index, then a parallel replay, and otherwise read the log in order.
+        sidecar = open_or_build_sidecar(source, cache) if use_sidecar and cache is not None else None
+        if sidecar is not None:
             with closing(sidecar):
                 try:
                     return _replay_from_sidecar(source, sidecar, path, at, query, strict=strict)
                 except (sqlite3.Error, zstandard.ZstdError, ValueError):
                     sidecar.discard()  # corrupt sidecar: fall back to reading the log
         final_state_only = query.needs_final_state_only(at) and not must_read_in_order
-        if final_state_only and (fold := fold_in_parallel(source)) is not None:
+        fold = fold_in_parallel(source) if final_state_only else None
+        if fold is not None:
             query.attach(fold, at)
             return _build_result(fold, query.build_report(fold.result(), path), check=False, strict=strict)
         if source.remote is not None and at is None and source.remote.index >= 0:
@@ -120,11 +123,13 @@ def _replay_from_sidecar(
     _require_stop_records(path, fold, at=stop_index)
     item = fold.result()
     if query.explain is not None:
-        item["findings"], item["notes"] = sidecar.get("findings"), sidecar.get("notes")
+        item["findings"] = sidecar.get("findings")
+        item["notes"] = sidecar.get("notes")
     return _build_result(fold, query.build_report(item, path), check=False, strict=strict)
 
 
 def _make_missing_record_error(path: str, fold: LogFold, at: int) -> NotFoundError:
+    """Build the error for a record that lies before the log's start, in a gap, or after its end."""
     if fold.first_index is None and fold.state.index > at:
         return make_lookup_error(f"the log {path} begins at record {fold.state.index + 1}, after {at}", path)
     if fold.is_done:
@@ -138,6 +143,8 @@ def _build_result(fold: LogFold, item: Replay, *, check: bool, strict: bool) -> 
         code = ExitCode.BAD_DATA
     elif fold.diverged:
         code = ExitCode.DIVERGED
+    elif check and fold.findings.fails_check:
+        code = ExitCode.FAILED
     else:
-        code = ExitCode.FAILED if check and fold.findings.fails_check else ExitCode.OK
+        code = ExitCode.OK
     return {"revision": fold.state.index, "item": item, "exit_code": code}

@@ -27,8 +27,12 @@ def make_lookup_error(message: str, path: str, *hint_options: str, query: Sequen
         with LogSource(path) as source:
             # A node abandons an empty log when it first joins a cluster.
             logs = [log for log in list_abandoned_logs(source) if read_last_index(str(log)) not in {None, -1}]
-    commands = [(path, hint_options), *((str(log), query) for log in reversed(logs[-MAX_SUGGESTED_LOGS:]))]
-    hints = (f"exo replay {quote_path(log)} {shlex.join(options)}".rstrip() for log, options in commands)
-    return NotFoundError(
-        f"{message} (the dropped records in abandoned/ were not searched)" if logs else message, *hints
-    )
+    if logs:
+        message += " (the dropped records in abandoned/ were not searched)"
+    newest_logs = reversed(logs[-MAX_SUGGESTED_LOGS:])
+    abandoned_hints = [_format_replay_command(str(log), query) for log in newest_logs]
+    return NotFoundError(message, _format_replay_command(path, hint_options), *abandoned_hints)
+
+
+def _format_replay_command(path: str, options: Sequence[str]) -> str:
+    return f"exo replay {quote_path(path)} {shlex.join(options)}".rstrip()

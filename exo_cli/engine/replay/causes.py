@@ -50,12 +50,13 @@ def explain_causes(
     causes: list[Cause] = []
     verdicts: list[Reason] = []
     for instance_id, instance in fold.state.instances.items():
-        if instance_id in matches:
-            all_rows = explain_matching_runners(fold.state, instance_id, fold.last_at, upstream=not fold.timed)
-            rows = [row for row in all_rows if row["runner_id"] in instance.runner_ids]
-            verdicts += [row for row in rows if row["runner_id"] in matches[instance_id]]
-            status, cause = _explain_placed(fold, instance, rows)
-            causes.append(_make_cause(instance_id, tracker.instances[instance_id], status, cause, names, incidents))
+        if instance_id not in matches:
+            continue
+        all_verdicts = explain_matching_runners(fold.state, instance_id, fold.last_at, upstream=not fold.timed)
+        instance_verdicts = [verdict for verdict in all_verdicts if verdict["runner_id"] in instance.runner_ids]
+        verdicts += [verdict for verdict in instance_verdicts if verdict["runner_id"] in matches[instance_id]]
+        status, cause = _explain_placed(fold, instance, instance_verdicts)
+        causes.append(_make_cause(instance_id, tracker.instances[instance_id], status, cause, names, incidents))
     deleted_ids = [instance_id for instance_id in tracker.deleted_instances if instance_id in matches]
     if causes:
         unplaced_ids = _find_unplaced_instances(fold)
@@ -74,9 +75,11 @@ def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[s
     """Return the matching runner IDs by instance. Full IDs and names take precedence over prefixes."""
     exact: dict[str, list[str]] = {}
     by_prefix: dict[str, list[str]] = {}
-    for instance_id, info in (fold.incidents.deleted_instances | fold.incidents.instances).items():
+    known_instances = fold.incidents.deleted_instances | fold.incidents.instances
+    for instance_id, info in known_instances.items():
         for runner_id, node_id in zip(info.runner_ids, info.node_ids, strict=True):
-            if not (node_id.startswith(node) or names.matches(node, ("node", node_id))):
+            is_on_node = node_id.startswith(node) or names.matches(node, ("node", node_id))
+            if not is_on_node:
                 continue
             entities = [
                 ("instance", instance_id),
@@ -84,7 +87,8 @@ def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[s
                 ("node", node_id),
                 ("model", info.model_id),
             ]
-            spellings = (*(key for _, key in entities), names.format_host(node_id), shorten_model_name(info.model_id))
+            spellings = [entity_id for _, entity_id in entities]
+            spellings += [names.format_host(node_id), shorten_model_name(info.model_id)]
             if any(names.matches(query, entity) for entity in entities):
                 exact.setdefault(instance_id, []).append(runner_id)
             elif any(spelling.startswith(query) for spelling in spellings):
@@ -96,7 +100,7 @@ def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[s
 def _find_unplaced_instances(fold: LogFold) -> set[str]:
     """Return the IDs of the instances that a fault removed and that nothing has replaced."""
     outages = (outage for incident in fold.incidents.incidents for outage in incident.outages)
-    return {outage.instance_ids[-1] for outage in outages if outage.status in {"pending", "unplaced"}}
+    return {outage.latest_instance_id for outage in outages if outage.status in {"pending", "unplaced"}}
 
 
 def _explain_placed(fold: LogFold, instance: Instance, verdicts: Sequence[Reason]) -> tuple[str, str]:
@@ -136,14 +140,21 @@ def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Reason]
             yield f"its runner on {incident.node_id} failed{times}: {incident.cause}"
     for progress in downloads:
         if progress.kind is DownloadKind.ONGOING:
-            fraction = progress.downloaded_bytes * 100 // max(1, progress.total_bytes)
-            yield f"{progress.node_id} is still downloading the model ({fraction}%)"
-    statuses = " and ".join(
-        f"its runner on {row['node_id']} is {(row['status'] or 'not started').removeprefix('Runner')}"
-        for row in verdicts
-        if row["status"] not in SERVING
-    )
-    yield f"deadlock: {statuses}" if any(row["stuck"] for row in verdicts) else statuses
+            percent = progress.downloaded_bytes * 100 // max(1, progress.total_bytes)
+            yield f"{progress.node_id} is still downloading the model ({percent}%)"
+    yield _describe_runner_statuses(verdicts)
+
+
+def _describe_runner_statuses(verdicts: Sequence[Reason]) -> str:
+    """Describe the runners that are not serving, as a deadlock if any is stuck."""
+    clauses: list[str] = []
+    for verdict in verdicts:
+        if verdict["status"] not in SERVING:
+            status = (verdict["status"] or "not started").removeprefix("Runner")
+            clauses.append(f"its runner on {verdict['node_id']} is {status}")
+    description = " and ".join(clauses)
+    is_deadlocked = any(verdict["stuck"] for verdict in verdicts)
+    return f"deadlock: {description}" if is_deadlocked else description
 
 
 def _describe_deletion(instance_id: str, info: InstanceInfo, incidents: Sequence[Incident]) -> str:

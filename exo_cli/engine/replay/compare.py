@@ -35,6 +35,7 @@ from exo_cli.engine.system.filesystem.files import quote_path
 
 # The journal is a 16 MiB ring; only its most recent failures are looked up.
 MAX_JOURNAL_FAILURES = 10_000
+_MAX_REJECTIONS_PER_FAILURE = 3
 
 
 def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) -> Result[LogComparison]:
@@ -69,7 +70,8 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         "incidents": history["incidents"],
         "incidents_omitted": history["incidents_omitted"],
     }
-    if result["exit_code"] not in {ExitCode.OK, ExitCode.FAILED}:
+    is_replay_broken = result["exit_code"] not in {ExitCode.OK, ExitCode.FAILED}
+    if is_replay_broken:
         code = result["exit_code"]
     elif diff.first_difference:
         code = ExitCode.DIFFERS
@@ -106,18 +108,22 @@ def _diff_logs(paths: Sequence[str], skip_policy: SkipPolicy) -> tuple[LogDiff, 
         current_logs = [LogSummary(path) for path in paths]
         abandoned_dirs = [directory for source in sources for directory in list_abandoned_logs(source)]
         sources += [stack.enter_context(LogSource(str(directory))) for directory in abandoned_dirs]
-        diff = LogDiff([*current_logs, *(LogSummary(str(directory), is_current=False) for directory in abandoned_dirs)])
+        abandoned_logs = [LogSummary(str(directory), is_current=False) for directory in abandoned_dirs]
+        diff = LogDiff([*current_logs, *abandoned_logs])
         unreported = UnreportedFailures([failure for path in paths for failure in _iter_journal_failures(path)])
-        logs = [
-            _iter_upstream_records(source) if source.is_upstream else _iter_native_records(summary, source, skip_policy)
-            for summary, source in zip(diff.logs, sources, strict=True)
-        ]
-        for row in align_by_index(logs):
+        record_streams: list[Iterator[ComparableRecord]] = []
+        for summary, source in zip(diff.logs, sources, strict=True):
+            if source.is_upstream:
+                record_streams.append(_iter_upstream_records(source))
+            else:
+                record_streams.append(_iter_native_records(summary, source, skip_policy))
+        for row in align_by_index(record_streams):
             unreported.observe(row, diff.observe(row))
     return diff, unreported
 
 
 def _iter_native_records(summary: LogSummary, source: LogSource, skip_policy: SkipPolicy) -> Iterator[ComparableRecord]:
+    """Yield a native log's records, and fill in `summary` from its header, terms and torn tail along the way."""
     for entry in source.iter_lines(skip_policy):
         if isinstance(entry, TornTail):
             summary.torn = True
@@ -133,10 +139,15 @@ def _iter_native_records(summary: LogSummary, source: LogSource, skip_policy: Sk
 
 
 def _init_summary_from_header(summary: LogSummary, header: SegmentHeader) -> None:
-    if summary.node_id is None:
-        summary.node_id, summary.cluster_id = header.node_id, header.cluster_id
-        summary.base_index, summary.adopted_from = header.base_index, header.adopted_from
-        summary.last_index, summary.last_term = header.base_index, header.base_term
+    """Copy a log's identity and starting position from its first header. Later headers are ignored."""
+    if summary.node_id is not None:
+        return
+    summary.node_id = header.node_id
+    summary.cluster_id = header.cluster_id
+    summary.base_index = header.base_index
+    summary.adopted_from = header.adopted_from
+    summary.last_index = header.base_index
+    summary.last_term = header.base_term
 
 
 def _iter_upstream_records(source: LogSource) -> Iterator[ComparableRecord]:
@@ -167,11 +178,13 @@ def _iter_journal_failures(path: str) -> Iterator[JournalFailure]:
         return
     node_id = read_node_id(path) or quote(path)
     rejections = [str(entry.get("reason", "")) for entry in entries if entry["kind"] == "refused"]
-    for failure in [entry for entry in entries if entry["kind"] == "failed"][-MAX_JOURNAL_FAILURES:]:
+    failures = [entry for entry in entries if entry["kind"] == "failed"]
+    for failure in failures[-MAX_JOURNAL_FAILURES:]:
         entity_id = failure.get("id")
         index = failure.get("index")
         attempt = failure.get("attempt")
         if isinstance(entity_id, str) and isinstance(index, int) and isinstance(attempt, int | None):
+            related_rejections = tuple(dict.fromkeys(reason for reason in rejections if entity_id in reason))
             yield JournalFailure(
                 node_id=node_id,
                 id=entity_id,
@@ -180,5 +193,5 @@ def _iter_journal_failures(path: str) -> Iterator[JournalFailure]:
                 at=str(failure.get("at")),
                 index=index,
                 error=str(failure.get("error", "")),
-                rejections=tuple(dict.fromkeys(reason for reason in rejections if entity_id in reason))[:3],
+                rejections=related_rejections[:_MAX_REJECTIONS_PER_FAILURE],
             )

@@ -53,14 +53,14 @@ def compare_reducer(path: str, name: str, lenient: SkipPolicy) -> Result[Reducer
     """
     comparison = ReducerDiff(import_reducer(name))
 
-    def observe(*args: Any) -> None:
+    def observe(state: State, entry: IndexedEvent, size: int) -> None:
         try:
             with redirect_stdout(sys.stderr):  # keep the reducer's prints out of the command's output
-                comparison.observe(*args)
+                comparison.observe(state, entry, size)
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            index = args[1].index
+            index = entry.index
             raise FailedError(
                 f"{name} raised at record {index}: {_format_exception(error)}",
                 f"exo replay {quote(path)} --events --from {index} --to {index}",
@@ -128,9 +128,8 @@ def rerun_recording(path: str) -> Result[Rerun]:
         BadDataError: The file is not a recording, has a newer format, or is corrupt before its last line.
     """
     name = "<stdin>" if path == STANDARD_INPUT else path
-    with closing(
-        open_stream_source(sys.stdin.buffer, name) if path == STANDARD_INPUT else open_source(Path(path))
-    ) as file:
+    file = open_stream_source(sys.stdin.buffer, name) if path == STANDARD_INPUT else open_source(Path(path))
+    with closing(file):
         lines = _read_lines(file, name)
         first = next(lines, None)
         if first is None:
@@ -269,7 +268,8 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
     log, names = load_log_with_names(path)
     first = log.base.index + 1
     end = log.placed[-1].index + 1 if log.placed else first
-    for index in (*without, *(index for index, _ in added)):
+    insertion_indexes = [index for index, _ in added]
+    for index in (*without, *insertion_indexes):
         if not first <= index <= end:
             raise NotFoundError(
                 f"the log has no record {index}: valid indexes are {first} to {end - 1}",
@@ -291,7 +291,8 @@ def _load_event(file: Path) -> Event:
     """Load an event from a JSON file in the native or upstream exo format."""
     try:
         value = json.loads(_read_event_file(file))
-        if isinstance(value, dict) and "type" not in value and len(value) == 1:
+        is_upstream_event = isinstance(value, dict) and "type" not in value and len(value) == 1
+        if is_upstream_event:
             [(kind, fields)] = value.items()
             event = UpstreamTranslator().translate(kind, fields)
             if event is None:
@@ -343,20 +344,22 @@ def parse_timestamp(text: str | None) -> datetime | None:
 
 
 def _match_findings(log: InMemoryLog, query: str, names: Names) -> list[Finding]:
-    return [
-        finding
-        for finding in log.check_invariants(log.placed).sorted_by_index()
-        if query in {finding.kind, finding.id} or names.matches_id(query.removeprefix(f"{finding.kind}:"), finding.id)
-    ]
+    """Return the findings of a log that `query` selects as `KIND`, `ID` or `KIND:ID`. A name may replace the ID."""
+    matches: list[Finding] = []
+    for finding in log.check_invariants(log.placed).sorted_by_index():
+        subject = query.removeprefix(f"{finding.kind}:")
+        if query in {finding.kind, finding.id} or names.matches_id(subject, finding.id):
+            matches.append(finding)
+    return matches
 
 
 def _render_test(finding: Finding, log: InMemoryLog, indexed_events: Sequence[IndexedEvent]) -> str:
     """Generate a pytest file that fails while the finding reproduces."""
-    lines = [
-        f"    ({(entry.at.isoformat() if entry.at and log.timed else None)!r}, "
-        f"{EVENT_ADAPTER.dump_json(entry.event, exclude_none=True).decode()!r}),"
-        for entry in indexed_events
-    ]
+    lines: list[str] = []
+    for entry in indexed_events:
+        timestamp = entry.at.isoformat() if entry.at and log.timed else None
+        event_json = EVENT_ADAPTER.dump_json(entry.event, exclude_none=True).decode()
+        lines.append(f"    ({timestamp!r}, {event_json!r}),")
     return _TEST_TEMPLATE.format(
         kind=finding.kind,
         id=finding.id,
@@ -395,14 +398,18 @@ def _parse_predicate(text: str, names: Names) -> Callable[[State], bool] | None:
             f"invalid condition {text!a} (expected PATH op VALUE, op one of {' '.join(_OPERATORS)})",
             "exo replay LOG --bisect 'runners.ID.status.type == RunnerFailed'",
         )
-    path, compare, value = parts[0], _OPERATORS[parts[1]], _parse_literal(parts[2])
+    path, symbol, literal = parts
+    compare = _OPERATORS[symbol]
+    value = _parse_literal(literal)
     is_id_field = path.endswith(("master", "successor", "node_id", "model_id"))
 
     def predicate(state: State) -> bool:
         actual = _resolve_path(state, names.resolve_path(path, state.downloads))
-        is_name = is_id_field and isinstance(actual, str) and names.matches_id(parts[2].strip('"'), actual)
+        # A host or model name stands for its ID.
+        is_name = is_id_field and isinstance(actual, str) and names.matches_id(literal.strip('"'), actual)
+        expected = actual if is_name else value
         try:
-            return bool(compare(actual, actual if is_name else value))
+            return bool(compare(actual, expected))
         except TypeError:
             return False  # the value is missing or not comparable
 
@@ -421,14 +428,18 @@ def _resolve_path(value: object, path: str) -> object:
     while path:
         if isinstance(value, Mapping):
             entries = cast("Mapping[str, object]", value)
-            name = max((key for key in entries if path == key or path.startswith(f"{key}.")), key=len, default=None)
+            # Keys may contain dots, so take the longest one that the path starts with.
+            leading_keys = [key for key in entries if path == key or path.startswith(f"{key}.")]
+            name = max(leading_keys, key=len, default=None)
             if name is None:
                 return len(entries) if path == "count" else None
             value = entries[name]
             path = path[len(name) + 1 :]
         else:
             name, _, path = path.partition(".")
-            if name.startswith("_") or callable(attribute := getattr(value, name, None)):
+            if name.startswith("_"):
                 return None
-            value = attribute
+            value = getattr(value, name, None)
+            if callable(value):
+                return None
     return value

@@ -100,9 +100,10 @@ class ExportWriter:
         """Write a segment header. Redaction recomputes the state hash but preserves a mismatch."""
         if self.redaction is not None:
             header = self.redaction.redact_header(header, state)
-            header = header.model_copy(
-                update={"version": __version__, **({"state_hash": _MISMATCHED_HASH} if diverged else {})}
-            )
+            update = {"version": __version__}
+            if diverged:
+                update["state_hash"] = _MISMATCHED_HASH
+            header = header.model_copy(update=update)
         self.has_header = True
         self.file.write(encode_header(header))
 
@@ -122,7 +123,9 @@ class ExportWriter:
             base_header = header_template.model_copy(update={**base, "state_hash": state.hash(), "adopted_from": None})
             self.write_header(base_header, state, diverged=False)
         self.n_records += 1
-        self.file.write(encode_record(record if self.redaction is None else self.redaction.redact_record(record)))
+        if self.redaction is not None:
+            record = self.redaction.redact_record(record)
+        self.file.write(encode_record(record))
 
 
 class ExportFold(LogFold):
@@ -147,7 +150,8 @@ class ExportFold(LogFold):
         diverged = self.diverged and not had_diverged
         if isinstance(line, SegmentHeader):
             self._last_header = line
-        if was_done or not (self._writer.has_header or self._writer.first is None):
+        is_before_range = self._writer.first is not None and not self._writer.has_header
+        if was_done or is_before_range:
             return
         if isinstance(line, SegmentHeader):
             self._writer.write_header(line, self.state, diverged=diverged)

@@ -10,7 +10,7 @@ from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.invariants.findings import Finding, FindingJson
 from exo_cli.engine.core.protocol.log_format import BadLineError
 from exo_cli.engine.core.replay.fold import LogFold
-from exo_cli.engine.log.reader import list_segments, tail_log
+from exo_cli.engine.log.reader import list_segments, segment_first_index, tail_log
 from exo_cli.engine.replay.query import ReplayQuery
 from exo_cli.engine.replay.source import LogSource, is_pipe, is_url, read_last_index
 
@@ -38,7 +38,8 @@ def follow_log(
     query.resolve_indexes(path, None)
     last_record_index = read_last_index(path)
     head_index = -1 if last_record_index is None else last_record_index
-    query.first = max(0, head_index + 1 - BACKLOG_RECORDS) if query.first is None else query.first
+    if query.first is None:
+        query.first = max(0, head_index + 1 - BACKLOG_RECORDS)
     fold = LogFold(check=True)
     query.attach(fold, None)
     reporter = _FindingReporter(fold, head_index, on_finding)
@@ -52,6 +53,7 @@ def follow_log(
 
 
 def _locate_followable_log(path: str) -> tuple[Path | None, list[Path]]:
+    """Return a log's directory, if it has one, and its files. Raises UsageError if it cannot be tailed."""
     if not (is_pipe(path) or is_url(path)):
         with LogSource(path) as source:
             if source.directory is not None or not (source.is_upstream or source.is_encoded):
@@ -64,7 +66,10 @@ def _locate_followable_log(path: str) -> tuple[Path | None, list[Path]]:
 
 def _find_start_segment(segments: list[Path], first: int) -> Path:
     """Return the newest segment that starts at or before record `first`. Every segment begins with a snapshot."""
-    return next((segment for segment in reversed(segments) if int(segment.name[:20]) <= max(0, first)), segments[0])
+    for segment in reversed(segments):
+        if segment_first_index(segment) <= max(0, first):
+            return segment
+    return segments[0]
 
 
 def _on_idle(fold: LogFold, reporter: "_FindingReporter", wait: Callable[[], None]) -> None:
@@ -99,6 +104,7 @@ class _FindingReporter:
                 return
             self._is_caught_up = True
             active = [finding.to_dict() for finding in self._fold.findings.active.values()]
-            pending = [*active, *(finding for finding in pending if finding["until_index"] is not None)]
+            resolved = [finding for finding in pending if finding["until_index"] is not None]
+            pending = active + resolved
         for finding in pending:
             self._on_finding(finding)

@@ -31,6 +31,9 @@ from exo_cli.engine.store.catalogue import shorten_model_name
 
 CRASH_LOOP_FAILURES = 3
 MAX_REJECTIONS = 20
+# The context that a suggested query shows around an incident's first record.
+_RECORDS_BEFORE = 5
+_RECORDS_AFTER = 10
 _NO_RECORD = Position(-1, None)
 REPLAY_COMMAND = "exo replay LOG"
 """The start of a suggested replay command. The CLI substitutes the path that it was given."""
@@ -48,9 +51,10 @@ class Period(NamedTuple):
         """Return whether any of an incident falls within the period."""
         end = incident.end
         has_begun = self.last is None or incident.start.index <= self.last
-        return has_begun and (
-            end is None or self.first is None or max(end.index, incident.detected.index) >= self.first
-        )
+        if end is None or self.first is None:
+            return has_begun
+        last_index = max(end.index, incident.detected.index)
+        return has_begun and last_index >= self.first
 
 
 WHOLE_LOG = Period()
@@ -65,8 +69,9 @@ def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> 
     incidents = merge_recurrences(filter(period.overlaps, incidents))
     items = [_describe_incident(incident, fold, names) for incident in incidents]
     for rejection in _describe_rejections(fold, path, names, period):
-        later = (number for number, item in enumerate(items) if (item["at"] or "") > (rejection["at"] or ""))
-        items.insert(next(later, len(items)), rejection)
+        rejected_at = rejection["at"] or ""
+        later_positions = (position for position, item in enumerate(items) if (item["at"] or "") > rejected_at)
+        items.insert(next(later_positions, len(items)), rejection)
     return items
 
 
@@ -76,13 +81,10 @@ def _add_unlogged_conditions(fold: LogFold, path: str) -> IncidentTracker:
     conditions = [] if fold.is_done else read_link_conditions(path)
     tracker = fold.incidents
     for condition in conditions:
-        if (
-            condition.key not in logged
-            and condition.since
-            and fold.last_at
-            and condition.since.timestamp() > fold.last_at.timestamp()
-        ):
-            tracker = deepcopy(tracker)
+        if condition.key in logged or condition.since is None or fold.last_at is None:
+            continue
+        if condition.since.timestamp() > fold.last_at.timestamp():
+            tracker = deepcopy(tracker)  # Leave the fold's own tracker unchanged.
             signal = Signal("condition_raised", condition.node_id, conditions=(condition.model_dump_json(),))
             tracker.observe(signal, fold.state.index, condition.since)
     return tracker
@@ -198,7 +200,8 @@ def _describe_consequences(incident: Incident, names: Names) -> list[reports.Con
             "cause": names.substitute(fault.note or fault.cause),
             "count": 0,
         }
-        items.setdefault((*fault.signature, fault.peer_id), item)["count"] += fault.count
+        first_item = items.setdefault((*fault.signature, fault.peer_id), item)
+        first_item["count"] += fault.count
     return list(items.values())
 
 
@@ -278,61 +281,73 @@ def _describe_outage(outage: Outage, fold: LogFold) -> str:
     model = outage.model_id
     nodes = ", ".join(outage.node_ids)
     is_replaced = len(outage.instance_ids) > 1
-    condition = f"pending ({outage.blocker})" if outage.blocker else "down"
+    state = f"pending ({outage.blocker})" if outage.blocker else "down"
     match outage.status:
         case "recovered" if outage.is_resumed:
             return f"{model} was paused until its nodes were back"
+        case "recovered" if is_replaced:
+            return f"{model} was {state} until it was placed again on {nodes}"
         case "recovered":
-            return f"{model} was {condition} until it {f'was placed again on {nodes}' if is_replaced else 'loaded'}"
+            return f"{model} was {state} until it loaded"
         case "superseded":
-            return f"{model} was {condition}, and stayed so for another reason"
+            return f"{model} was {state}, and stayed so for another reason"
         case "deleted":
-            return f"{model} was {condition} until it was deleted"
+            return f"{model} was {state} until it was deleted"
         case "pending" if pending := fold.state.pending_placements.get(outage.placement_id):
             return f"{model} is pending ({describe_pending_reason(pending.reason, pending.missing_bytes)})"
         case "unplaced":
             return f"{model} was deleted and not placed again"
         case "down" if has_given_up(outage, fold):
             return f"{model} is down and is no longer retried"
+        case _ if is_replaced:
+            return f"{model} was placed again on {nodes} but is not ready"
         case _:
-            return f"{model} was placed again on {nodes} but is not ready" if is_replaced else f"{model} is down"
+            return f"{model} is down"
 
 
 def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]:
     """Return replay options that show more about an incident. They need no running cluster."""
     tracker = fold.incidents
     for outage in incident.outages:
-        instance_id = outage.instance_ids[-1]
-        if outage.end is None and (instance_id in tracker.instances or instance_id in tracker.deleted_instances):
-            return ["--why", instance_id, *(["--at", str(fold.state.index)] if fold.is_done else [])]
-    first = ["--from", str(max(0, incident.start.index - 5))]
+        instance_id = outage.latest_instance_id
+        is_known = instance_id in tracker.instances or instance_id in tracker.deleted_instances
+        if outage.end is None and is_known:
+            at_option = ["--at", str(fold.state.index)] if fold.is_done else []
+            return ["--why", instance_id, *at_option]
+    from_option = ["--from", str(max(0, incident.start.index - _RECORDS_BEFORE))]
     is_from_snapshot = incident.start.index < (fold.first_index or 0) or (fold.timed and incident.start.at is None)
     if is_from_snapshot or incident.kind in {"master_changed", "request_migrated"} or not incident.node_id:
-        return ["--events", *first, "--to", str(incident.start.index + 10)]
+        return ["--events", *from_option, "--to", str(incident.start.index + _RECORDS_AFTER)]
     subject = incident.runner_id if incident.kind in RUNNER_KINDS else names.select_host_argument(incident.node_id)
-    return ["--explain", subject, *first]
+    return ["--explain", subject, *from_option]
 
 
 def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:
     """Return whether a journal entry falls within the replay and a period. It has a time, but no index."""
     since = period.since
-    until = period.until or (fold.last_at if fold.is_done else None)
-    if (since is None and period.first is not None) or (until is None and period.last is not None):
+    until = period.until
+    if until is None and fold.is_done:
+        until = fold.last_at
+    has_untimed_bound = (since is None and period.first is not None) or (until is None and period.last is not None)
+    if has_untimed_bound:
         return False
-    is_early = since is not None and at < (format_rfc3339(since.astimezone(UTC)) or "")
-    return not is_early and (until is None or at <= (format_rfc3339(until.astimezone(UTC)) or ""))
+    # RFC 3339 times in UTC sort as text.
+    if since is not None and at < (format_rfc3339(since.astimezone(UTC)) or ""):
+        return False
+    return until is None or at <= (format_rfc3339(until.astimezone(UTC)) or "")
 
 
 def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period) -> list[reports.Incident]:
     """Describe the latest placements that did not fit. They changed no state, so they have no record."""
-    latest: dict[str, tuple[str, int]] = {}
+    latest: dict[str, tuple[str, int]] = {}  # The last time and count of each cause, least recent first.
     for entry in read_journal_entries(path, "refused"):
         at = entry.get("at")
         if entry.get("code") not in ("infeasible", "cordoned") or not isinstance(at, str):
             continue
         if not _is_in_period(at, period, fold):
             continue
-        cause = names.substitute(summarize_error(str(entry.get("reason")).partition("\n")[0]))
+        first_line = str(entry.get("reason")).partition("\n")[0]
+        cause = names.substitute(summarize_error(first_line))
         _, count = latest.pop(cause, ("", 0))
         latest[cause] = at, count + 1
         if len(latest) > MAX_REJECTIONS:

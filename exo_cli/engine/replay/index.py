@@ -58,10 +58,11 @@ class SeekPoint(NamedTuple):
 
 def fingerprint_files(files: Iterable[Path]) -> str:
     """Return a cache key built from the sidecar version, the exo version and the files' metadata."""
-    stats = [(str(path.resolve()), path.stat()) for path in files]
-    return json.dumps(
-        [VERSION, __version__, *([path, stat.st_size, stat.st_mtime_ns, stat.st_ino] for path, stat in stats)]
-    )
+    parts: list[object] = [VERSION, __version__]
+    for path in files:
+        stat = path.stat()
+        parts.append([str(path.resolve()), stat.st_size, stat.st_mtime_ns, stat.st_ino])
+    return json.dumps(parts)
 
 
 def get_sidecar_path(directory: Path, files: Iterable[Path]) -> Path:
@@ -148,9 +149,10 @@ class Sidecar:
             db_row = self._db.execute(query + order).fetchone()
         if db_row is None:
             return None
-        start = ScanPosition(os.fsdecode(db_row[2]), db_row[3], db_row[4], db_row[0])
-        incidents = IncidentTracker.load(self._decompressor.decompress(db_row[7]))
-        return SeekPoint(start, db_row[1], json.loads(db_row[5]), self._decompress_json(db_row[6]), incidents)
+        index, latest_time, path, offset, line_number, metadata, state, tracker = db_row
+        start = ScanPosition(os.fsdecode(path), offset, line_number, index)
+        incidents = IncidentTracker.load(self._decompressor.decompress(tracker))
+        return SeekPoint(start, latest_time, json.loads(metadata), self._decompress_json(state), incidents)
 
     def list_entities(self, entity_type: str) -> list[EntityKey]:
         """Return all entities of one type, in order of first appearance."""
@@ -160,23 +162,23 @@ class Sidecar:
     def find_postings(self, id_prefix: str) -> dict[EntityKey, "array[int]"]:
         """Return the posting lists of entities whose ID starts with a prefix, in order of first appearance."""
         postings: dict[EntityKey, array[int]] = {}
-        where = "WHERE name >= ? AND name < ? ORDER BY rowid"
-        for entity_type, name, data in self._db.execute(
-            f"SELECT sort, name, records FROM posting {where}", (id_prefix, id_prefix + "\U0010ffff")
-        ):
+        query = "SELECT sort, name, records FROM posting WHERE name >= ? AND name < ? ORDER BY rowid"
+        prefix_end = id_prefix + chr(sys.maxunicode)
+        for entity_type, name, data in self._db.execute(query, (id_prefix, prefix_end)):
             postings.setdefault((entity_type, name), array("q")).frombytes(data)
         return postings
 
     def read_rows(self, records: Iterable[int]) -> Iterator[EventRow]:
         """Yield the event rows for ascending record indexes."""
-        first = -1
-        rows = list[EventRow]()
+        query = "SELECT first_record, rows FROM block WHERE first_record <= ? ORDER BY first_record DESC LIMIT 1"
+        block_start = -1
+        block = list[EventRow]()
         for record in records:
-            if not first <= record < first + len(rows):
-                where = "WHERE first_record <= ? ORDER BY first_record DESC LIMIT 1"
-                first, data = self._db.execute(f"SELECT first_record, rows FROM block {where}", (record,)).fetchone()
-                rows = self._decompress_json(data)
-            yield rows[record - first]
+            is_in_block = block_start <= record < block_start + len(block)
+            if not is_in_block:
+                block_start, data = self._db.execute(query, (record,)).fetchone()
+                block = self._decompress_json(data)
+            yield block[record - block_start]
 
     def _compress_json(self, value: object) -> bytes:
         return self._compressor.compress(json.dumps(value, separators=(",", ":")).encode())
@@ -273,8 +275,10 @@ def open_or_build_sidecar(source: LogSource, cache: Path) -> Sidecar | None:
         cache.mkdir(parents=True, exist_ok=True)
         temp_path = sidecar_path.with_suffix(f".{os.getpid()}.tmp")
         try:
-            if not _build_sidecar(source, temp_path, fingerprint) or fingerprint_files(files) != fingerprint:
+            if not _build_sidecar(source, temp_path, fingerprint):
                 return None
+            if fingerprint_files(files) != fingerprint:
+                return None  # The log changed while it was indexed.
             temp_path.replace(sidecar_path)
         finally:
             temp_path.unlink(missing_ok=True)
@@ -297,12 +301,13 @@ def _is_recently_modified(files: list[Path]) -> bool:
 
 
 def _open_if_current(sidecar_path: Path, fingerprint: str) -> Sidecar | None:
+    """Open a sidecar if it exists, is readable and was built from the log files with this fingerprint."""
     if not sidecar_path.is_file():
         return None
     sidecar = Sidecar(sidecar_path)
     with suppress(sqlite3.Error):
         if sidecar.get("identity") == fingerprint:
-            os.utime(sidecar_path)
+            os.utime(sidecar_path)  # `prune_sidecars` keeps the most recently used.
             return sidecar
     sidecar.close()
     return None
@@ -334,19 +339,22 @@ def _build_sidecar(source: LogSource, temp_path: Path, fingerprint: str) -> bool
 
 
 def _index_log(source: LogSource, sidecar: Sidecar) -> None:
+    """Replay a log into a sidecar, with checkpoints at its start, at intervals, before each footer and at its end."""
     fold = LogFold()
     indexer = _Indexer(sidecar)
-    last = None
+    previous = None
     fold.add_observer(indexer.observe)
     for entry in source.iter_lines(SkipPolicy()):
-        if type(entry) is ScannedLine:
-            if last is not None and isinstance(entry.line, SegmentFooter):
-                indexer.save_checkpoint(fold, last)  # a replay that stops here must not see the closing's hash check
-            fold.feed(entry.line, entry.size)
-            if last is None or (isinstance(entry.line, Record) and entry.line.index % CHECKPOINT_INTERVAL == 0):
-                indexer.save_checkpoint(fold, entry)
-            last = entry
-    if last is not None:
-        indexer.save_checkpoint(fold, last)
+        if type(entry) is not ScannedLine:
+            continue
+        if previous is not None and isinstance(entry.line, SegmentFooter):
+            indexer.save_checkpoint(fold, previous)  # a replay that stops here must not see the closing's hash check
+        fold.feed(entry.line, entry.size)
+        is_checkpoint_due = isinstance(entry.line, Record) and entry.line.index % CHECKPOINT_INTERVAL == 0
+        if previous is None or is_checkpoint_due:
+            indexer.save_checkpoint(fold, entry)
+        previous = entry
+    if previous is not None:
+        indexer.save_checkpoint(fold, previous)
     indexer.flush_rows()
     indexer.flush_postings()

@@ -1,6 +1,7 @@
 """Read a node's journal and runner output, which hold information that never reached the event log."""
 
 import json
+import os
 import re
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
@@ -28,8 +29,11 @@ _DOWNLOAD_FAILED = re.compile(r"(\S+) on (\S+): DownloadFailed")
 def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
     """Yield entries of the given kinds from the journal next to a log, oldest first, skipping malformed lines."""
     home = find_node_home(path)
-    may_match = re.compile("|".join(map(re.escape, kinds))).search
-    for file in (home / "state" / "journal" / filename for filename in _JOURNAL_FILES) if home else ():
+    if home is None:
+        return
+    may_match = re.compile("|".join(map(re.escape, kinds))).search  # Spares parsing most lines.
+    for filename in _JOURNAL_FILES:
+        file = home / "state" / "journal" / filename
         with suppress(OSError), file.open(errors="replace") as lines:
             for line in filter(may_match, lines):
                 with suppress(ValueError, RecursionError):
@@ -39,13 +43,16 @@ def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
 
 
 def read_link_conditions(path: str) -> list[Condition]:
-    """Return the link conditions that the node of a log observed last, each `since` they last changed."""
+    """Return the link conditions in the latest such entry of a log's journal. Their `since` is that entry's time."""
+    latest_entries = deque(read_journal_entries(path, LINK_CONDITIONS_ENTRY), maxlen=1)
+    if not latest_entries:
+        return []
+    entry = latest_entries[0]
     conditions = list[Condition]()
-    for entry in deque(read_journal_entries(path, LINK_CONDITIONS_ENTRY), maxlen=1):
-        for fields in entry.values():
+    for fields in entry.values():
+        if isinstance(fields, dict):
             with suppress(ValueError):
-                if isinstance(fields, dict):
-                    conditions.append(Condition.model_validate({**fields, "since": entry.get("at")}))
+                conditions.append(Condition.model_validate({**fields, "since": entry.get("at")}))
     return conditions
 
 
@@ -68,38 +75,42 @@ def iter_unlogged_entries(
     """
     entries = list(read_journal_entries(path, *_UNLOGGED_KINDS))
     is_log_owner = bool(entries) and read_node_id(path) in entity_ids
-    entity_ids = {
-        *entity_ids,
-        *(str(entry.get("id")) for entry in entries if is_log_owner and entry["kind"] == "failed"),
-    }
+    wanted_ids = set(entity_ids)
+    if is_log_owner:
+        wanted_ids.update(str(entry.get("id")) for entry in entries if entry["kind"] == "failed")
     logged_failures = _parse_logged_failures(event_rows)
     for entry in entries:
-        if entity_ids.isdisjoint(extract_ids(" ".join(str(entry.get(field, "")) for field in _ID_FIELDS))):
+        mentioned_ids = extract_ids(" ".join(str(entry.get(field, "")) for field in _ID_FIELDS))
+        if wanted_ids.isdisjoint(mentioned_ids):
             continue
         if entry["kind"] != "failed":
             yield entry
             continue
         index = entry.get("index")
-        attempt = entry.get("attempt")
-        if (
-            isinstance(index, int)
-            and index + 1 >= complete_from_index
-            and (str(entry.get("id")), str(attempt)) not in logged_failures
-        ):
-            attempt_note = "" if attempt is None else f" (attempt {attempt})"
-            yield entry | {
-                "reason": f"{entry.get('id')}{attempt_note} failed: {entry.get('error') or 'no reason given'}"
-            }
+        is_in_history = isinstance(index, int) and index + 1 >= complete_from_index
+        is_logged = (str(entry.get("id")), str(entry.get("attempt"))) in logged_failures
+        if is_in_history and not is_logged:
+            yield entry | {"reason": _describe_failure(entry)}
+
+
+def _describe_failure(entry: JsonObject) -> str:
+    attempt = entry.get("attempt")
+    attempt_note = "" if attempt is None else f" (attempt {attempt})"
+    error = entry.get("error") or "no reason given"
+    return f"{entry.get('id')}{attempt_note} failed: {error}"
 
 
 def _parse_logged_failures(event_rows: Sequence[EventRow]) -> set[tuple[str, str]]:
     """Extract the ID and attempt of each failure from the text of `history.describe_event`."""
     logged_failures: set[tuple[str, str]] = set()
-    for description in (event_row["what"] for event_row in event_rows):
+    for event_row in event_rows:
+        description = event_row["what"]
         if match := _RUNNER_FAILED.match(description):
-            logged_failures.add((match[1], match[2]))
+            runner_id, attempt = match.groups()
+            logged_failures.add((runner_id, attempt))
         elif match := _DOWNLOAD_FAILED.match(description):
-            logged_failures.add((f"{match[2]}/{match[1]}", str(None)))
+            model_id, node_id = match.groups()
+            logged_failures.add((f"{node_id}/{model_id}", str(None)))  # A download has no attempt number.
     return logged_failures
 
 
@@ -109,6 +120,7 @@ def tail_runner_log(path: str, runner_id: str) -> list[str]:
     if home is None or instance_id_from_runner_id(runner_id) == "" or "/" in runner_id:
         return []
     with suppress(OSError), (home / "state" / "runners" / f"{runner_id}.log").open("rb") as stream:
-        stream.seek(max(0, stream.seek(0, 2) - _TAIL_BYTES))
+        size = stream.seek(0, os.SEEK_END)
+        stream.seek(max(0, size - _TAIL_BYTES))
         return stream.read().decode(errors="replace").splitlines()[-RUNNER_TAIL_LINES:]
     return []

@@ -20,9 +20,8 @@ _T = TypeVar("_T")
 def is_model_name(name: str, model_id: str) -> bool:
     """Return whether `name` is a name of a model, with or without its revision."""
     repository = model_id.partition("@")[0]
-    return any(
-        is_model_alias(given, known) for given in (name, resolve_short_name(name)) for known in (model_id, repository)
-    )
+    spellings = (name, resolve_short_name(name))
+    return any(is_model_alias(spelling, model_id) or is_model_alias(spelling, repository) for spelling in spellings)
 
 
 class Names:
@@ -43,7 +42,8 @@ class Names:
         if name == entity_id:
             return True
         if entity_type == "download":
-            (host, _, model), (node_id, _, model_id) = name.partition("/"), entity_id.partition("/")
+            host, _, model = name.partition("/")
+            node_id, _, model_id = entity_id.partition("/")
             return self.matches(host, ("node", node_id)) and is_model_name(model, model_id)
         if entity_type == "node":
             return entity_id in self.hosts and self.hosts[entity_id].lower() == name.lower()
@@ -56,23 +56,27 @@ class Names:
     def format_host(self, node_id: str) -> str:
         """Return a node's host name, followed by its ID if another node has the same name."""
         name = self.hosts.get(node_id) or node_id
-        return f"{name} ({node_id})" if list(self.hosts.values()).count(name) > 1 else name
+        is_ambiguous = list(self.hosts.values()).count(name) > 1
+        return f"{name} ({node_id})" if is_ambiguous else name
 
     def select_host_argument(self, node_id: str) -> str:
         """Return the command-line argument that selects a node: its name if that is plain and unique, else its ID."""
         name = self.hosts.get(node_id, "")
         is_unique = sum(self.matches(name, ("node", other)) for other in self.hosts) == 1
-        return name if is_unique and name.isprintable() and name[:1].isalnum() else node_id
+        is_plain = name.isprintable() and name[:1].isalnum()
+        return name if is_unique and is_plain else node_id
 
     def substitute(self, text: str) -> str:
         """Replace the node and model IDs in a text with their names."""
         return _WORD.sub(self._substitute_word, text)
 
     def _substitute_word(self, match: re.Match[str]) -> str:
-        node_id, slash, model_id = match[0].partition("/")
+        """Return the name for a node ID, a download's `NODE/MODEL` or a model's `OWNER/NAME`, or else the word."""
+        word = match[0]
+        node_id, slash, model_id = word.partition("/")
         if node_id in self.hosts:
             return f"{self.format_host(node_id)}{slash}{shorten_model_name(model_id)}"
-        return shorten_model_name(match[0]) if slash else match[0]
+        return shorten_model_name(word) if slash else word
 
     def substitute_prose(self, value: _T) -> _T:
         """Return a copy of a JSON value with names in its prose fields, for display."""
@@ -93,7 +97,8 @@ class Names:
             return path
         node_id, rest = self._split_key(rest, "node", self.hosts)
         model_ids = downloads.get(node_id, ()) if section == "downloads" else ()
-        return ".".join(filter(None, (section, node_id, *self._split_key(rest, "model", model_ids))))
+        model_id, rest = self._split_key(rest, "model", model_ids)
+        return ".".join(part for part in (section, node_id, model_id, rest) if part)
 
     def _split_key(self, path: str, entity_type: str, entity_ids: Collection[str]) -> tuple[str, str]:
         """Return the one ID that a path's leading components name, if any, and the rest. Names may contain dots."""

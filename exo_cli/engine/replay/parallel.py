@@ -43,17 +43,20 @@ def fold_in_parallel(source: LogSource) -> LogFold | None:
     n_partitions = min(usable_cpu_count(), _MAX_WORKERS, len(files) // 2)
     if n_partitions < 2 or sum(sizes) < MIN_PARALLEL_BYTES:
         return None
-    file_partitions = [cumulative_bytes * n_partitions // (sum(sizes) + 1) for cumulative_bytes in accumulate(sizes)]
-    boundaries = [
-        0,
-        *(file_partitions.index(number) for number in range(1, n_partitions) if number in file_partitions),
-        len(files),
-    ]
-    # Each partition also gets the next segment, whose header it must match.
-    partitions = [list(map(str, files[start : end + 1])) for start, end in pairwise(boundaries)]
+    partitions = _partition_files(files, sizes, n_partitions)
     incidents = IncidentTracker()
     results = _run_workers(partitions, incidents.observe)
     return None if results is None else _merge_results(results, incidents)
+
+
+def _partition_files(files: Sequence[Path], sizes: Sequence[int], n_partitions: int) -> list[list[str]]:
+    """Split segments into at most `n_partitions` consecutive runs of about equal size."""
+    total_bytes = sum(sizes)
+    partition_by_file = [end_offset * n_partitions // (total_bytes + 1) for end_offset in accumulate(sizes)]
+    starts = [partition_by_file.index(number) for number in range(1, n_partitions) if number in partition_by_file]
+    boundaries = [0, *starts, len(files)]
+    # Each partition also gets the next segment, whose header it must match.
+    return [list(map(str, files[start : end + 1])) for start, end in pairwise(boundaries)]
 
 
 def _estimate_uncompressed_bytes(path: Path) -> int:
@@ -91,11 +94,14 @@ def _run_workers(partitions: Sequence[Sequence[str]], on_signal: SignalSink) -> 
 def _read_worker_output(output: IO[bytes], on_signal: SignalSink) -> dict[str, Any]:
     """Pass on a worker's signals, one JSON array per line, and return the object that follows them."""
     output.seek(0)
-    while isinstance(value := json.loads(output.readline()), list):
+    while True:
+        value = json.loads(output.readline())
+        if not isinstance(value, list):
+            return dict(value)
         index, at, *fields = value
+        # JSON has turned the signal's tuples into lists.
         signal = Signal._make(tuple(field) if type(field) is list else field for field in fields)
-        on_signal(signal, index, at and datetime.fromisoformat(at))
-    return dict(value)
+        on_signal(signal, index, datetime.fromisoformat(at) if at else None)
 
 
 def _write_signal(signal: Signal, index: int, at: datetime | None) -> None:
@@ -114,15 +120,17 @@ def _relay_progress(progress_read_fd: int) -> None:
 def _merge_results(results: Sequence[dict[str, Any]], incidents: IncidentTracker) -> LogFold:
     """Restore the last partition's fold, with counters combined from all partitions."""
     fold = LogFold()
-    merged = results[-1]["mark"]
-    all_metadata = [result["mark"] for result in results]
-    merged |= {
-        "events": sum(metadata["events"] for metadata in all_metadata),
-        "first_index": next((metadata["first_index"] for metadata in all_metadata if metadata["events"]), None),
-        "last_at": next((metadata["last_at"] for metadata in reversed(all_metadata) if metadata["last_at"]), None),
+    last_result = results[-1]
+    checkpoints = [result["mark"] for result in results]
+    first_indexes = [checkpoint["first_index"] for checkpoint in checkpoints if checkpoint["events"]]
+    last_times = [checkpoint["last_at"] for checkpoint in checkpoints if checkpoint["last_at"]]
+    merged = last_result["mark"] | {
+        "events": sum(checkpoint["events"] for checkpoint in checkpoints),
+        "first_index": first_indexes[0] if first_indexes else None,
+        "last_at": last_times[-1] if last_times else None,
     }
-    fold.resume(load(results[-1]["state"]), merged, incidents)
-    if (torn := results[-1]["torn_tail"]) is not None:
+    fold.resume(load(last_result["state"]), merged, incidents)
+    if (torn := last_result["torn_tail"]) is not None:
         fold.record_torn_tail(torn["path"], torn["offset"], torn["bytes"])
     return fold
 
@@ -138,16 +146,17 @@ def fold_partition(
     # The previous partition covers the first header, so its signals are not repeated.
     fold.on_signal = on_signal if is_first else lambda _signal, _index, _at: None
     for number, path in enumerate(files):
-        is_next_partition = not is_last and number == len(files) - 1
+        is_final_file = number == len(files) - 1
+        is_next_partition = is_final_file and not is_last
         for entry in scan_log(path):
             if isinstance(entry, TornTail):
-                if not (is_last and number == len(files) - 1):
+                if not (is_last and is_final_file):
                     return None
                 fold.record_torn_tail(entry.path, entry.offset, entry.bytes)
             elif isinstance(entry, ScannedLine):
                 fold.feed(entry.line, entry.size)
                 fold.on_signal = on_signal
-                if not entry.number % _TICK_RECORDS:
+                if entry.number % _TICK_RECORDS == 0:
                     tick()
                 if is_next_partition and isinstance(entry.line, SegmentHeader):
                     break

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import chain
 from typing import cast
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
@@ -81,7 +82,8 @@ class ReplayQuery:
     def attach(self, fold: LogFold, at: int | str | None) -> int | None:
         """Register observers and a stop point on a fold. Return the index it must reach, if any."""
         stop_index = self._set_stop_point(fold, at)
-        self._fold, self.names = fold, Names.of_fold(fold)
+        self._fold = fold
+        self.names = Names.of_fold(fold)
         if self.explain is not None:
             self._history = EntityHistory(self.explain)
             fold.add_observer(self._collect_history)
@@ -103,6 +105,7 @@ class ReplayQuery:
         return stop_index
 
     def _set_stop_point(self, fold: LogFold, at: int | str | None) -> int | None:
+        """Stop the fold at `at` or `stop_index`, whichever is first. Return `at` if the fold must reach that index."""
         if isinstance(at, str):
             if not fold.timed:
                 raise make_no_timestamps_error()
@@ -122,11 +125,11 @@ class ReplayQuery:
         if self._history is None:
             return
         query = self._history.id_prefix
-        matches = [
-            entity
-            for entity in iter_related_entities(state, entry.event)
-            if entity[1].startswith(query) or (entity[0] in NAMED_TYPES and self.names.matches(query, entity))
-        ]
+        matches: list[EntityKey] = []
+        for entity in iter_related_entities(state, entry.event):
+            entity_type, entity_id = entity
+            if entity_id.startswith(query) or (entity_type in NAMED_TYPES and self.names.matches(query, entity)):
+                matches.append(entity)
         if matches and self._is_in_range(entry.index):
             self._history.add_row(matches, build_event_row(state, entry))
         elif matches:
@@ -145,6 +148,7 @@ class ReplayQuery:
             self.on_event(build_event_row(state, entry))
 
     def _matches_filters(self, state: State, entry: IndexedEvent) -> bool:
+        """Return whether an event matches at least one value of every filter key."""
         attributes = {
             "type": entry.event.type,
             "node": entry.by.node if entry.by else "",
@@ -152,18 +156,24 @@ class ReplayQuery:
             "term": str(entry.term),
         }
         for key, values in self._filter_values.items():
-            if key in {"id", "node"}:
-                entities = iter_related_entities(state, entry.event) if key == "id" else [("node", attributes[key])]
-                if not any(self.names.matches(value, entity) for entity in entities for value in values):
-                    return False
-            elif attributes[key] not in values:
+            if key == "id":
+                entities = iter_related_entities(state, entry.event)
+                is_match = any(self.names.matches(value, entity) for entity in entities for value in values)
+            elif key == "node":
+                is_match = any(self.names.matches(value, ("node", attributes["node"])) for value in values)
+            else:
+                is_match = attributes[key] in values
+            if not is_match:
                 return False
         return True
 
     def can_use_sidecar(self, at: int | str | None) -> bool:
         """Return whether a sidecar can serve the query. It has no per-event output or point-in-time findings."""
-        is_supported = (at is None) if self.explain is not None else (at is not None or self.why is not None)
-        return is_supported and not self._needs_every_event
+        if self._needs_every_event:
+            return False
+        if self.explain is not None:
+            return at is None
+        return at is not None or self.why is not None
 
     def needs_final_state_only(self, at: int | str | None) -> bool:
         """Return whether the query needs only the state at the end of the log."""
@@ -184,9 +194,12 @@ class ReplayQuery:
         query = self._history.id_prefix
         names = Names.of_fold(fold)
         postings = sidecar.find_postings(query)
-        for entity in (entity for entity_type in NAMED_TYPES for entity in sidecar.list_entities(entity_type)):
-            if names.matches(query, entity):
-                postings[entity] = sidecar.find_postings(entity[1])[entity]
+        # Add the entities that match by name rather than by ID prefix.
+        for entity_type in NAMED_TYPES:
+            for entity in sidecar.list_entities(entity_type):
+                if names.matches(query, entity):
+                    _, entity_id = entity
+                    postings[entity] = sidecar.find_postings(entity_id)[entity]
         entities_by_index: dict[int, list[EntityKey]] = {}
         for entity, records in postings.items():
             for record in records:
@@ -195,7 +208,8 @@ class ReplayQuery:
                 else:
                     self._last_match_before_range = max(record, self._last_match_before_range or 0)
         for record in sorted(entities_by_index):
-            self._history.add_row(entities_by_index[record], cast("EventRow", {"index": record}))
+            placeholder = cast("EventRow", {"index": record})
+            self._history.add_row(entities_by_index[record], placeholder)
         self._history.fill_rows(sidecar.read_rows)
 
     def build_report(self, result: FoldResult, path: str) -> Replay:
@@ -204,7 +218,8 @@ class ReplayQuery:
         period = Period(self.first, self.last, self.since, self.until)
         incidents = describe_incidents(fold, path, period)
         results = cast("Replay", result)
-        results["incidents"], results["incidents_omitted"] = incidents, fold.incidents.count_omitted(self.first or 0)
+        results["incidents"] = incidents
+        results["incidents_omitted"] = fold.incidents.count_omitted(self.first or 0)
         results["hosts"] = fold.incidents.host_names
         if self._history is not None:
             if not self._history.entities and self._last_match_before_range is not None:
@@ -215,18 +230,23 @@ class ReplayQuery:
                 )
             results["history"] = _build_history(self._history, fold, results, (path, *self.peer_logs), self.first or 0)
         if self.why is not None:
-            results["causes"], results["why"] = explain_causes(fold, self.why, self.node or "", incidents)
-            if not results["causes"] and self._requests is not None:
-                if self.node and self._requests.matches:
-                    raise UsageError("--node cannot be used with --why TASK", "exo replay LOG --why TASK")
-                results["request"] = _build_request_report(self._requests, self.names, path)
-            elif not results["causes"]:
-                location = f" on node {self.node!a}" if self.node else ""
-                message = f"no placed or recently deleted instance matches {self.why!a}{location}"
-                raise make_lookup_error(message, path, "--filter", "type=InstanceCreated", query=("--why", self.why))
+            self._answer_why(self.why, results, path)
         if self._statistics is not None:
             results["statistics"] = self._statistics.to_dict()
         return results
+
+    def _answer_why(self, subject: str, results: Replay, path: str) -> None:
+        """Add the causes for the instances or host that `subject` names, or else the report of that request."""
+        results["causes"], results["why"] = explain_causes(self._fold, subject, self.node or "", results["incidents"])
+        if results["causes"]:
+            return
+        if self._requests is None:
+            location = f" on node {self.node!a}" if self.node else ""
+            message = f"no placed or recently deleted instance matches {subject!a}{location}"
+            raise make_lookup_error(message, path, "--filter", "type=InstanceCreated", query=("--why", subject))
+        if self.node and self._requests.matches:
+            raise UsageError("--node cannot be used with --why TASK", "exo replay LOG --why TASK")
+        results["request"] = _build_request_report(self._requests, self.names, path)
 
     def build_timeline(self, report: Replay, path: str) -> Timeline:
         """Return the timeline of a finished replay, with the incidents in its range."""
@@ -248,18 +268,25 @@ def resolve_negative_indexes(
     path: str, at: int | str | None, first: int | None, last: int | None
 ) -> tuple[int | str | None, int | None, int | None]:
     """Convert negative indexes to absolute ones, where -1 is the log's last record."""
-    indexes = [at, first, last]
-    if any(isinstance(index, int) and index < 0 for index in indexes):
-        if is_pipe(path):
-            raise UsageError("a negative index requires a file, not a pipe", "exo replay --help")
-        last = read_last_index(path)
-        if last is None:
-            raise BadDataError(f"{path} contains no event log", f"ls -l {quote_path(path)}")
-        if (lowest := min(index for index in indexes if isinstance(index, int))) < -last - 1:
-            detail = f"fewer than {-lowest} records; the last record is {last}" if last >= 0 else "no records yet"
-            raise NotFoundError(f"the log {path} has {detail}", f"exo replay {quote_path(path)}")
-        indexes = [last + 1 + index if isinstance(index, int) and index < 0 else index for index in indexes]
-    return indexes[0], cast("int | None", indexes[1]), cast("int | None", indexes[2])
+    lowest = min((index for index in (at, first, last) if isinstance(index, int)), default=0)
+    if lowest >= 0:
+        return at, first, last
+    if is_pipe(path):
+        raise UsageError("a negative index requires a file, not a pipe", "exo replay --help")
+    log_end = read_last_index(path)
+    if log_end is None:
+        raise BadDataError(f"{path} contains no event log", f"ls -l {quote_path(path)}")
+    n_records = log_end + 1
+    if -lowest > n_records:
+        detail = f"fewer than {-lowest} records; the last record is {log_end}" if log_end >= 0 else "no records yet"
+        raise NotFoundError(f"the log {path} has {detail}", f"exo replay {quote_path(path)}")
+    if isinstance(at, int) and at < 0:
+        at += n_records
+    if first is not None and first < 0:
+        first += n_records
+    if last is not None and last < 0:
+        last += n_records
+    return at, first, last
 
 
 def parse_timestamp(text: str) -> datetime:
@@ -313,6 +340,7 @@ def _select_entities(history: EntityHistory, names: Names, path: str) -> list[En
 
 
 def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: Sequence[str], first: int) -> History:
+    """Build the answer to `--explain`. `paths` has the replayed log first, then those of other nodes."""
     names = Names.of_fold(fold)
     entities = _select_entities(history, names, paths[0])
     _, entity_id = entities[0]
@@ -323,6 +351,8 @@ def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: S
     had_shutdown = any(
         row["what"].startswith(f"{entity_id}: ") and "-> RunnerShutdown" in row["what"] for row in event_rows
     )
+    journals = (iter_unlogged_entries(path, related_ids, event_rows, complete_from_index) for path in paths)
+    runner_outputs = (tail_runner_log(path, entity_id) for path in paths)
     return {
         "id": entity_id,
         "name": names.substitute(entity_id),
@@ -333,31 +363,24 @@ def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: S
         "final_state": describe_final_state(fold.state, entities[0], had_shutdown=had_shutdown),
         "findings": findings,
         "incidents": [entry for entry in item["incidents"] if incident_mentions(entry, entity_id)],
-        "journal": [
-            entry
-            for path in paths
-            for entry in iter_unlogged_entries(path, related_ids, event_rows, complete_from_index)
-        ],
-        "output": next((output for path in paths if (output := tail_runner_log(path, entity_id))), list[str]()),
+        "journal": list(chain.from_iterable(journals)),
+        "output": next(filter(None, runner_outputs), list[str]()),
     }
 
 
 def finding_mentions(finding: FindingJson, entity_id: str) -> bool:
     """Return whether a finding is about an entity or one of its runners, or mentions its ID."""
     subject = finding["id"]
-    return entity_id in (subject, instance_id_from_runner_id(subject)) or entity_id in extract_ids(
-        f"{subject} {finding['why']}"
-    )
+    if entity_id in (subject, instance_id_from_runner_id(subject)):
+        return True
+    return entity_id in extract_ids(f"{subject} {finding['why']}")
 
 
 def _expand_with_runner_ids(state: State, entity_id: str) -> set[str]:
     """Return an entity's ID together with its runners' IDs, if it is a node or instance."""
-    shards = (shard for instance in state.instances.values() for shard in instance.shards)
-    return {
-        entity_id,
-        *(
-            shard.runner_id
-            for shard in shards
-            if entity_id in (shard.node_id, instance_id_from_runner_id(shard.runner_id))
-        ),
-    }
+    related_ids = {entity_id}
+    for instance in state.instances.values():
+        for shard in instance.shards:
+            if entity_id in (shard.node_id, instance_id_from_runner_id(shard.runner_id)):
+                related_ids.add(shard.runner_id)
+    return related_ids

@@ -13,25 +13,39 @@ from exo_cli.engine.store.catalogue import shorten_model_name
 def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurring: bool) -> str | None:
     """Return the remedy, a `Hint`, if one is needed. Its advice names nodes by ID."""
     is_ongoing = incident.end is None
-    if not (is_ongoing or is_recurring) or (incident.is_retired and not is_ongoing):
+    may_return = is_recurring and not incident.is_retired
+    if not (is_ongoing or may_return):
         return None
     outages = [outage for outage in incident.outages if outage.end is None]
-    is_stuck = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
-    remedies_by_priority = (
-        *(_suggest_placement(outage, fold) for outage in outages),
-        *(_suggest_cure(outage, fold, is_retried=True) for outage in _list_curable(incident, outages, fold)),
-        _suggest_prevention(incident, fold, names) if is_recurring and not is_stuck else None,
-        *(fault.remedy for fault in incident.faults if fault.cleared is None),
-        *(_suggest_cure(outage, fold, is_retried=not has_given_up(outage, fold)) for outage in outages),
-        *(_suggest_recovery(incident, outage, fold) for outage in outages),
-    )
+    for remedy in _list_remedies(incident, outages, fold, names, is_recurring=is_recurring):
+        if remedy:
+            return remedy
+    if not incident.model_id:
+        return "exo status"
     step = "first free disk space" if incident.root_cause == "disk" else "run this"
-    download = Hint(f"exo models pull {quote(incident.model_id)}", f"{step} on {incident.node_id}")
-    return next(filter(None, remedies_by_priority), download if incident.model_id else "exo status")
+    return Hint(f"exo models pull {quote(incident.model_id)}", f"{step} on {incident.node_id}")
+
+
+def _list_remedies(
+    incident: Incident, outages: list[Outage], fold: LogFold, names: Names, *, is_recurring: bool
+) -> list[str | None]:
+    """List the candidate remedies for an incident and its open outages, best first. Inapplicable ones are empty."""
+    is_stuck = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
+    remedies = [_suggest_placement(outage, fold) for outage in outages]
+    remedies += [_suggest_cure(outage, fold, is_retried=True) for outage in _list_curable(incident, outages, fold)]
+    if is_recurring and not is_stuck:
+        remedies.append(_suggest_prevention(incident, fold, names))
+    remedies += [fault.remedy for fault in incident.faults if fault.cleared is None]
+    remedies += [_suggest_cure(outage, fold, is_retried=not has_given_up(outage, fold)) for outage in outages]
+    remedies += [_suggest_recovery(incident, outage, fold) for outage in outages]
+    return remedies
 
 
 def _list_curable(incident: Incident, outages: list[Outage], fold: LogFold) -> list[Outage]:
-    """Return the outages that the cure for their last failure would end. A condition holds up one that is retried."""
+    """Return the outages that fixing their last failure would end.
+
+    While the incident's condition lasts, it is what holds up the instances that the cluster still retries.
+    """
     if incident.condition is None or incident.cleared is not None:
         return outages
     return [outage for outage in outages if has_given_up(outage, fold)]
@@ -39,7 +53,7 @@ def _list_curable(incident: Incident, outages: list[Outage], fold: LogFold) -> l
 
 def has_given_up(outage: Outage, fold: LogFold) -> bool:
     """Return whether the cluster has stopped retrying an instance."""
-    failures = fold.state.failures.get(outage.instance_ids[-1])
+    failures = fold.state.failures.get(outage.latest_instance_id)
     downloads = (fold.state.downloads.get(node_id, {}).get(outage.model_id) for node_id in outage.node_ids)
     is_terminal = fold.timed and failures is not None and failures.terminal
     return is_terminal or any(progress is not None and progress.permanent for progress in downloads)
@@ -47,7 +61,7 @@ def has_given_up(outage: Outage, fold: LogFold) -> bool:
 
 def _suggest_placement(outage: Outage, fold: LogFold) -> str | None:
     """Return the command that places a model again, if the cluster will not reschedule it."""
-    instance = fold.incidents.deleted_instances.get(outage.instance_ids[-1])
+    instance = fold.incidents.deleted_instances.get(outage.latest_instance_id)
     if outage.status != "unplaced" or instance is None:
         return None
     return f"exo place {quote(instance.path or shorten_model_name(outage.model_id))}"
@@ -55,8 +69,11 @@ def _suggest_placement(outage: Outage, fold: LogFold) -> str | None:
 
 def _suggest_cure(outage: Outage, fold: LogFold, *, is_retried: bool) -> str | None:
     """Return the remedy that `exo status` gives for an instance that has failed."""
-    instance = fold.state.instances.get(outage.instance_ids[-1])
-    return next(iter(list_failure_hints(fold.state, instance, is_retried=is_retried)), None) if instance else None
+    instance = fold.state.instances.get(outage.latest_instance_id)
+    if instance is None:
+        return None
+    hints = list_failure_hints(fold.state, instance, is_retried=is_retried)
+    return next(iter(hints), None)
 
 
 def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str | None:
@@ -105,7 +122,7 @@ def _suggest_recovery(incident: Incident, outage: Outage, fold: LogFold) -> str:
         return Hint(plan, "this shows what fits; the model returns once enough memory is free")
     if pending is not None and pending.reason is PendingReason.INSUFFICIENT_NODES and incident.is_retired:
         return Hint(
-            f"exo delete {quote(outage.instance_ids[-1])}",
+            f"exo delete {quote(outage.latest_instance_id)}",
             "then place it on the remaining nodes; or add a machine instead",
         )
     return Hint(f"exo wait {quote(model)}", "the cluster is still trying")

@@ -122,7 +122,8 @@ def _translate_network_errors(url: str) -> Iterator[None]:
     try:
         yield
     except (OSError, HTTPException, ValueError) as error:
-        reason = str(error.reason if isinstance(error, URLError) else error) or type(error).__name__
+        cause = error.reason if isinstance(error, URLError) else error
+        reason = str(cause) or type(error).__name__
         raise UnavailableError(f"cannot reach {url}: {reason}", f"curl {quote(url)}/state") from None
 
 
@@ -171,17 +172,22 @@ class LogSource:
             self.stream = open_source(Path(path))
         try:
             self.format = "ours" if self.stream is None else detect_format(self.stream)
-            if self.stream is not None and peek_head(self.stream).startswith(_RECORDING_PREFIX):
-                hint = f"exo replay {quote(path)} --rerun"
-                raise BadDataError(f"{self.name} is a node recording (--record), not an event log", hint)
-            if self.stream is not None and _EVENT_LISTING.match(peek_head(self.stream)):
-                raise BadDataError(
-                    f"{self.name} is a listing of events, not an event log: it has no header or checksums",
-                    "exo replay --export FILE",
-                )
+            if self.stream is not None:
+                self._reject_other_formats(peek_head(self.stream))
         except BadDataError:
             self.close()
             raise
+
+    def _reject_other_formats(self, head: bytes) -> None:
+        """Raise BadDataError if the first bytes are those of a recording or an event listing, which resemble a log."""
+        if head.startswith(_RECORDING_PREFIX):
+            hint = f"exo replay {quote(self.path)} --rerun"
+            raise BadDataError(f"{self.name} is a node recording (--record), not an event log", hint)
+        if _EVENT_LISTING.match(head):
+            raise BadDataError(
+                f"{self.name} is a listing of events, not an event log: it has no header or checksums",
+                "exo replay --export FILE",
+            )
 
     @property
     def is_upstream(self) -> bool:
@@ -222,10 +228,9 @@ class LogSource:
         """Yield entries unchanged, periodically reporting progress."""
         sizes = {str(path): path.stat().st_size for path in self.files}
         for n_lines, entry in enumerate(entries):
-            if not n_lines % _PROGRESS_INTERVAL_LINES:
-                on_progress(
-                    n_lines, self._estimate_fraction_read(getattr(entry, "path", self.name), entry.offset, sizes)
-                )
+            if n_lines % _PROGRESS_INTERVAL_LINES == 0:
+                current_path = getattr(entry, "path", self.name)  # An upstream event has no path.
+                on_progress(n_lines, self._estimate_fraction_read(current_path, entry.offset, sizes))
             yield entry
 
     def _estimate_fraction_read(self, path: str, offset: int, sizes: dict[str, int]) -> float | None:
@@ -233,7 +238,9 @@ class LogSource:
         if path not in sizes or (self.is_encoded and self.directory is None):
             return None
         preceding_bytes = sum(size for name, size in sizes.items() if name < path)
-        return (preceding_bytes + (0 if path.endswith(ZSTD_SUFFIX) else offset)) / max(1, sum(sizes.values()))
+        # An offset into decompressed data cannot be compared with the file's size.
+        bytes_into_file = 0 if path.endswith(ZSTD_SUFFIX) else offset
+        return (preceding_bytes + bytes_into_file) / max(1, sum(sizes.values()))
 
     def __enter__(self) -> "LogSource":
         """Return the open source."""
@@ -285,15 +292,20 @@ def find_node_home(path: str) -> Path | None:
     if (location / "data" / "log").is_dir():
         return location
     ancestors = (location if location.is_dir() else location.parent, *location.parents)
-    return next((ancestor.parent.parent for ancestor in ancestors if ancestor.parts[-2:] == ("data", "log")), None)
+    for ancestor in ancestors:
+        if ancestor.parts[-2:] == ("data", "log"):
+            return ancestor.parent.parent
+    return None
 
 
 def is_pipe(path: str) -> bool:
     """Return whether a path is stdin, a pipe or a device, and so can be read only once."""
+    if path == STANDARD_INPUT:
+        return True
+    if is_url(path):
+        return False
     location = Path(path)
-    return path == STANDARD_INPUT or (
-        not is_url(path) and location.exists() and not (location.is_file() or location.is_dir())
-    )
+    return location.exists() and not (location.is_file() or location.is_dir())
 
 
 def read_last_index(path: str) -> int | None:
@@ -317,6 +329,7 @@ def read_last_index(path: str) -> int | None:
 
 
 def _scan_last_index(lines: Iterator[ScanItem]) -> int | None:
+    """Return the index that the lines end at, counting the skipped records of unknown types."""
     index: int | None = None
     for entry in lines:
         if isinstance(entry, ScannedLine):
@@ -339,9 +352,8 @@ def fold_source(fold: LogFold, source: LogSource, skip_policy: SkipPolicy, *, st
         UnavailableError: the upstream server's event stream was truncated.
     """
     if isinstance(fold, UpstreamFold):
-        has_entries = fold_upstream_log(
-            fold, source, SkipPolicy(skip_policy.skip_bad, skip_policy.skip_unknown or not strict)
-        )
+        upstream_policy = SkipPolicy(skip_policy.skip_bad, skip_unknown=skip_policy.skip_unknown or not strict)
+        has_entries = fold_upstream_log(fold, source, upstream_policy)
     else:
         has_entries = fold_native_log(fold, source, skip_policy)
     if source.remote is not None and fold.state.index < source.remote.index and not fold.is_done:
@@ -385,7 +397,8 @@ def fold_upstream_log(fold: UpstreamFold, source: LogSource, skip_policy: SkipPo
             fold.feed_upstream(entry.kind, entry.fields, entry.size)
         except ValueError as error:
             is_unknown = isinstance(error, UnknownKindError)
-            if not (skip_policy.skip_unknown if is_unknown else skip_policy.skip_bad):
+            may_skip = skip_policy.skip_unknown if is_unknown else skip_policy.skip_bad
+            if not may_skip:
                 raise _make_bad_event_error(source.name, fold, entry, error) from None
             fold.skip_event(unknown=is_unknown)
         if fold.is_done:
@@ -397,9 +410,10 @@ def _make_bad_event_error(name: str, fold: LogFold, entry: RawUpstreamEvent, err
     index = fold.state.index + 1
     details: dict[str, object] = {"path": name, "record": index, "byte": entry.offset}
     reason = format_validation_error(error) if isinstance(error, ValidationError) else str(error).splitlines()[0]
+    skip_flag = "--skip-unknown" if isinstance(error, UnknownKindError) else "--skip-bad"
     return BadDataError(
         f"{name}: record {index} (byte {entry.offset}) is invalid: {reason}",
-        f"exo replay --{'skip-unknown' if isinstance(error, UnknownKindError) else 'skip-bad'} {quote(name)}",
+        f"exo replay {skip_flag} {quote(name)}",
         details=details,
     )
 

@@ -16,7 +16,8 @@ def find_first_index(path: str, since: datetime) -> int | None:
     Raises:
         UsageError: the log is a pipe, or has no timestamps.
     """
-    return _find_boundary(path, since, is_inclusive=False)[1]
+    _, first_index = _find_boundary(path, since, is_inclusive=False)
+    return first_index
 
 
 def find_last_index(path: str, until: datetime) -> int:
@@ -26,14 +27,18 @@ def find_last_index(path: str, until: datetime) -> int:
         UsageError: the log is a pipe, or has no timestamps.
         NotFoundError: the log begins later.
     """
-    if (index := _find_boundary(path, until, is_inclusive=True)[0]) is None:
+    index, _ = _find_boundary(path, until, is_inclusive=True)
+    if index is None:
         message = f"the log {path} has no record up to {until.isoformat(timespec='seconds')}"
         raise NotFoundError(message, f"exo replay {quote_path(path)} --events")
     return index
 
 
 def _find_boundary(path: str, at: datetime, *, is_inclusive: bool) -> tuple[int | None, int | None]:
-    """Return the indexes of the records on either side of a time. The replay itself reports damaged lines."""
+    """Return the indexes of the records just before and just after a time, or None where there is no such record.
+
+    With `is_inclusive`, a record at exactly that time counts as before it. The replay itself reports damaged lines.
+    """
     if is_pipe(path):
         raise UsageError("a range of times requires a file, not a pipe", "exo replay --help")
     previous = None
