@@ -9,7 +9,6 @@ The next open completes a committed repair and discards any other.
 
 import time
 from collections.abc import Callable, Sequence
-from itertools import count
 from pathlib import Path
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
@@ -129,7 +128,8 @@ class DiskLog:
         if index == self.last_index:
             return self.last_term
         if index == self.first_index - 1:
-            return header.base_term if (header := self._segments[0].read_header()) else None
+            header = self._segments[0].read_header()
+            return header.base_term if header else None
         records = self.read(index, limit_bytes=1) if index >= self.first_index else []
         return records[0].term if records else None
 
@@ -203,6 +203,7 @@ class DiskLog:
             self._compact()
 
     def _complete_repair(self, header: SegmentHeader, archive_suffix: str) -> None:
+        """Apply a committed repair: archive the replaced segments, then move the staged ones into place."""
         sync_dir(self.directory)
         for repaired in list(self.directory.glob(f"*{_REPAIRED_SUFFIX}")):
             self._archive_segments(archive_suffix, first_name=repaired.stem)
@@ -218,8 +219,11 @@ class DiskLog:
     def _find_readable_segments(self) -> None:
         """Select the uncompressed segments after the last gap."""
         segments = [Segment(path) for path in list_segments(self.directory) if path.suffix != ZSTD_SUFFIX]
-        gaps = (n for n in reversed(range(1, len(segments))) if segments[n].follows_gap(segments[n - 1]))
-        self._segments = segments[next(gaps, 0) :]
+        for position in reversed(range(1, len(segments))):
+            if segments[position].follows_gap(segments[position - 1]):
+                segments = segments[position:]
+                break
+        self._segments = segments
 
     def close(self, closing: SegmentFooter | None = None) -> None:
         """Write the closing line (best effort) and release the file and lock. Idempotent."""
@@ -235,6 +239,7 @@ class DiskLog:
         self._lock.release()
 
     def _load(self, header_factory: Callable[[], SegmentHeader], visit: Callable[[SegmentLine], None]) -> None:
+        """Recover from any interrupted operation, then open the newest segment or create the first one."""
         (self.directory / _NEW_SEGMENT_TMP).unlink(missing_ok=True)
         clean_up_compression(self.directory)
         self._resume_repair()
@@ -251,6 +256,7 @@ class DiskLog:
         visit(header)
 
     def _load_newest_segment(self, visit: Callable[[SegmentLine], None]) -> bool:
+        """Scan the newest segment, cut any torn tail and open it for appending. Return False if it has no header."""
         segment = self._segments[-1]
         torn: TornTail | None = None
         has_header = False
@@ -271,11 +277,13 @@ class DiskLog:
         return has_header
 
     def _index_entry(self, entry: ScannedLine, segment: Segment, *, is_first: bool) -> None:
+        """Advance the log's position past a scanned line. Raises BadDataError if the line is out of order."""
         match entry.line:
             case SegmentHeader(base_index=index) as header:
                 if not is_first or index + 1 != segment.first_index:
                     raise _out_of_order_error(entry, "header belongs to another segment")
-                self.header, self.last_index, self.last_term = header, index, header.base_term
+                self.header = header
+                self.last_index, self.last_term = index, header.base_term
             case Record(index=index) as record:
                 if index != self.last_index + 1:
                     raise _out_of_order_error(entry, f"expected record {self.last_index + 1}, got {index}")
@@ -306,10 +314,14 @@ class DiskLog:
         (self.directory / _RESTART_TMP).unlink(missing_ok=True)
 
     def _archive_segments(self, suffix: str, first_name: str = "") -> None:
+        """Move the segments from `first_name` onward to a new directory under `abandoned/`."""
         # Wall-clock time is used only to name the directory.
         name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{suffix}"
-        names = (name if n == 1 else f"{name}.{n}" for n in count(1))
-        target = next(path for name in names if not (path := self.directory / "abandoned" / name).exists())
+        target = self.directory / "abandoned" / name
+        attempt = 1
+        while target.exists():
+            attempt += 1
+            target = self.directory / "abandoned" / f"{name}.{attempt}"
         target.mkdir(parents=True)
         for path in list_segments(self.directory):
             if path.name >= first_name:
@@ -323,6 +335,7 @@ class DiskLog:
         write_durably(self.directory / name, line)
 
     def _activate_segment(self, staged_name: str, header: SegmentHeader) -> None:
+        """Rename a staged segment into place and make it the one that is appended to."""
         path = self.directory / f"{header.base_index + 1:020}.log"
         (self.directory / staged_name).rename(path)
         sync_dir(self.directory)
@@ -330,8 +343,10 @@ class DiskLog:
             self._writer.close()
         self._writer = SegmentWriter(path, sync=self._sync)
         # The new segment replaces a previous one that has no records.
-        self._segments = [*(segment for segment in self._segments if segment.path != path), Segment(path)]
-        self.header, self.last_index, self.last_term = header, header.base_index, header.base_term
+        older_segments = [segment for segment in self._segments if segment.path != path]
+        self._segments = [*older_segments, Segment(path)]
+        self.header = header
+        self.last_index, self.last_term = header.base_index, header.base_term
 
 
 def _out_of_order_error(entry: ScannedLine, reason: str) -> BadDataError:

@@ -65,7 +65,9 @@ class Journal:
     def increment(self, key: str) -> None:
         """Increment a counter, for events too frequent to record individually."""
         # Keys may come from misbehaving peers, so their number is bounded.
-        self._counts[key if key in self._counts or len(self._counts) < _MAX_COUNTERS else "other"] += 1
+        if key not in self._counts and len(self._counts) >= _MAX_COUNTERS:
+            key = "other"
+        self._counts[key] += 1
 
     def flush_counts(self, now: float) -> None:
         """Record the counters once a minute and flush overdue lines. `now` is in seconds, on any clock.
@@ -104,6 +106,7 @@ class Journal:
 
 
 def _truncate_value(value: object) -> object:
+    """Return a value that fits a journal field. A structure that is too long becomes truncated JSON text."""
     if isinstance(value, str):
         return _truncate_text(value)
     if value is None or isinstance(value, bool | int | float):

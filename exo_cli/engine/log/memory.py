@@ -74,8 +74,11 @@ class MemoryLog:
     def rotate(self, header: SegmentHeader) -> None:
         """Start a new segment from a snapshot taken at the last record, retaining one previous segment."""
         assert header.base_index == self.last_index, "segments must be contiguous"
-        del self._lines[: self.header.base_index + 1 - self.first_index]
-        self.first_index, self._base_term = self.header.base_index + 1, self.header.base_term
+        previous = self.header
+        n_dropped = previous.base_index + 1 - self.first_index
+        del self._lines[:n_dropped]
+        self.first_index = previous.base_index + 1
+        self._base_term = previous.base_term
         self.header = header
         self._segment_bytes = 0
 
@@ -91,9 +94,12 @@ class MemoryLog:
         self.abandoned.append(self._lines[n_kept:])
         del self._lines[n_kept:]
         self.append(records)
-        if self.last_index != header.base_index:
+        has_gap = self.last_index != header.base_index
+        if has_gap:
             self._reset(header)
-        self.header, self.last_term, self._segment_bytes = header, header.base_term, 0
+        self.header = header
+        self.last_term = header.base_term
+        self._segment_bytes = 0
 
     def close(self, closing: SegmentFooter | None = None) -> None:
         """Store the closing line and reject further writes."""

@@ -89,8 +89,16 @@ class ScanPosition(NamedTuple):
 
 def list_segments(directory: Path) -> list[Path]:
     """List the segments in a directory, oldest first, preferring `.log` to `.log.zst` when both exist."""
-    segments = (path for path in directory.iterdir() if _SEGMENT_NAME.fullmatch(path.name))
-    return list({path.name[:20]: path for path in sorted(segments, reverse=True)}.values())[::-1]
+    paths = (path for path in directory.iterdir() if _SEGMENT_NAME.fullmatch(path.name))
+    by_first_index: dict[int, Path] = {}
+    for path in sorted(paths):  # `.log` sorts before `.log.zst`
+        by_first_index.setdefault(segment_first_index(path), path)
+    return list(by_first_index.values())
+
+
+def segment_first_index(segment: Path) -> int:
+    """Return the index of a segment's first record, which is its file name without the suffixes."""
+    return int(segment.name.partition(".")[0])
 
 
 def log_size_bytes(directory: Path) -> int:
@@ -141,7 +149,9 @@ def scan_log(
     paths = list_segments(source) if source.is_dir() else [source]
     if not paths:
         raise NotFoundError(f"no event log found in {source}", f"ls {quote_path(source)}")
-    for path in paths if start is None else paths[paths.index(Path(start.path)) :]:
+    if start is not None:
+        paths = paths[paths.index(Path(start.path)) :]
+    for path in paths:
         with _open_segment(path) as file:
             newest = path == paths[-1]
             scanner = _SegmentScanner(file, str(path), newest=newest, skip_bad=skip_bad, skip_unknown=skip_unknown)
@@ -186,38 +196,48 @@ class _SegmentScanner:
     def seek(self, start: ScanPosition) -> None:
         """Advance to `start`, discarding input if the stream is not seekable."""
         position = self.stream.seek(start.offset) if self.stream.seekable() else 0
-        while position < start.offset and (chunk := self.stream.read(min(_CHUNK_BYTES, start.offset - position))):
+        while position < start.offset:
+            chunk = self.stream.read(min(_CHUNK_BYTES, start.offset - position))
+            if not chunk:
+                break
             position += len(chunk)
-        self.offset, self.line_number = start.offset, start.number
+        self.offset = start.offset
+        self.line_number = start.number
+        # A stand-in for the preceding line, so that the scan expects no header and errors name the right record.
         self.last_line = SegmentFooter(index=start.record, term=0, state_hash="")
 
     def scan(self) -> Iterator[ScanItem]:
+        """Yield the remaining lines of the segment, then a `TornTail` if it is empty or lacks its final newline."""
         # Hot loop: the position lives in locals and is stored on `self` only for the slow path.
         path = self.path
-        new = tuple.__new__
+        new_tuple = tuple.__new__  # faster than the NamedTuple's constructor
         number = self.line_number
         offset = self.offset
         last = self.last_line
         batch = self._read_batch()
+        # The last raw line. A newline stands in for one that was skipped by `seek` or handled as a bad line.
         tail = b"" if last is None else b"\n"
         self.may_be_log = not (self.is_file and self.is_export) or any(map(_has_line_prefix, batch))
         while batch:
             next_batch: list[bytes] | None = None
-            for remaining, raw, line in zip(range(len(batch) - 1, -1, -1), batch, decode_lines(batch), strict=True):
+            batch_end_number = number + len(batch)
+            for raw, line in zip(batch, decode_lines(batch), strict=True):
                 number += 1
                 if last is None or isinstance(line, BadLineError):
                     self.line_number = number
                     self.offset = offset
-                    next_batch = self._read_batch() if not remaining and isinstance(line, BadLineError) else None
+                    if number == batch_end_number and isinstance(line, BadLineError):
+                        next_batch = self._read_batch()  # Read ahead, because only the last line can be torn.
                     yield from self._check_line(raw, line, is_last=next_batch == [])
                     last = self.last_line
                 else:
                     last = self.last_line = line
-                    yield new(ScannedLine, (line, number, offset, path, len(raw)))
+                    yield new_tuple(ScannedLine, (line, number, offset, path, len(raw)))
                 tail = b"\n" if isinstance(line, BadLineError) else raw
                 offset += len(raw)
             batch = self._read_batch() if next_batch is None else next_batch
-        if not tail.endswith(b"\n") and (self.newest or not tail):
+        is_empty = not tail
+        if is_empty or (self.newest and not tail.endswith(b"\n")):
             yield TornTail(path, offset, 0)
 
     def _read_batch(self) -> list[bytes]:
@@ -243,20 +263,22 @@ class _SegmentScanner:
     def _check_line(self, raw: bytes, line: SegmentLine | BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
         """Handle the slow path: the first line of a segment, or a line that failed to decode."""
         if isinstance(line, BadLineError) and self.is_export:
-            if (content := raw.strip()).startswith(_LINE_PREFIXES):
+            content = raw.strip()
+            if content.startswith(_LINE_PREFIXES):
                 [line] = decode_lines([content + b"\n"])
             elif not content and not self._exceeds_skip_limit():
                 return
-        if not isinstance(line, BadLineError) and (self.last_line or isinstance(line, SegmentHeader) or self.skip_bad):
+        if isinstance(line, BadLineError):
+            yield from self._handle_bad_line(raw, line, is_last=is_last)
+        elif self.last_line or isinstance(line, SegmentHeader) or self.skip_bad:
             self.last_line = line
             yield ScannedLine(line, self.line_number, self.offset, self.path, len(raw))
-            return
-        missing_header = BadLineError("segment does not start with a header")
-        yield from self._handle_bad_line(
-            raw, line if isinstance(line, BadLineError) else missing_header, is_last=is_last
-        )
+        else:
+            missing_header = BadLineError("segment does not start with a header")
+            yield from self._handle_bad_line(raw, missing_header, is_last=is_last)
 
     def _handle_bad_line(self, raw: bytes, error: BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
+        """Report an undecodable line as a torn tail, or as skipped if that is allowed. Otherwise raise BadDataError."""
         if isinstance(error, UnknownEventError):
             if not self.skip_unknown:
                 raise self._bad_data_error(
@@ -268,7 +290,9 @@ class _SegmentScanner:
             raise self._bad_data_error(f"is not supported: {error}", upgrade_command()) from None
         unpadded = raw.rstrip(b"\0")
         if is_last and self.newest:
-            if len(unpadded) < len(raw) and (recovered := self._recover_line(unpadded)):
+            is_zero_padded = len(unpadded) < len(raw)
+            recovered = self._recover_line(unpadded) if is_zero_padded else None
+            if recovered:
                 self.last_line = recovered
                 yield ScannedLine(recovered, self.line_number, self.offset, self.path, len(unpadded))
                 yield TornTail(self.path, self.offset + len(unpadded), len(raw) - len(unpadded))
@@ -300,14 +324,17 @@ class _SegmentScanner:
         return line if self.last_line or isinstance(line, SegmentHeader) else None
 
     def _is_torn(self, raw: bytes, unpadded: bytes) -> bool:
+        """Return whether a bad last line is an interrupted write, by the rules in the package docstring."""
         prefixes = _LINE_PREFIXES if self.last_line else (_HEADER_PREFIX,)
         start = unpadded[: len(_HEADER_PREFIX)].split(b"\0", 1)[0]
-        if not any(start.startswith(prefix[: len(start)]) for prefix in prefixes):
+        starts_like_line = any(start.startswith(prefix[: len(start)]) for prefix in prefixes)
+        if not starts_like_line:
             return False
         crc_match = _CRC_SUFFIX.search(unpadded)
         if raw[-1] != _NEWLINE:
             return crc_match is None
-        return _ZERO_RUN in raw and (crc_match is None or crc_match.end() == len(raw) - 1)
+        has_data_after_crc = crc_match is not None and crc_match.end() != len(raw) - 1
+        return _ZERO_RUN in raw and not has_data_after_crc
 
     def _bad_data_error(self, problem: str, *hints: str) -> BadDataError:
         details: dict[str, object] = {"path": self.path, "line": self.line_number, "byte": self.offset}
@@ -337,9 +364,10 @@ def tail_log(path: Path, directory: Path | None, wait: Callable[[], None]) -> It
     current: Path | None = path
     while current is not None:
         is_compressed = current.suffix == ZSTD_SUFFIX
-        batch = _read_compressed_lines(current) if is_compressed else _tail_segment(current, directory, wait)
-        for number, raw in enumerate(batch, 1):
-            if not (content := raw.strip() if directory is None else raw):
+        lines = _read_compressed_lines(current) if is_compressed else _tail_segment(current, directory, wait)
+        for number, raw in enumerate(lines, 1):
+            content = raw.strip() if directory is None else raw  # An editor may have added whitespace to an export.
+            if not content:
                 continue
             try:
                 yield decode_line(content), len(raw)
@@ -353,7 +381,11 @@ def tail_log(path: Path, directory: Path | None, wait: Callable[[], None]) -> It
 
 def _next_segment(current: Path, directory: Path, wait: Callable[[], None]) -> Path:
     """Return the segment after `current`, or the newest one if the log was reset."""
-    while (directory / REPAIR_MARKER).exists() or not (segments := list_segments(directory)):
+    while True:
+        is_repairing = (directory / REPAIR_MARKER).exists()
+        segments = [] if is_repairing else list_segments(directory)
+        if segments:
+            break
         wait()
     return next((segment for segment in segments if _is_newer(segment, current)), segments[-1])
 
@@ -372,7 +404,9 @@ def _read_compressed_lines(path: Path) -> Iterator[bytes]:
 def _tail_segment(path: Path, directory: Path | None, wait: Callable[[], None]) -> Iterator[bytes]:
     """Yield complete lines as they are appended. An oversized line is yielded unterminated."""
     with path.open("rb", buffering=0) as file:
-        offset, partial, is_final_read = 0, b"", False
+        offset = 0
+        partial = b""
+        is_final_read = False
         while True:
             chunk = os.pread(file.fileno(), _TAIL_CHUNK_BYTES, offset + len(partial))
             partial += chunk

@@ -26,15 +26,23 @@ def build_snapshot_request(log: EventLog) -> GetSnapshot:
 def attach_repair(log: EventLog, request: GetSnapshot, snapshot: Snapshot) -> Snapshot:
     """Add a repair from the master's log to `snapshot`, if the two logs share a position."""
     follower_ends = dict(request.term_ends or ())
-    shared = next((end for end in islice(_iter_term_ends(log), MAX_TERM_ENDS) if end[0] in follower_ends), None)
-    if shared is None:
-        return snapshot
-    term = shared[0]
-    index = min(shared[1], follower_ends[shared[0]], snapshot.index)
-    count = snapshot.index - index
-    records = log.read(index + 1, limit_bytes=MAX_REPAIR_BYTES)[:count] if index + 1 >= log.first_index else []
-    lines = tuple(encode_record(record).decode() for record in records) if len(records) == count else ()
-    return snapshot.model_copy(update={"repair": LogRepair(index=index, term=term, lines=lines)})
+    for term, master_end in islice(_iter_term_ends(log), MAX_TERM_ENDS):
+        if term in follower_ends:
+            shared_index = min(master_end, follower_ends[term], snapshot.index)
+            lines = _encode_records_between(log, shared_index, snapshot.index)
+            return snapshot.model_copy(update={"repair": LogRepair(index=shared_index, term=term, lines=lines)})
+    return snapshot
+
+
+def _encode_records_between(log: EventLog, after_index: int, last_index: int) -> tuple[str, ...]:
+    """Encode the records after one index and up to another, or none if some are gone or exceed MAX_REPAIR_BYTES."""
+    if after_index + 1 < log.first_index:
+        return ()
+    count = last_index - after_index
+    records = log.read(after_index + 1, limit_bytes=MAX_REPAIR_BYTES)[:count]
+    if len(records) != count:
+        return ()
+    return tuple(encode_record(record).decode() for record in records)
 
 
 def verify_repair(log: EventLog, repair: LogRepair, header: SegmentHeader) -> list[Record] | None:
@@ -44,17 +52,21 @@ def verify_repair(log: EventLog, repair: LogRepair, header: SegmentHeader) -> li
     """
     if repair.index > header.base_index or log.term_at(repair.index) != repair.term:
         return None
-    records = [line for line in decode_lines([line.encode() for line in repair.lines]) if isinstance(line, Record)]
-    is_complete = len(records) == header.base_index - repair.index and all(
-        record.index == index for index, record in enumerate(records, repair.index + 1)
-    )
-    return records if is_complete else []
+    decoded = decode_lines([line.encode() for line in repair.lines])
+    records = [line for line in decoded if isinstance(line, Record)]
+    has_expected_count = len(records) == header.base_index - repair.index
+    is_consecutive = all(record.index == index for index, record in enumerate(records, repair.index + 1))
+    return records if has_expected_count and is_consecutive else []
 
 
 def _iter_term_ends(log: EventLog) -> Iterator[tuple[int, int]]:
     """Yield (term, last index), newest first. Terms never decrease, so each boundary takes a binary search."""
     first = max(0, log.first_index - 1)
     index = log.last_index
-    while index >= first and (term := log.term_at(index)) is not None:
+    while index >= first:
+        term = log.term_at(index)
+        if term is None:
+            return
         yield term, index
-        index = bisect_left(range(index), term, lo=first, key=lambda probe: log.term_at(probe) or 0) - 1
+        term_start = bisect_left(range(index), term, lo=first, key=lambda probe: log.term_at(probe) or 0)
+        index = term_start - 1

@@ -77,16 +77,20 @@ class Segment:
     def read_prefix(self, last_index: int) -> bytes:
         """Return the file's bytes up to the record after `last_index`."""
         data = self.path.read_bytes()
-        end = data.find(b"\n%b:%d," % (_RECORD_PREFIX, last_index + 1))
+        next_record_start = b"\n%b:%d," % (_RECORD_PREFIX, last_index + 1)
+        end = data.find(next_record_start)
         return data if end < 0 else data[: end + 1]
 
     def follows_gap(self, previous: "Segment") -> bool:
         """Return whether this segment starts at an adopted snapshot that the records of `previous` do not reach."""
-        if (header := self.read_header()) is None or header.adopted_from is None:
+        header = self.read_header()
+        if header is None or header.adopted_from is None:
             return False
-        with suppress(BadDataError):
-            return not previous.read(header.base_index, header.base_index, 1)[0]
-        return True
+        try:
+            records_at_snapshot, _ = previous.read(header.base_index, header.base_index, limit_bytes=1)
+        except BadDataError:
+            return True
+        return not records_at_snapshot
 
     def _decode_record(self, raw: bytes, index: int, offset: int) -> Record:
         try:
@@ -103,6 +107,7 @@ class Segment:
         )
 
     def _load_offsets(self) -> "array[int]":
+        """Return the sparse index, scanning the file to build it on first use."""
         if self._offsets is None:
             self._offsets = array("Q")
             index = self.first_index
@@ -137,7 +142,8 @@ class SegmentWriter:
         remaining = memoryview(data)
         try:
             while remaining:
-                remaining = remaining[os.write(self._fd, remaining) :]
+                n_written = os.write(self._fd, remaining)
+                remaining = remaining[n_written:]
             self._sync_if_enabled()
         except BaseException as error:
             # A partial batch followed by another write would corrupt the middle of the log.
@@ -168,7 +174,8 @@ class SegmentWriter:
         assert self._fd is not None, "the log is closed"
         os.ftruncate(self._fd, offset)
         self.end_offset = offset
-        self.write(b"" if os.pread(self._fd, 1, offset - 1) == b"\n" else b"\n")
+        is_terminated = os.pread(self._fd, 1, offset - 1) == b"\n"
+        self.write(b"" if is_terminated else b"\n")  # An empty write still syncs the truncation.
 
     def close(self) -> None:
         """Close the file. Idempotent."""

@@ -75,6 +75,7 @@ class ZstdReader(io.RawIOBase):
         return n
 
     def _decompress_chunk(self) -> bool:
+        """Decompress the next chunk of input into `_output`. Return False at the end of the input."""
         chunk = self._unused_input or self._compressed.read(_CHUNK_BYTES)
         if not chunk:
             if self._in_frame:
@@ -87,7 +88,9 @@ class ZstdReader(io.RawIOBase):
         self._in_frame = not self._decompressor.eof
         self._unused_input = b""
         if self._decompressor.eof:
-            self._unused_input, self._decompressor = self._decompressor.unused_data, self._new_decompressor()
+            # A decompressor handles one frame. The rest of the chunk starts the next.
+            self._unused_input = self._decompressor.unused_data
+            self._decompressor = self._new_decompressor()
         return True
 
     def _corruption_error(self, reason: str) -> BadDataError:
@@ -129,6 +132,7 @@ def open_stream_source(stream: BinaryIO, name: str) -> io.BufferedReader:
 
 
 def _decode_stream(stream: io.BufferedReader, name: str) -> io.BufferedReader:
+    """Wrap a stream in a zstd decompressor or a UTF-8 transcoder, if its first bytes call for one."""
     try:
         head = peek_head(stream)
     except OSError:
@@ -152,6 +156,7 @@ def detect_format(stream: io.BufferedReader) -> SourceFormat:
     head = peek_head(stream)
     if head.lstrip()[:1] == b"[":
         return "array"
+    # A frame is a 4-byte length followed by a map with one key, the event's name.
     if len(head) > 5 and head[4] == _MSGPACK_FIXMAP_1 and head[:1] != b"{":
         return "frames"
     return "ours"

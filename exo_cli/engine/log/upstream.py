@@ -25,6 +25,9 @@ RECORD_LIMIT_BYTES = 8 << 20
 # An empty map takes one byte in msgpack but 72 in memory.
 _MAX_CONTAINERS = 1 << 20
 _CHUNK_CHARS = 1 << 16
+_LENGTH_BYTES = 4
+# A JSON error this close to the end of the buffer may only mean that a token is cut off.
+_MAX_PARTIAL_TOKEN_CHARS = 16
 
 
 class RawUpstreamEvent(NamedTuple):
@@ -45,17 +48,21 @@ def read_upstream_events(
         BadDataError: the log is corrupt; the error includes the offset.
     """
     with translate_read_errors(name):
-        yield from _read_msgpack_events(stream, name) if source_format == "frames" else _read_json_events(stream, name)
+        if source_format == "frames":
+            yield from _read_msgpack_events(stream, name)
+        else:
+            yield from _read_json_events(stream, name)
 
 
 def _read_msgpack_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstreamEvent | TornTail]:
     offset = 0
-    while head := stream.read(4):
+    while head := stream.read(_LENGTH_BYTES):
         size = int.from_bytes(head, "big")
-        if len(head) == 4 and not 0 < size <= RECORD_LIMIT_BYTES:
+        has_length = len(head) == _LENGTH_BYTES
+        if has_length and not 0 < size <= RECORD_LIMIT_BYTES:
             raise _corruption_error(name, offset, f"invalid record length of {size} bytes")
         body = stream.read(size)
-        if len(head) < 4 or len(body) < size:
+        if not has_length or len(body) < size:
             if not _is_truncated(body):
                 raise _corruption_error(name, offset, f"record is shorter than its declared length of {size} bytes")
             yield TornTail(name, offset, len(head) + len(body))
@@ -64,8 +71,8 @@ def _read_msgpack_events(stream: io.BufferedReader, name: str) -> Iterator[RawUp
             value = _decode_msgpack(body)
         except (ValueError, TypeError, msgpack.UnpackException, RecursionError) as error:
             raise _corruption_error(name, offset, f"invalid msgpack ({type(error).__name__})") from None
-        yield _parse_event(value, name, offset, 4 + size)
-        offset += 4 + size
+        yield _parse_event(value, name, offset, _LENGTH_BYTES + size)
+        offset += _LENGTH_BYTES + size
 
 
 def _decode_msgpack(body: bytes) -> Any:
@@ -146,8 +153,9 @@ class _JsonArrayReader:
         start = self.position
         while True:
             while self._cursor < len(self._text):
+                char = self._text[self._cursor]
                 self._cursor += 1
-                if not (char := self._text[self._cursor - 1]).isspace():
+                if not char.isspace():
                     return char
             if self.position - start > RECORD_LIMIT_BYTES:
                 raise _corruption_error(self._name, start, "too much whitespace")
@@ -166,7 +174,9 @@ class _JsonArrayReader:
             except RecursionError:
                 raise _corruption_error(self._name, self.position, "nested too deeply") from None
             except json.JSONDecodeError as error:
-                if error.pos < len(self._text) - 16 and not error.msg.startswith("Unterminated"):
+                is_near_end = error.pos >= len(self._text) - _MAX_PARTIAL_TOKEN_CHARS
+                may_be_incomplete = is_near_end or error.msg.startswith("Unterminated")
+                if not may_be_incomplete:
                     raise _corruption_error(self._name, self._buffer_start + error.pos, error.msg) from None
                 if not self.fill_buffer():
                     raise EOFError from None
@@ -178,7 +188,7 @@ class _JsonArrayReader:
 
 def _read_json_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstreamEvent | TornTail]:
     reader = _JsonArrayReader(stream, name)
-    char = reader.next_char()
+    reader.next_char()  # the opening bracket, which `detect_format` has seen
     char = reader.next_char()
     while char != "]":
         start = reader.position - 1
