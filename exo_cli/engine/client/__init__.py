@@ -107,6 +107,7 @@ class LocalConnection:
         return message
 
     def _read_chunk(self, deadline: float | None) -> bytes:
+        """Return the next bytes, or b"" if the connection has ended. Raises UnavailableError if the node hangs."""
         while True:
             remaining = math.inf if deadline is None else deadline - time.monotonic()
             if remaining <= 0:
@@ -116,6 +117,7 @@ class LocalConnection:
                 return self._socket.recv(1 << 16)
             except TimeoutError:
                 if self.hello and remaining > IDLE_PROBE_SECONDS:
+                    # Liveness probe: a new handshake raises if the node is hung or gone.
                     LocalConnection(self._endpoint, self._path).close()
             except OSError:
                 return b""

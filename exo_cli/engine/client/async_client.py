@@ -121,6 +121,7 @@ class AsyncClient:
 
     @contextmanager
     def _stream_in_thread(self, request: Request[Any, Any]) -> Iterator[Callable[[], Awaitable[JsonObject]]]:
+        """Run a request on the blocking client in a thread, and yield a function that returns its next frame."""
         send, frames = trio.open_memory_channel[JsonObject | Exception](16)
         token = trio.lowlevel.current_trio_token()
 
@@ -139,7 +140,8 @@ class AsyncClient:
                     forward(error)
 
         async def receive() -> JsonObject:
-            if isinstance(frame := await frames.receive(), Exception):
+            frame = await frames.receive()
+            if isinstance(frame, Exception):
                 raise frame
             return frame
 

@@ -70,9 +70,9 @@ class NodeProcess:
             if exit_code is not None and not exit_noticed:
                 exit_noticed = True
                 # On a conflict, the node that holds the home lock is about to respond or to exit.
-                deadline = time.monotonic() + (
-                    CONFLICT_GRACE_SECONDS if exit_code == ExitCode.CONFLICT and not match_pid else 0.0
-                )
+                awaits_other_node = exit_code == ExitCode.CONFLICT and not match_pid
+                grace_seconds = CONFLICT_GRACE_SECONDS if awaits_other_node else 0.0
+                deadline = time.monotonic() + grace_seconds
             if time.monotonic() >= deadline:
                 break
             time.sleep(0.02)
@@ -94,13 +94,17 @@ class NodeProcess:
         return self._error_with_log_tail(f"the node exited with code {code}", code)
 
     def _error_with_log_tail(self, message: str, code: int) -> FailedError:
+        """Build an error with the node's last lines of output. If there are none and the disk is full, say so."""
         try:
             log_tail = self.log.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
         except OSError:
             log_tail = []
-        if not log_tail and (free := shutil.disk_usage(self.log.parent).free) < _LOW_DISK_BYTES:
-            log_tail = [f"{self.log.parent} has {free} bytes free"]
-        exit_code = ExitCode(code) if code in set(ExitCode) and code else ExitCode.FAILED
+        if not log_tail:
+            free_bytes = shutil.disk_usage(self.log.parent).free
+            if free_bytes < _LOW_DISK_BYTES:
+                log_tail = [f"{self.log.parent} has {free_bytes} bytes free"]
+        is_known_failure = code != ExitCode.OK and code in set(ExitCode)
+        exit_code = ExitCode(code) if is_known_failure else ExitCode.FAILED
         return FailedError("\n".join((message, *log_tail)), f"cat {quote(self.log)}", exit_code=exit_code)
 
 
@@ -130,12 +134,12 @@ def connect_if_running() -> Client | None:
 
 def check_no_node_running() -> None:
     """Raise ConflictError if the local node is running, or UnavailableError if it is unresponsive."""
-    if (client := connect_if_running()) is not None:
-        with client:
-            subject = (
-                "an open chat is running its own node" if client.hello.get("solo") else "a node is already running"
-            )
-            raise ConflictError(f"{subject} on this machine (pid {client.hello.get('pid')})", "exo node stop")
+    client = connect_if_running()
+    if client is None:
+        return
+    with client:
+        subject = "an open chat is running its own node" if client.hello.get("solo") else "a node is already running"
+        raise ConflictError(f"{subject} on this machine (pid {client.hello.get('pid')})", "exo node stop")
 
 
 def start_detached_node(log: Path, *arguments: str) -> rpc.Node:
@@ -250,8 +254,9 @@ def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], No
 def wait_for_restart(
     endpoint: Endpoint, old: rpc.Restarting, timeout_seconds: float, warn: Callable[[str], None], *, is_local: bool
 ) -> str | None:
-    """Wait until the node at `endpoint` sees a restarted node rejoin. Return the reason if it has another version now.
+    """Wait until the node at `endpoint` sees a restarted node rejoin.
 
+    Return None once it has, or the description of the version mismatch that keeps it out.
     `warn` receives each of the node's conditions once, since one of them may keep it out.
 
     Raises:
@@ -265,11 +270,15 @@ def wait_for_restart(
     while (elapsed_seconds := time.monotonic() - started_at) < timeout_seconds:
         with suppress(UnavailableError), Client(endpoint) as client:
             members = client.call(rpc.nodes())["items"]
-            if any(each["node_id"] == node_id and each.get("incarnation", 0) > old["incarnation"] for each in members):
+            incarnations = [member.get("incarnation", 0) for member in members if member["node_id"] == node_id]
+            has_rejoined = any(incarnation > old["incarnation"] for incarnation in incarnations)
+            if has_rejoined:
                 return None
-            faults = [each for each in client.call(rpc.status())["item"]["faults"] if each["id"] == node_id]
+            cluster_faults = client.call(rpc.status())["item"]["faults"]
+            faults = [fault for fault in cluster_faults if fault["id"] == node_id]
         for fault in faults:
-            if (kind := fault.get("kind")) == "version_mismatch":
+            kind = fault.get("kind")
+            if kind == "version_mismatch":
                 return fault["what"]
             if kind and kind not in reported_kinds and elapsed_seconds >= RESTART_NOTICE_SECONDS:
                 reported_kinds.add(kind)
@@ -286,7 +295,9 @@ def _stop_timeout_error(client: Client, pid: object, timeout: float) -> WaitTime
     message = f"the node is still running after {timeout:g} s (pid {pid})"
     if client.endpoint.socket_path is None or not isinstance(pid, int):
         return WaitTimeoutError(message, f"exo node show --endpoint {client.endpoint.address}")
-    return WaitTimeoutError(message + (", and is suspended" if is_suspended(pid) else ""), kill_hint(pid))
+    if is_suspended(pid):
+        message += ", and is suspended"
+    return WaitTimeoutError(message, kill_hint(pid))
 
 
 def _has_node_stopped(client: Client, pid: object) -> bool:
@@ -298,7 +309,9 @@ def _has_node_stopped(client: Client, pid: object) -> bool:
             return False
     else:
         return False
-    return client.endpoint.socket_path is None or not isinstance(pid, int) or not _is_process_alive(pid)
+    if client.endpoint.socket_path is None or not isinstance(pid, int):
+        return True
+    return not _is_process_alive(pid)
 
 
 def _is_process_alive(pid: int) -> bool:
@@ -306,7 +319,7 @@ def _is_process_alive(pid: int) -> bool:
         # A zombie counts as exited.
         return state not in {"Z", "X"}
     if sys.platform == "linux":
-        return False
+        return False  # It has no entry in /proc.
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

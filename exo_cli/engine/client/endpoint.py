@@ -75,9 +75,12 @@ def unavailable_error(endpoint: Endpoint, message: str, reason: str) -> Unavaila
         hints = (endpoint_hint(endpoint.source),)
     elif reason == "absent":
         hints = ("exo node start --detach",)
-    elif reason == "hung" and (pid := _home_lock_pid()) is not None:
-        message = f"the node is suspended (pid {pid}) and cannot respond" if is_suspended(pid) else message
-        hints = (kill_hint(pid), *hints)
+    elif reason == "hung":
+        pid = _home_lock_pid()
+        if pid is not None:
+            if is_suspended(pid):
+                message = f"the node is suspended (pid {pid}) and cannot respond"
+            hints = (kill_hint(pid), *hints)
     return UnavailableError(
         f"{message} at {endpoint}",
         *hints,
@@ -130,7 +133,8 @@ class FrameDecoder:
 
     def next_frame(self) -> JsonObject | None:
         """Return the next message, or None if it is incomplete. Raises UnavailableError if it is malformed."""
-        if (end := self._buffer.find(b"\n", self._scanned)) < 0:
+        end = self._buffer.find(b"\n", self._scanned)
+        if end < 0:
             self._scanned = len(self._buffer)
             if self._scanned > MAX_FRAME_BYTES:
                 raise foreign_service_error(self._endpoint)
@@ -139,7 +143,8 @@ class FrameDecoder:
         del self._buffer[: end + 1]
         self._scanned = 0
         with suppress(ValueError, RecursionError):
-            if isinstance(message := json.loads(line), dict):
+            message = json.loads(line)
+            if isinstance(message, dict):
                 return cast("JsonObject", message)
         raise foreign_service_error(self._endpoint)
 
@@ -176,7 +181,9 @@ def is_suspended(pid: int) -> bool:
 def process_state(pid: int) -> str | None:
     """Return a process's state letter from /proc, or None if the process or /proc does not exist."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[0]
+        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+        fields_after_name = stat.rpartition(")")[2].split()  # The name may contain spaces and parentheses.
+        return fields_after_name[0]
     except (OSError, IndexError):
         return None
 

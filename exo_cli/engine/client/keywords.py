@@ -17,7 +17,8 @@ def check_request(method: rpc.Request[Any, Any] | str, keywords: JsonObject) -> 
     """Return the request for a client's arguments, after a `UserWarning` for each keyword that has no effect."""
     request = to_request(method, keywords)
     name = request.method.name
-    if request is method:
+    is_request_object = request is method
+    if is_request_object:
         for key in keywords:
             _warn(f"{name}: the keyword {key!r} is ignored beside a request object; pass it to the request")
     for key in _find_unknown_keys(name, request.params):
@@ -40,10 +41,10 @@ def _find_unknown_keys(name: str, params: JsonObject) -> Iterator[str]:
 
 
 def _find_unknown_nested_keys(key: str, value: object) -> Iterator[str]:
-    """Look into the two parameters that hold those of `place`."""
+    """Yield the unknown keys inside `placement` (placement options) or `create` (a list of `place` parameters)."""
     if key == "placement" and isinstance(value, dict):
-        for option in value:
-            if value[option] is not None and option != "context_is_minimum" and not _is_option("place", option):
+        for option, setting in value.items():
+            if setting is not None and option != "context_is_minimum" and not _is_option("place", option):
                 yield option
     elif key == "create" and isinstance(value, list):
         for params in value:
@@ -74,8 +75,9 @@ def _suggest_parent(name: str, key: str) -> str:
 
 def _warn(message: str) -> None:
     """Warn at the line that called the API. The clients' generators and wrappers put it at varying depths."""
-    frame, level = sys._getframe(), 1  # Importing `inspect` would slow down every command's start.
+    frame = sys._getframe()  # Importing `inspect` would slow down every command's start.
+    level = 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith(_INTERNAL_MODULES):
         frame = frame.f_back
-        level = level + 1
+        level += 1
     warnings.warn(message, stacklevel=level)

@@ -43,7 +43,9 @@ def redeem_at_any(addresses: Sequence[tuple[str, int]], code: JoinCode) -> tuple
     the inviter runs here.
     """
     failures = list[str]()
-    for host, port in [address for address in addresses if not is_local_ip(address[0])] or addresses:
+    remote_addresses = [(host, port) for host, port in addresses if not is_local_ip(host)]
+    candidates = remote_addresses or addresses
+    for host, port in candidates:
         try:
             return host, redeem_join_code(host, port, code)
         except UnavailableError as error:
@@ -106,7 +108,8 @@ class _PairingChannel:
             if not chunk or len(line) > _MAX_LINE_BYTES:
                 raise self.protocol_error()
         try:
-            if "closed" in json.loads(line):
+            is_rejection = "closed" in json.loads(line)
+            if is_rejection:
                 raise _rejection_error(PairingRejection.model_validate_json(bytes(line)))
             return message_type.model_validate_json(bytes(line))
         except (ValueError, TypeError, RecursionError):

@@ -12,6 +12,7 @@ from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 
 _NOTICE_SECONDS = 15
+_PRESET_MESSAGES_PROTOCOL = 6
 
 
 def call_place(
@@ -23,8 +24,9 @@ def call_place(
     """
     require_option_support(client, request.params)
     while True:
+        delay_notices = _report_delay(on_progress) if on_progress else nullcontext()
         try:
-            with _report_delay(on_progress) if on_progress else nullcontext():
+            with delay_notices:
                 reply = client.call(rpc.place(**request.params, retry_hashing=True), deadline_seconds=60)
         except UnavailableError as error:
             if error.code != "hashing":
@@ -60,14 +62,11 @@ def _report_delay(on_progress: Callable[[str], None]) -> Iterator[None]:
 def require_option_support(client: Client, params: Mapping[str, object]) -> None:
     """Raise UsageError if the node is older than one of the options in `params`, which it would ignore."""
     for key, option in options_of(PlacementOptions).items():
-        if (
-            option.since_protocol > 1
-            and option.is_set(params.get(key))
-            and get_node_protocol(client) < option.since_protocol
-        ):
-            hint = "exo node restart"
-            raise UsageError(f"{option.flag}: the running node is too old for this option", hint)
-    if (params.get("stop") or params.get("messages")) and get_node_protocol(client) < 6:
+        needs_newer_protocol = option.since_protocol > 1 and option.is_set(params.get(key))
+        if needs_newer_protocol and get_node_protocol(client) < option.since_protocol:
+            raise UsageError(f"{option.flag}: the running node is too old for this option", "exo node restart")
+    has_stop_or_messages = params.get("stop") or params.get("messages")
+    if has_stop_or_messages and get_node_protocol(client) < _PRESET_MESSAGES_PROTOCOL:
         raise UsageError("the running node is too old for a preset with stop or messages", "exo node restart")
 
 
@@ -77,4 +76,5 @@ def get_node_protocol(client: Client) -> int:
         return protocol
     # Remote and older nodes do not greet with it, but the state has it.
     nodes = client.call(rpc.state())["item"]["nodes"]
-    return int(nodes.get(client.hello["node_id"], {}).get("facts", {}).get("protocol") or 1)
+    facts = nodes.get(client.hello["node_id"], {}).get("facts", {})
+    return int(facts.get("protocol") or 1)

@@ -66,7 +66,7 @@ def probe_node_ports(address: str, secret: Secret | None) -> list[PortProbe]:
 
 
 def probe_packets(address: str) -> PortProbe | None:
-    """Test the path to another machine for an MTU black hole, loss and low speed. Return None if it cannot be."""
+    """Test the path to a node for an MTU black hole, loss and low speed. Return None if it is local or unreachable."""
     host, port = split_address(address)
     if host == "localhost" or is_local_ip(host):
         return None
@@ -74,21 +74,28 @@ def probe_packets(address: str) -> PortProbe | None:
     sample = None
     path.suspect(time.monotonic())
     for _ in range(_MAX_PATH_PROBES):
-        if path.is_settled or (probe := path.take_due(float("-inf"), time.monotonic())) is None:
+        if path.is_settled:
+            break
+        probe = path.take_due(contact_at=float("-inf"), now=time.monotonic())
+        if probe is None:
             break
         sample = probe_path(host, port + probe.port_offset, probe.handshakes)
         path.record(probe, sample, time.monotonic())
     if sample is None or sample.error:
         return None
+    if path.fault:
+        status = path.fault.kind.removeprefix("link_")
+        detail = path.fault.detail
+    else:
+        status = PORT_HEALTHY
+        detail = f"{sample.handshakes - sample.lost} of {sample.handshakes} handshakes answered"
     return {
         "peer": address,
         "port": port,
         "service": "packets",
-        "status": path.fault.kind.removeprefix("link_") if path.fault else PORT_HEALTHY,
+        "status": status,
         "round_trip_ms": None,
-        "detail": path.fault.detail
-        if path.fault
-        else f"{sample.handshakes - sample.lost} of {sample.handshakes} handshakes answered",
+        "detail": detail,
     }
 
 
@@ -106,16 +113,20 @@ def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
     with suppress(OSError, WrongSecretError, ValueError), closing(BlockingRequester(address, secret)) as requester:
 
         def request(message: messages.Message, cluster: str = "") -> messages.Envelope:
-            return messages.decode_peer_envelope(requester.request(_encode(message, cluster), _OFFER_SECONDS, True))
+            payload = requester.request(_encode(message, cluster), _OFFER_SECONDS, True)
+            return messages.decode_peer_envelope(payload)
 
-        cluster = request(_PROBE_REQUESTS[DATA_PORT_OFFSET][0]).cluster
-        if isinstance(
-            offer := request(messages.LinkProbe(bandwidth_host=host), cluster).body, messages.BandwidthTestOffer
-        ):
+        # The response to an empty poll reveals the cluster ID, which the next request carries.
+        empty_poll, _ = _PROBE_REQUESTS[DATA_PORT_OFFSET]
+        cluster = request(empty_poll).cluster
+        offer = request(messages.LinkProbe(bandwidth_host=host), cluster).body
+        if isinstance(offer, messages.BandwidthTestOffer):
             status, _, seconds = _probe_tcp(host, offer.port, 0)
-            item["port"], item["status"] = offer.port, status if status == PORT_HEALTHY else "blocked"
+            is_open = status == PORT_HEALTHY
+            item["port"] = offer.port
+            item["status"] = PORT_HEALTHY if is_open else "blocked"
             item["round_trip_ms"] = None if seconds is None else round(seconds * 1000, 2)
-            item["detail"] = None if status == PORT_HEALTHY else describe_ring_firewall(host)
+            item["detail"] = None if is_open else describe_ring_firewall(host)
     return item
 
 
@@ -157,20 +168,22 @@ def _probe_tcp(host: str, port: int, port_offset: int) -> tuple[str, str | None,
 
 
 def _probe_protocol(address: str, port_offset: int, secret: Secret | None) -> tuple[str, str | None, float | None]:
+    """Send a harmless request to a node's control or data port, and return (status, detail, round-trip seconds)."""
     message, response_type = _PROBE_REQUESTS[port_offset]
     request = _encode(message)
+    is_data_port = port_offset == DATA_PORT_OFFSET
     try:
         with closing(BlockingRequester(address, secret)) as requester:
-            response = messages.decode_peer_envelope(
-                requester.request(request, TCP_CONNECT_SECONDS, port_offset == DATA_PORT_OFFSET)
-            )
+            response = messages.decode_peer_envelope(requester.request(request, TCP_CONNECT_SECONDS, is_data_port))
+            # Time a second request, because the first one includes connecting.
             start = time.monotonic()
-            requester.request(request, TCP_CONNECT_SECONDS, port_offset == DATA_PORT_OFFSET)
+            requester.request(request, TCP_CONNECT_SECONDS, is_data_port)
             seconds = time.monotonic() - start
     except WrongSecretError as error:
         return "secret mismatch", str(error), None
     except messages.InvalidMessageError as error:
-        return ("version mismatch" if error.reason == "protocol" else "not an exo node"), str(error), None
+        status = "version mismatch" if error.reason == "protocol" else "not an exo node"
+        return status, str(error), None
     except TimeoutError:
         return "no response", "the request was accepted but got no response", None
     except OSError as error:

@@ -54,9 +54,10 @@ class RemoteConnection:
             raise
         except ExoError as error:
             self.close()
-            # The port is open but speaks another protocol, so it may be a node's events or data port.
+            # If the port is open but speaks another protocol, it may be a node's events or data port.
             is_listening = not isinstance(error, UnavailableError) or type(error.__context__) is ConnectionError
-            if is_listening and (address := _find_base_address(self._requester.address, secret)):
+            address = _find_base_address(self._requester.address, secret) if is_listening else None
+            if address:
                 hint = f"exo node show --endpoint {quote(address)}"
                 raise UnavailableError(f"the node is listening at {address}, not at {endpoint}", hint) from None
             raise
@@ -85,7 +86,9 @@ class RemoteConnection:
         self._requester.close()
 
     def _read_stream(self, stream_id: str, deadline: float | None) -> ResponseStream:
-        received, finished = 0, False
+        """Long-poll a stream, yield its events and return its result. Leaving early cancels it on the node."""
+        received = 0
+        finished = False
         try:
             while True:
                 if deadline is not None and time.monotonic() > deadline:
@@ -116,7 +119,8 @@ class RemoteConnection:
             try:
                 return self._round_trip(poll, LONG_POLL_SECONDS + IDLE_PROBE_SECONDS, data=True)
             except (AuthError, UnavailableError) as error:
-                deadline = deadline or time.monotonic() + RECONNECT_TIMEOUT_SECONDS
+                if deadline is None:
+                    deadline = time.monotonic() + RECONNECT_TIMEOUT_SECONDS
                 if error.details.get("reason") == "hung" or time.monotonic() > deadline:
                     raise
             time.sleep(0.1)

@@ -21,7 +21,9 @@ def build_server_argv(options: NodeOptions, paths: Paths) -> list[str]:
     """Return the server's command line. It takes its other options from the config files."""
     argv = [sys.executable, "-P", "-m", "exo_cli", "--output=json", "serve", "--supervised"]
     argv += [f"--listen={options.serve}", f"--endpoint=unix:{paths.control_socket}"]
-    return [*argv, f"--api-key-file={options.api_key_file}"] if options.api_key_file else argv
+    if options.api_key_file:
+        argv.append(f"--api-key-file={options.api_key_file}")
+    return argv
 
 
 def parse_server_error(exit_code: int, stderr: str, node_command: str) -> ExoError:
@@ -33,10 +35,12 @@ def parse_server_error(exit_code: int, stderr: str, node_command: str) -> ExoErr
     with suppress(ValueError, KeyError, TypeError):
         error = json.loads(last_line)["error"]
         hints = [hint.replace("exo node start", node_command) for hint in error["hints"]]
-        return error_class_for_exit_code(error["exit"])(error["message"], *hints, code=error["code"])
+        error_class = error_class_for_exit_code(error["exit"])
+        return error_class(error["message"], *hints, code=error["code"])
     if exit_code < 0:
         return FailedError(f"it was killed by signal {-exit_code}")
-    return FailedError(f"it exited with code {exit_code}" + (f": {last_line}" if exit_code and last_line else ""))
+    detail = f": {last_line}" if exit_code and last_line else ""
+    return FailedError(f"it exited with code {exit_code}{detail}")
 
 
 @waiting_for("the HTTP server to be checked")

@@ -89,8 +89,8 @@ class ServiceSpec:
 
 def withheld_variables(environment: Mapping[str, str]) -> list[str]:
     """Return the variables that the node would use, but that a service does not inherit because they are secret."""
-    urls = [key for key in _URL_ENV_VARS if "@" in environment.get(key, "")]
-    return ["HF_TOKEN", *urls] if environment.get("HF_TOKEN") else urls
+    urls_with_login = [key for key in _URL_ENV_VARS if "@" in environment.get(key, "")]
+    return ["HF_TOKEN", *urls_with_login] if environment.get("HF_TOKEN") else urls_with_login
 
 
 def build_service_spec(paths: Paths, options: Sequence[str], environment: Mapping[str, str]) -> ServiceSpec:
@@ -100,8 +100,9 @@ def build_service_spec(paths: Paths, options: Sequence[str], environment: Mappin
 
     name = "exo" if paths.home is None else derive_id("exo", str(paths.home))
     withheld = withheld_variables(environment)
-    names = (*_INHERITED_ENV_VARS, *sorted(key for key in environment if key.startswith(_INHERITED_ENV_PREFIXES)))
-    inherited = {key: environment[key] for key in names if environment.get(key) and key not in withheld}
+    prefixed_keys = sorted(key for key in environment if key.startswith(_INHERITED_ENV_PREFIXES))
+    keys = (*_INHERITED_ENV_VARS, *prefixed_keys)
+    inherited = {key: environment[key] for key in keys if environment.get(key) and key not in withheld}
     return ServiceSpec(name, (*NODE_ARGV, *options), inherited, paths.output())
 
 
@@ -219,9 +220,9 @@ class SystemdService(Service):
     def content(self) -> bytes:
         program, *argv = self.spec.argv
         # systemd expands `$` in arguments, but not in the program path.
-        command = " ".join(
-            [_quote_systemd_argument(program), *(_quote_systemd_argument(arg).replace("$", "$$") for arg in argv)]
-        )
+        arguments = [_quote_systemd_argument(arg).replace("$", "$$") for arg in argv]
+        command = " ".join([_quote_systemd_argument(program), *arguments])
+        assignments = [_quote_systemd_argument(f"{key}={value}") for key, value in self.spec.environment.items()]
         lines = [
             "# Written by exo node service install.",
             "[Unit]",
@@ -230,10 +231,7 @@ class SystemdService(Service):
             "",
             "[Service]",
             f"ExecStart={command}",
-            *(
-                f"Environment={_quote_systemd_argument(f'{key}={value}')}"
-                for key, value in self.spec.environment.items()
-            ),
+            *(f"Environment={assignment}" for assignment in assignments),
             f"StandardOutput=append:{str(self.spec.output).replace('%', '%%')}",  # does not support quoting
             "StandardError=inherit",
             "Restart=on-failure",
@@ -265,7 +263,8 @@ def _quote_systemd_argument(text: str) -> str:
     """Quote a unit file argument, escaping quotes, backslashes, specifiers and control characters."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     escaped = re.sub(r"[\x00-\x1f\x7f]", lambda match: f"\\x{ord(match[0]):02x}", escaped)
-    return f'"{escaped}"' if re.search(r"[\s'\\\";]", escaped) or not escaped else escaped
+    needs_quotes = not escaped or re.search(r"[\s'\\\";]", escaped)
+    return f'"{escaped}"' if needs_quotes else escaped
 
 
 # launchd -------------------------------------------------------------------------------------------------------------
@@ -399,5 +398,9 @@ def create_service(
 
 def find_installed_service(platform: str, spec: ServiceSpec, environment: Mapping[str, str]) -> Service | None:
     """Return the service of either kind whose file exists, if any."""
-    services = (create_service(platform, spec, environment, system=system) for system in (False, platform == "darwin"))
-    return next((service for service in services if service.file.exists()), None)
+    system_choices = (False, True) if platform == "darwin" else (False,)
+    for system in system_choices:
+        service = create_service(platform, spec, environment, system=system)
+        if service.file.exists():
+            return service
+    return None

@@ -38,6 +38,7 @@ class ListTracker:
         self.items: dict[str, JsonObject] = {}
 
     def update(self, event: rpc.ListChanged) -> list[Delta]:
+        """Store a new snapshot of the list, and return the deltas that lead to it from the previous one."""
         revision = event.get("revision")
         before = self.items
         after = {str(item.get(self._key)): item for item in event.get("items") or ()}
@@ -154,6 +155,7 @@ class ReconnectingClient:
 
 
 def _resume_params(event: JsonObject) -> JsonObject:
+    """Return the parameters that resume a stream after an event, if the event has a position in the log."""
     match event:
         case {"type": "begun", "after": after, "term": term} | {"type": "changed", "revision": after, "term": term}:
             return {"after": after, "term": term}
