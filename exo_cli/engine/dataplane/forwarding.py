@@ -34,7 +34,9 @@ def _payload_chars(params: GenerationParams) -> int:
     """Return the size of a request's images or embedding inputs."""
     if isinstance(params, ChatParams):
         return sum(len(image.data) for image in params.images)
-    return sum(map(len, params.inputs)) if isinstance(params, EmbeddingParams) else len(params.image or "")
+    if isinstance(params, EmbeddingParams):
+        return sum(map(len, params.inputs))
+    return len(params.image or "")
 
 
 class RemoteRequests:
@@ -52,7 +54,10 @@ class RemoteRequests:
     async def open(self, address: str, request: StartGeneration) -> None:
         """Submit a request to rank 0's node. Raises UnavailableError or BadStateError."""
         deadline = trio.current_time() + CATCH_UP_SECONDS
-        while isinstance(response := await self._request_admission(address, request), ErrorResponse):
+        while True:
+            response = await self._request_admission(address, request)
+            if not isinstance(response, ErrorResponse):
+                return
             # That node's state may lag ours and not show all runners as ready yet.
             if response.code != "not_ready" or trio.current_time() > deadline:
                 raise BadStateError(response.reason, response.hint or "exo runners", code=response.code)
@@ -82,7 +87,9 @@ class RemoteRequests:
 
         A `dedicated` stream is polled separately, so that its large frames do not delay others.
         """
-        group = self._get_poll_group(address, [task_id] if dedicated else itertools.count())
+        # Shared groups are numbered, and a dedicated one is named after its task.
+        group_ids: Iterable[str | int] = [task_id] if dedicated else itertools.count()
+        group = self._get_poll_group(address, group_ids)
         stream = group.add_stream(task_id)
         try:
             yield stream
@@ -90,11 +97,14 @@ class RemoteRequests:
             group.remove_stream(task_id)
 
     def _get_poll_group(self, address: str, group_ids: Iterable[str | int]) -> "_PollGroup":
+        """Return the first of these groups that has room for a stream. A group that is missing starts polling."""
         for group_id in group_ids:
-            group = self._poll_groups.get((address, group_id))
+            key = (address, group_id)
+            group = self._poll_groups.get(key)
             if group is None:
-                group = self._poll_groups[address, group_id] = _PollGroup(address)
-                self._nursery.start_soon(self._run_poll_loop, (address, group_id), group)
+                group = _PollGroup(address)
+                self._poll_groups[key] = group
+                self._nursery.start_soon(self._run_poll_loop, key, group)
             if len(group.streams) < MAX_STREAMS_PER_POLL:
                 return group
         raise AssertionError("no poll group has capacity")
@@ -151,7 +161,8 @@ class _PollGroup:
         self.last_contact_at = trio.current_time()
         # Canceling immediately would starve all readers during a burst of new requests.
         self._cancel_scope.deadline = min(self._cancel_scope.deadline, self.polled_at + REPOLL_DELAY_SECONDS)
-        stream = self.streams[task_id] = Stream(task_id, "")
+        stream = Stream(task_id, instance_id="")
+        self.streams[task_id] = stream
         return stream
 
     def remove_stream(self, task_id: str) -> None:

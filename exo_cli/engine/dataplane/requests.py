@@ -6,7 +6,7 @@ point and are never logged. Text and image requests share this path.
 
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 
 import trio
 
@@ -116,8 +116,8 @@ class RequestManager:
         stream.started_at = trio.current_time()
         stream.load_seconds = load_seconds
         stream.previous_turn = previous_turn
-        kind = GENERATION_TYPES_BY_KIND[params.kind]
-        task = kind(
+        task_class = GENERATION_TYPES_BY_KIND[params.kind]
+        task = task_class(
             task_id=task_id,
             instance_id=instance_id,
             client=client,
@@ -126,7 +126,9 @@ class RequestManager:
             routing=routing,
         )
         self._lone_task_id = None if self._tasks else task_id
-        self.params[task_id], self._tasks[task_id], self._admitted_streams[task_id] = params, task, stream
+        self.params[task_id] = params
+        self._tasks[task_id] = task
+        self._admitted_streams[task_id] = stream
         try:
             await self._submit_input(TaskAdmitted(task, is_owner=True))
         except trio.Cancelled:
@@ -138,8 +140,10 @@ class RequestManager:
 
     async def admit_as_worker(self, admit: AdmitTask) -> None:
         self._admitted_ids.append(admit.task_id)
-        task = GENERATION_TYPES_BY_KIND[admit.kind](task_id=admit.task_id, instance_id=admit.instance_id)
-        self._tasks[admit.task_id], self._lone_task_id = task, None
+        task_class = GENERATION_TYPES_BY_KIND[admit.kind]
+        task = task_class(task_id=admit.task_id, instance_id=admit.instance_id)
+        self._tasks[admit.task_id] = task
+        self._lone_task_id = None
         await self._submit_input(TaskAdmitted(task, is_owner=False))
 
     async def notify_worker_ranks(
@@ -172,7 +176,9 @@ class RequestManager:
             response = await self._send_request(node.facts.addresses[0], message, 5.0)
         except (trio.BrokenResourceError, trio.TooSlowError):
             return "cannot be reached", False
-        return (f"rejected the request: {response.reason}", True) if isinstance(response, ErrorResponse) else None
+        if isinstance(response, ErrorResponse):
+            return f"rejected the request: {response.reason}", True
+        return None
 
     # Progress ----------------------------------------------------------------------------------------------------
 
@@ -199,15 +205,18 @@ class RequestManager:
 
     async def handle_done(self, done: Done, rank: int) -> None:
         """Handle a runner's completion of a task. Only rank 0 finishes the stream."""
+        if rank != 0:
+            task = self._tasks.pop(done.task_id, None)
+            if task is not None:
+                await self._submit_input(TaskEnded(task))
+            return
         stream = self.streams.find(done.task_id)
-        if rank == 0 and done.reason == "cancelled" and stream is not None and stream.canceled_at is None:
+        if done.reason == "cancelled" and stream is not None and stream.canceled_at is None:
             # Nobody cancelled the task, so the runner was told to stop.
             await self.abort(EndTask(done.task_id, "runner_failed", "the runner was shut down"))
-        elif rank == 0:
+        else:
             # An engine error may quote the prompt, so the client gets the message and the log only the code.
-            await self._finish_task(done, done.code)
-        elif (task := self._tasks.pop(done.task_id, None)) is not None:
-            await self._submit_input(TaskEnded(task))
+            await self._finish_task(done, logged_error=done.code)
 
     async def abort(self, end: EndTask) -> None:
         """Finish a task that the replica aborted or that lost a worker rank."""
@@ -217,6 +226,7 @@ class RequestManager:
         await self._finish_task(Done(task_id=end.task_id, reason=reason, error=end.error, code=end.code), end.error)
 
     async def _finish_task(self, done: Done, logged_error: str | None) -> None:
+        """Forget a task, finish its stream, and report its outcome and timing to the replica."""
         task = self._tasks.pop(done.task_id, None)
         params = self.params.pop(done.task_id, None)
         if done.task_id in self._abandoned:
@@ -269,7 +279,8 @@ class RequestManager:
     async def cancel(self, task_id: str) -> None:
         """Request cancellation of a task. Unknown IDs are ignored."""
         if task_id in self._tasks:
-            if (stream := self.streams.find(task_id)) is not None and stream.canceled_at is None:
+            stream = self.streams.find(task_id)
+            if stream is not None and stream.canceled_at is None:
                 stream.canceled_at = trio.current_time()
             await self._submit_input(TaskCancelled(task_id))
 
@@ -288,7 +299,8 @@ class RequestManager:
     async def clean_up(self) -> None:
         """Cancel abandoned tasks, finish overdue cancellations and remove expired streams."""
         for task_id in self.streams.abandoned_ids(trio.current_time()):
-            if (stream := self.streams.find(task_id)) is not None and stream.is_open and stream.canceled_at is None:
+            stream = self.streams.find(task_id)
+            if stream is not None and stream.is_open and stream.canceled_at is None:
                 # If the reader returns, it resumes the request.
                 stream.finish(trio.current_time(), "error", error=_READER_LOST, code="node_lost")
                 self._abandoned.add(task_id)
@@ -299,9 +311,10 @@ class RequestManager:
     # Between nodes -----------------------------------------------------------------------------------------------
 
     async def handle_peer_request(self, body: Message) -> Message:
+        """Serve another node's request to start, join, cancel or poll a task, and return the response."""
         match body:
             case StartGeneration() | AdmitTask() if body.task_id in self._admitted_ids:
-                pass
+                pass  # A repeated admission is only acknowledged.
             case StartGeneration():
                 try:
                     stream = await self.admit(
@@ -328,12 +341,15 @@ class RequestManager:
         return Ack()
 
     async def _handle_poll(self, body: PollRequest) -> PollResponse:
+        """Answer a long poll once a stream has new frames, or at once if a stream is unknown."""
         streams = {task_id: stream for task_id in body.after if (stream := self.streams.find(task_id)) is not None}
         unknown = tuple(task_id for task_id in body.after if task_id not in streams)
-        self.streams.record_poll(streams, now := trio.current_time())
+        now = trio.current_time()
+        self.streams.record_poll(streams, now)
         if streams and not unknown:
             with trio.move_on_after(body.wait_seconds):
-                if not await self.streams.wait_for_frames(streams, body.after, now):
+                is_latest_poll = await self.streams.wait_for_frames(streams, body.after, now)
+                if not is_latest_poll:
                     return PollResponse()
         return PollResponse(frames=collect_frames(streams, body.after), unknown=unknown)
 
@@ -345,13 +361,13 @@ class RequestManager:
         See `RemoteRequests.subscribe` for `dedicated`.
         """
         after = -1
-        # Hold a reference, since the registry may expire the stream before a slow reader finishes.
-        local_stream = self.streams.find(task_id)
-        with (
-            nullcontext(local_stream)
-            if address is None
-            else self.remote.subscribe(task_id, address, dedicated=dedicated) as stream
-        ):
+        source: AbstractContextManager[Stream | None]
+        if address is None:
+            # Hold a reference, since the registry may expire the stream before a slow reader finishes.
+            source = nullcontext(self.streams.find(task_id))
+        else:
+            source = self.remote.subscribe(task_id, address, dedicated=dedicated)
+        with source as stream:
             assert stream is not None, "a stream must be opened before it is read"
             while True:
                 for frame in coalesce_frames(await stream.read(after)):
@@ -368,7 +384,8 @@ def _finish_stream(stream: Stream, done: Done, cache_miss: CacheMiss | None) -> 
     error = done.error
     # Watchdog errors already name the phase.
     if error and done.code in _INFRASTRUCTURE_ERROR_CODES and " while " not in error:
-        error += f", while {'prefilling' if stream.first_token_at is None else 'decoding'}"
+        phase = "prefilling" if stream.first_token_at is None else "decoding"
+        error += f", while {phase}"
     stream.finish(
         trio.current_time(),
         done.reason,

@@ -30,13 +30,16 @@ class ResponseTracker:
     def __init__(self, request: GenerationParams, now: float) -> None:
         self.request = request
         self.has_output = False
-        self.last_output_at = self._started_at = now
+        self.last_output_at = now
+        self._started_at = now
         self._request_id = random_id("q")
         self._seed = random_seed()
         self._tokens: list[GeneratedToken] = []
         self._delivered = {kind: StringIO(newline="") for kind in ("text", "reasoning", "arguments", "call")}
-        self._n_logprobs = self._n_prefilled = 0
-        self._n_scored = self._n_scored_in_attempt = 0
+        self._n_logprobs = 0  # Logprobs that the client has, but that `_tokens` still holds.
+        self._n_prefilled = 0
+        self._n_scored = 0  # Prompt logprobs that the client has.
+        self._n_scored_in_attempt = 0
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
         self._is_resumed = False
@@ -63,17 +66,14 @@ class ResponseTracker:
         return self._delivered["text"].getvalue(), self._first_call_id
 
     def start_attempt(self, engine: str) -> GenerationParams:
-        """Return the parameters for a new attempt on `engine`."""
+        """Rewind for a new attempt on `engine`, and return its parameters. A resumable request gets a checkpoint."""
         self._is_resumed = bool(self._tokens)
         self._n_scored_in_attempt = 0
         for delivered in self._delivered.values():
             delivered.seek(0)
         if not isinstance(self.request, ChatParams) or self.request.count_only or engine_name(engine) not in ENGINES:
             return self.request
-        for index, token in enumerate(self._tokens):
-            if self._n_logprobs and token.logprob is not None:
-                self._tokens[index] = token._replace(logprob=None)
-                self._n_logprobs -= 1
+        self._drop_delivered_logprobs()
         checkpoint = PartialResponse(
             request_id=self._request_id,
             seed=self._seed,
@@ -81,6 +81,13 @@ class ResponseTracker:
             tokens=tuple(self._tokens),
         )
         return self.request.model_copy(update={"checkpoint": checkpoint, "report_prompt": True})
+
+    def _drop_delivered_logprobs(self) -> None:
+        """Remove the logprobs that the client has from the checkpoint, so that they are not sent twice."""
+        for index, token in enumerate(self._tokens):
+            if self._n_logprobs and token.logprob is not None:
+                self._tokens[index] = token._replace(logprob=None)
+                self._n_logprobs -= 1
 
     def add_chunk(self, chunk: Chunk, now: float) -> Chunk | None:
         """Record a chunk and return the part to send to the client. Raises BadStateError if a replay differs."""
@@ -94,12 +101,15 @@ class ResponseTracker:
                 self._n_prefilled = max(self._n_prefilled, chunk.progress.prefilled_tokens)
             return chunk  # Not output: the request can still start again elsewhere.
         if isinstance(chunk, PromptChunk):
-            is_first = self._prompt_usage is None
-            self._prompt_usage = self._prompt_usage or chunk.usage
-            return chunk if is_first and isinstance(self.request, ChatParams) and self.request.report_prompt else None
+            if self._prompt_usage is not None:
+                return None  # An earlier attempt has reported the prompt.
+            self._prompt_usage = chunk.usage
+            is_requested = isinstance(self.request, ChatParams) and self.request.report_prompt
+            return chunk if is_requested else None
         if isinstance(chunk, CallChunk):
             self._first_call_id = self._first_call_id or chunk.call.id
-            if not self._strip_delivered("call", chunk.call.model_dump_json()):
+            undelivered = self._strip_delivered("call", chunk.call.model_dump_json())
+            if not undelivered:
                 return None
         self.has_output = True
         return chunk
@@ -108,19 +118,23 @@ class ResponseTracker:
         """Return the terminal frame with the usage of the whole request. Raises BadStateError if a replay is short."""
         if not self._is_resumed or frame.reason not in {"stop", "length"}:
             return frame
-        if any(delivered.read(1) for delivered in self._delivered.values()):
+        is_replay_short = any(delivered.read(1) for delivered in self._delivered.values())
+        if is_replay_short:
             raise _divergence_error()
+        output_counts = frame.usage.model_dump(
+            include={"tokens", "reasoning_tokens", "draft_tokens", "accepted_draft_tokens", "call_issues"}
+        )
         totals = {
-            **frame.usage.model_dump(
-                include={"tokens", "reasoning_tokens", "draft_tokens", "accepted_draft_tokens", "call_issues"}
-            ),
+            **output_counts,
             "warning": frame.usage.warning,
             "first_token_seconds": self._first_token_seconds,
             "seconds": now - self._started_at,
         }
-        return copy_with(frame, {"usage": copy_with(self._prompt_usage or frame.usage, totals)})
+        usage = copy_with(self._prompt_usage or frame.usage, totals)
+        return copy_with(frame, {"usage": usage})
 
     def _add_text(self, chunk: TokenChunk, now: float) -> TokenChunk | None:
+        """Add a chunk's tokens to the checkpoint, and return the part of it that is new to the client, if any."""
         self._tokens += chunk.generated
         self._n_logprobs += len(chunk.logprobs)
         if self._first_token_seconds is None:
@@ -132,12 +146,15 @@ class ResponseTracker:
         return chunk if text == chunk.text else copy_with(chunk, {"text": text})
 
     def _strip_scored(self, chunk: TokenChunk) -> TokenChunk | None:
-        logprobs = chunk.logprobs[self._n_scored - self._n_scored_in_attempt :]
+        """Return a chunk without the prompt logprobs that an earlier attempt delivered, or None if none remain."""
+        n_repeated = self._n_scored - self._n_scored_in_attempt
+        logprobs = chunk.logprobs[n_repeated:]
         self._n_scored_in_attempt += len(chunk.logprobs)
         self._n_scored += len(logprobs)
         return copy_with(chunk, {"logprobs": logprobs}) if logprobs else None
 
     def _strip_delivered(self, kind: str, text: str) -> str:
+        """Record and return the part of `text` that the client lacks. Raises BadStateError if the rest differs."""
         delivered = self._delivered[kind]
         if self._is_resumed:
             repeated = delivered.read(len(text))

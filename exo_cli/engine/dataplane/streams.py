@@ -46,10 +46,13 @@ def coalesce_frames(frames: Iterable[Frame]) -> Iterator[Frame]:
     """Yield the frames with adjacent text chunks merged, up to `MAX_COALESCED_LENGTH`."""
     pending: Frame | None = None
     for frame in frames:
-        combined = merge_chunks(pending, frame, frame.sequence) if isinstance(frame, TokenChunk) else None
-        if pending is not None and combined is None:
+        merged = merge_chunks(pending, frame, frame.sequence) if isinstance(frame, TokenChunk) else None
+        if merged is not None:
+            pending = merged
+            continue
+        if pending is not None:
             yield pending
-        pending = combined or frame
+        pending = frame
     if pending is not None:
         yield pending
 
@@ -176,10 +179,12 @@ class Stream:
             logprobs=logprobs,
             generated=generated,
         )
-        last = self._frames[-1] if len(self._frames) > COALESCE_THRESHOLD_FRAMES else None
         combined = None
-        if last is not None and last.sequence > self._delivered_sequence:
-            combined = merge_chunks(last, chunk, last.sequence)
+        is_reader_behind = len(self._frames) > COALESCE_THRESHOLD_FRAMES
+        if is_reader_behind:
+            last = self._frames[-1]
+            if last.sequence > self._delivered_sequence:
+                combined = merge_chunks(last, chunk, last.sequence)
         if combined is None:
             self._put(chunk)
         else:
@@ -350,7 +355,8 @@ class StreamRegistry:
     def remove_expired(self, now: float) -> None:
         """Remove finished streams after their retention time, and the oldest delivered ones beyond the limit."""
         delivered = [stream for stream in self._streams.values() if stream.is_delivered]
-        for stream in sorted(delivered, key=lambda stream: stream.finished_at or now)[:-MAX_DELIVERED_STREAMS]:
+        oldest_first = sorted(delivered, key=lambda stream: stream.finished_at or now)
+        for stream in oldest_first[:-MAX_DELIVERED_STREAMS]:
             del self._streams[stream.task_id]
         for task_id, stream in list(self._streams.items()):
             if stream.finished_at is not None and now - stream.finished_at > RETENTION_SECONDS:

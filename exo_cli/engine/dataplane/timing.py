@@ -18,7 +18,8 @@ def measure_request(stream: Stream, done: Done, now: float) -> RequestTiming:
     """
     usage = done.usage
     elapsed = now - stream.started_at
-    prompt = usage if usage.prompt_tokens else stream.prefill or usage
+    # If the engine reported no prompt counts, its last progress report has them.
+    prompt = stream.prefill if stream.prefill and not usage.prompt_tokens else usage
     if usage.seconds:
         decode = 0.0 if usage.first_token_seconds is None else usage.seconds - usage.first_token_seconds
         prefill = usage.seconds - decode - done.queue_seconds
