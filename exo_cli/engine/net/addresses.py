@@ -75,24 +75,25 @@ def source_ip(remote_ip: str) -> str:
     """Return the local IP on the route to `remote_ip`, or "" for a name or without a route. Sends no packets."""
     family = socket.AF_INET6 if ":" in remote_ip else socket.AF_INET
     with contextlib.suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        # Connecting a UDP socket only selects a route, so the port does not matter.
         probe.connect((str(ipaddress.ip_address(remote_ip)), 9))
-        return "" if is_unspecified(ip := str(probe.getsockname()[0])) else ip
+        ip = str(probe.getsockname()[0])
+        return "" if is_unspecified(ip) else ip
     return ""
 
 
 def default_route_ip() -> str:
     """Return this machine's IP on the default route, else any non-loopback IP, else loopback. Sends no packets."""
+    # These addresses are reserved for documentation, so only a default route leads to them.
     if ip := source_ip("192.0.2.1") or source_ip("2001:db8::1"):
         return ip
     import psutil  # only needed without a default route, e.g. on a direct cable link
 
-    candidates = (
-        entry.address
-        for entries in psutil.net_if_addrs().values()
-        for entry in entries
-        if entry.family == socket.AF_INET
-    )
-    return next((address for address in candidates if not is_loopback(address)), "127.0.0.1")
+    for entries in psutil.net_if_addrs().values():
+        for entry in entries:
+            if entry.family == socket.AF_INET and not is_loopback(entry.address):
+                return entry.address
+    return "127.0.0.1"
 
 
 def choose_bind_host(host: str) -> str:
@@ -108,7 +109,7 @@ def is_local_ip(host: str) -> bool:
     """Return whether `host` is an IP address currently assigned to this machine. Always false for names."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with contextlib.suppress(OSError, ValueError), socket.socket(family) as probe:
-        ipaddress.ip_address(host)
+        ipaddress.ip_address(host)  # raises ValueError for a name, which bind() would resolve
         probe.bind((host, 0))
         return True
     return False
@@ -125,6 +126,7 @@ def peer_requires_tls(host: str, port: int, timeout_seconds: float) -> bool:
     import ssl  # 20 ms, only needed to diagnose a failed connection
 
     with socket.create_connection((host, port), timeout=timeout_seconds) as connection:
+        # Generate a ClientHello in memory, and send only that.
         incoming = ssl.MemoryBIO()
         outgoing = ssl.MemoryBIO()
         with contextlib.suppress(ssl.SSLWantReadError):

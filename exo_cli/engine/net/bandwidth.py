@@ -40,6 +40,7 @@ class BandwidthServer:
         return None
 
     async def _serve(self, host: str, task_status: trio.TaskStatus[BandwidthTestOffer]) -> None:
+        """Listen on a reserved port, pass its offer to `task_status`, and receive one test."""
         async with self._lock:
             if (reservation := reserve_port(host, self._ports)) is None:
                 raise OSError("no free port")
@@ -64,13 +65,15 @@ async def _receive_exactly(stream: trio.SocketStream, size: int) -> bytes:
 
 
 async def _discard_blocks(stream: trio.SocketStream, token: bytes) -> None:
+    """Check the sender's token, then read and acknowledge its blocks until it disconnects."""
     if not hmac.compare_digest(await _receive_exactly(stream, len(token)), token):
         return
     buffer = bytearray(1 << 20)
     while True:
         remaining = int.from_bytes(await _receive_exactly(stream, _LENGTH_BYTES))
         while remaining:
-            if not (received := await stream.socket.recv_into(buffer, min(remaining, len(buffer)))):
+            received = await stream.socket.recv_into(buffer, min(remaining, len(buffer)))
+            if not received:
                 return
             remaining -= received
         await stream.send_all(b"\0")
@@ -96,10 +99,13 @@ async def measure_bandwidth(host: str, offer: BandwidthTestOffer) -> int | None:
         samples = list[float]()
         while len(samples) < _SAMPLES:
             samples.append(await _time_block(stream, size))
-            if samples[-1] < max(_SAMPLE_SECONDS, 4 * overhead) and size < _MAX_BLOCK_BYTES:
+            is_too_short = samples[-1] < max(_SAMPLE_SECONDS, 4 * overhead)
+            if is_too_short and size < _MAX_BLOCK_BYTES:
                 size = 4 * size
                 samples = []
-    return round(size / max(min(samples) - overhead, min(samples) / 2))
+    fastest_seconds = min(samples)
+    transfer_seconds = max(fastest_seconds - overhead, fastest_seconds / 2)  # The overhead counts for at most half.
+    return round(size / transfer_seconds)
 
 
 async def _time_block(stream: trio.SocketStream, size: int) -> float:

@@ -69,12 +69,16 @@ class FaultyTransport:
     async def receive(self) -> list[TopicMessage]:
         """Receive messages with injected loss and latency. Order is preserved per topic, as the sender is unknown."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        while not (ready := self._inbox.pop_ready(trio.current_time())):
+        while True:
+            ready = self._inbox.pop_ready(trio.current_time())
+            if ready:
+                break
             with trio.move_on_at(self._inbox.next_due):
                 for message in await self._transport.receive():
                     if not self._sampler.should_inject(self.faults.drop):
                         due = trio.current_time() + self._sampler.sample_delay(self.faults)
-                        self._inbox.put(message[0], message, due)
+                        topic, _ = message
+                        self._inbox.put(topic, message, due)
         await trio.lowlevel.cancel_shielded_checkpoint()  # cancellation here would lose the messages
         return ready
 

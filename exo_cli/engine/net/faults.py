@@ -70,7 +70,8 @@ class DelayQueue:
     def pop_ready(self, now: float) -> list[TopicMessage]:
         messages: list[TopicMessage] = []
         while self.next_due <= now:
-            messages.append(heapq.heappop(self._heap)[2])
+            _, _, message = heapq.heappop(self._heap)
+            messages.append(message)
         return messages
 
 
@@ -94,20 +95,29 @@ def parse_chaos_spec(text: str) -> tuple[NetworkFaults, int]:
             raise UsageError(f"--chaos: {name}={value!a} is not {_EXPECTED_VALUES[name]}", _EXAMPLE)
         settings[name] = parsed
     zero = (0.0, 0.0)
-    loss_rate = settings.get("lose", zero)[0] / 2
-    faults = NetworkFaults(settings.get("drop", zero)[0], loss_rate, loss_rate, settings.get("delay", zero))
-    return faults, int(settings.get("seed", zero)[0])
+    drop_rate, _ = settings.get("drop", zero)
+    loss_rate, _ = settings.get("lose", zero)
+    seed, _ = settings.get("seed", zero)
+    faults = NetworkFaults(
+        drop=drop_rate,
+        lose_request=loss_rate / 2,
+        lose_response=loss_rate / 2,
+        delay_seconds=settings.get("delay", zero),
+    )
+    return faults, int(seed)
 
 
 def _parse_setting(name: str, value: str) -> tuple[float, float] | None:
-    """Parse a setting's value as a (low, high) range, or return None if it is invalid."""
+    """Parse a setting's value as a (low, high) range, or return None if it is invalid. Only a delay's ends differ."""
     if name == "seed":
-        return (float(value),) * 2 if re.fullmatch("[0-9]{1,15}", value) else None
+        return (float(value), float(value)) if re.fullmatch("[0-9]{1,15}", value) else None
     if name == "delay":
-        low, dash, high = value.partition("-")
-        first = _parse_seconds(low)
-        last = _parse_seconds(high if dash else low)
-        return None if first is None or last is None or first > last else (first, last)
+        low_text, dash, high_text = value.partition("-")
+        low = _parse_seconds(low_text)
+        high = _parse_seconds(high_text) if dash else low
+        if low is None or high is None or low > high:
+            return None
+        return low, high
     match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?)%", value)
     probability = float(match[1]) / 100 if match else math.inf
     return (probability, probability) if probability <= 1 else None
@@ -115,4 +125,7 @@ def _parse_setting(name: str, value: str) -> tuple[float, float] | None:
 
 def _parse_seconds(text: str) -> float | None:
     match = re.fullmatch(r"([0-9]{1,6}(?:\.[0-9]{1,6})?)(ms|s)", text)
-    return float(match[1]) / (1000 if match[2] == "ms" else 1) if match else None
+    if match is None:
+        return None
+    number, unit = match.groups()
+    return float(number) / 1000 if unit == "ms" else float(number)

@@ -44,35 +44,59 @@ class HandshakeReaper:
     def reap(self, authenticated_ports: Collection[int], now: float) -> int:
         """Close timed-out and excess connections whose remote port is not authenticated, and return their number."""
         fds = _list_open_fds()
-        pending = {
-            key: fd
-            for fd in fds
-            if (key := _connection_key_for_fd(fd)) and key[0] in self._ports and key[2] not in authenticated_ports
-        }
+        pending = self._find_pending(fds, authenticated_ports)
         self._first_seen = {key: self._first_seen.get(key, now) for key in pending}
         expired = {key for key, since in self._first_seen.items() if now - since >= HANDSHAKE_TIMEOUT_SECONDS}
-        excess = _select_excess(sorted(pending.keys() - expired, key=self._first_seen.__getitem__))
-        self._next_scan_at = now + _SCAN_INTERVAL_SECONDS
+        oldest_first = sorted(pending.keys() - expired, key=self._first_seen.__getitem__)
+        excess = _select_excess(oldest_first)
         self._fd_budget = len(fds) - len(pending) + MAX_PENDING_HANDSHAKES
-        self._overloaded_until = self._next_scan_at if excess else self._overloaded_until
-        poll_seconds = _POLL_SECONDS if pending else _IDLE_POLL_SECONDS
-        self.poll_seconds = _OVERLOADED_POLL_SECONDS if now < self._overloaded_until else poll_seconds
-        closed = [key for key in (*expired, *excess) if _shut_down_connection(pending[key], key)]
+        self._schedule_next_scan(now, has_pending=bool(pending), is_overloaded=bool(excess))
+        closed = list[_ConnectionKey]()
+        for key in (*expired, *excess):
+            if _shut_down_connection(pending[key], key):
+                closed.append(key)
         for _, host, _ in closed:
             if host not in self._logged_hosts and len(self._logged_hosts) < _MAX_LOGGED_HOSTS:
                 self._logged_hosts.add(host)
                 _LOG.warning("closing connections from %s that do not complete the handshake (logged once)", host)
         return len(closed)
 
+    def _find_pending(self, fds: Collection[int], authenticated_ports: Collection[int]) -> dict[_ConnectionKey, int]:
+        """Return the descriptor of each connection to this node's ports that has not authenticated."""
+        pending = dict[_ConnectionKey, int]()
+        for fd in fds:
+            key = _connection_key_for_fd(fd)
+            if key is None:
+                continue
+            local_port, _, remote_port = key
+            if local_port in self._ports and remote_port not in authenticated_ports:
+                pending[key] = fd
+        return pending
+
+    def _schedule_next_scan(self, now: float, *, has_pending: bool, is_overloaded: bool) -> None:
+        """Set the time of the next full scan, and how often to count the descriptors until then."""
+        self._next_scan_at = now + _SCAN_INTERVAL_SECONDS
+        if is_overloaded:
+            self._overloaded_until = self._next_scan_at
+        if now < self._overloaded_until:
+            self.poll_seconds = _OVERLOADED_POLL_SECONDS
+        elif has_pending:
+            self.poll_seconds = _POLL_SECONDS
+        else:
+            self.poll_seconds = _IDLE_POLL_SECONDS
+
 
 def _select_excess(oldest_first: list[_ConnectionKey]) -> list[_ConnectionKey]:
     """Select the connections over the limit: the oldest of the hosts with the most, so that other hosts can connect."""
-    counts = Counter[str]()
-    newer_counts = dict[_ConnectionKey, int]()
+    counts_by_host = Counter[str]()
+    n_newer_from_host = dict[_ConnectionKey, int]()
     for key in reversed(oldest_first):
-        newer_counts[key] = counts[key[1]]
-        counts[key[1]] += 1
-    return sorted(newer_counts, key=newer_counts.__getitem__)[MAX_PENDING_HANDSHAKES:]
+        _, host, _ = key
+        n_newer_from_host[key] = counts_by_host[host]
+        counts_by_host[host] += 1
+    # Each host's newest connection comes first, then each host's second newest, and so on.
+    by_priority = sorted(n_newer_from_host, key=n_newer_from_host.__getitem__)
+    return by_priority[MAX_PENDING_HANDSHAKES:]
 
 
 def _list_open_fds() -> Collection[int]:
@@ -105,7 +129,9 @@ def _connection_key(sock: socket.socket) -> _ConnectionKey | None:
 
 
 def _shut_down_connection(fd: int, key: _ConnectionKey) -> bool:
-    family = socket.AF_INET6 if ":" in key[1] else socket.AF_INET
+    """Shut down a connection if `fd` still refers to it, and return whether that was done."""
+    _, host, _ = key
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with contextlib.suppress(OSError), _duplicate_socket(fd, family) as sock:
         if _connection_key(sock) == key:
             sock.shutdown(socket.SHUT_RDWR)  # nng sees this as a peer disconnect

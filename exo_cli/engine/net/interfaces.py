@@ -45,14 +45,17 @@ def list_interfaces(selectors: Collection[str] = ()) -> list[Interface]:
     import psutil  # deferred to save 20 ms at startup
 
     try:
-        stats, addresses_by_name, result = psutil.net_if_stats(), psutil.net_if_addrs(), list[Interface]()
+        stats = psutil.net_if_stats()
+        addresses_by_name = psutil.net_if_addrs()
     except OSError:
         return []
+    result = list[Interface]()
     for name, entries in addresses_by_name.items():
         ipv4 = tuple(entry.address for entry in entries if entry.family == socket.AF_INET)
         ipv6 = tuple(entry.address.partition("%")[0] for entry in entries if entry.family == socket.AF_INET6)
         is_selected = not selectors or not {name, *ipv4, *ipv6}.isdisjoint(selectors)
-        if is_selected and (ipv4 or ipv6) and name in stats and stats[name].isup:
+        is_up = name in stats and stats[name].isup
+        if is_selected and is_up and (ipv4 or ipv6):
             try:
                 result.append(Interface(name, socket.if_nametoindex(name), ipv4, ipv6))
             except OSError:
@@ -65,9 +68,14 @@ def _classify_hosts() -> dict[str, int]:
     kinds = dict[str, int]()
     for interface in list_interfaces():
         for host in (*interface.ipv4, *interface.ipv6):
-            kind = _LINK_LOCAL if ipaddress.ip_address(host).is_link_local else _PHYSICAL
-            kind = _TUNNEL if _TUNNEL_NAME.match(interface.name) else kind
-            kinds[host] = _VIRTUAL_BRIDGE if _VIRTUAL_BRIDGE_NAME.match(interface.name) else kind
+            if _VIRTUAL_BRIDGE_NAME.match(interface.name):
+                kinds[host] = _VIRTUAL_BRIDGE
+            elif _TUNNEL_NAME.match(interface.name):
+                kinds[host] = _TUNNEL
+            elif ipaddress.ip_address(host).is_link_local:
+                kinds[host] = _LINK_LOCAL
+            else:
+                kinds[host] = _PHYSICAL
     return kinds
 
 
@@ -80,10 +88,12 @@ def sort_hosts(hosts: Iterable[str]) -> list[str]:
 def list_usable_hosts() -> list[str]:
     """List the IPv4 addresses, and that of the default route, at which other machines may reach this one."""
     kinds = _classify_hosts()
-    default = default_route_ip()
-    hosts = (default, *(host for host in kinds if ":" not in host))
-    usable = (host for host in hosts if kinds.get(host, _VIRTUAL_BRIDGE) < _VIRTUAL_BRIDGE)
-    return sort_hosts(host for host in usable if not ipaddress.ip_address(host).is_loopback)[:MAX_ENDPOINTS]
+    ipv4_hosts = [host for host in kinds if ":" not in host]
+    usable = list[str]()
+    for host in (default_route_ip(), *ipv4_hosts):
+        if host in kinds and kinds[host] != _VIRTUAL_BRIDGE and not ipaddress.ip_address(host).is_loopback:
+            usable.append(host)
+    return sort_hosts(usable)[:MAX_ENDPOINTS]
 
 
 def default_host() -> str:
@@ -105,4 +115,5 @@ def list_endpoints(address: str, preferred: Collection[str], *, listens_on_all: 
                 first = Endpoint(address=address, interface=name, is_preferred=is_preferred)
             elif listens_on_all and host in interface.ipv4 and not ipaddress.ip_address(host).is_loopback:
                 others[host] = Endpoint(address=f"{host}:{port}", interface=name, is_preferred=is_preferred)
-    return (first, *sorted(others.values(), key=lambda endpoint: not endpoint.is_preferred))[:MAX_ENDPOINTS]
+    preferred_first = sorted(others.values(), key=lambda endpoint: not endpoint.is_preferred)
+    return (first, *preferred_first)[:MAX_ENDPOINTS]

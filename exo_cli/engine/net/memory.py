@@ -195,7 +195,8 @@ class MemoryTransport:
             raise trio.BrokenResourceError(SECRET_MISMATCH)
         if peer._closed or network.sampler.should_inject(faults.lose_request):
             raise trio.BrokenResourceError("the connection was lost before the request arrived")
-        with (peer._data if data else peer._control).submit(payload) as request:
+        queue = peer._data if data else peer._control
+        with queue.submit(payload) as request:
             await request.done.wait()
         await network.simulate_transit(peer.address, self.address)
         if request.response == FAILED_RESPONSE or network.sampler.should_inject(faults.lose_response):

@@ -158,6 +158,7 @@ class Beacon:
 
 
 async def _receive_loop(receiver: trio.socket.SocketType, on_datagram: Callable[[bytes], None]) -> None:
+    """Pass on received datagrams, at most MAX_DATAGRAMS_PER_SECOND in each one-second window."""
     window_start = trio.current_time()
     count = 0
     while True:
@@ -168,7 +169,8 @@ async def _receive_loop(receiver: trio.socket.SocketType, on_datagram: Callable[
             continue
         on_datagram(datagram)
         count += 1
-        if (now := trio.current_time()) - window_start >= 1.0:
+        now = trio.current_time()
+        if now - window_start >= 1.0:
             window_start = now
             count = 0
         elif count >= MAX_DATAGRAMS_PER_SECOND:
@@ -180,14 +182,20 @@ ECHO_TIMEOUT_SECONDS = 1.0
 
 async def check_multicast_echo(interfaces: list[Interface], beacon: Beacon) -> dict[str, str]:
     """Check that this machine receives its own multicast. Return an error message, or "", by interface name."""
-    key, errors, missing = os.urandom(32), dict[str, str](), {interface.name for interface in interfaces}
+    key = os.urandom(32)
+    errors = dict[str, str]()
+    unechoed = {interface.name for interface in interfaces}
+
+    def is_complete() -> bool:
+        return unechoed.issubset(errors)  # No echo can come where the send failed.
 
     def on_datagram(scope: trio.CancelScope, datagram: bytes) -> None:
         try:
-            missing.discard(decode_beacon(key, datagram, time_ns() / 1e9))
+            interface_name = decode_beacon(key, datagram, time_ns() / 1e9)
         except ValueError:
             return  # another sender's datagram
-        if not missing - errors.keys():
+        unechoed.discard(interface_name)
+        if is_complete():
             scope.cancel()
 
     with trio.move_on_after(ECHO_TIMEOUT_SECONDS):
@@ -196,9 +204,8 @@ async def check_multicast_echo(interfaces: list[Interface], beacon: Beacon) -> d
             for interface in interfaces:
                 await beacon.send(encode_beacon(key, interface.name, time_ns() / 1e9), [interface])
                 errors |= beacon.send_errors
-            if not missing - errors.keys():
+            if is_complete():
                 nursery.cancel_scope.cancel()
-    return {
-        interface.name: errors.get(interface.name, "no echo" if interface.name in missing else "")
-        for interface in interfaces
-    }
+    for name in unechoed:
+        errors.setdefault(name, "no echo")
+    return {interface.name: errors.get(interface.name, "") for interface in interfaces}

@@ -121,17 +121,21 @@ def close_idle_pipes(sock: pynng.Socket, previous_counts: dict[int, int]) -> dic
 
 
 def _count_received_by_pipe(sock: pynng.Socket) -> dict[int, int]:
+    """Return the number of messages that each of a socket's pipes has received, by pipe ID."""
+    counts: dict[int, int] = {}
     with _stats_snapshot() as root:
+        # The value of a "pipe" statistic is the pipe's ID.
         pipe_stats = {pynng.lib.nng_stat_value(stat): stat for name, stat in _iter_child_stats(root) if name == b"pipe"}
-        return {
-            pipe.id: sum(
-                pynng.lib.nng_stat_value(stat)
-                for name, stat in _iter_child_stats(pipe_stats[pipe.id])
-                if name == b"rx_msgs"
-            )
-            for pipe in sock.pipes
-            if pipe.id in pipe_stats
-        }
+        for pipe in sock.pipes:
+            if pipe.id in pipe_stats:
+                stats = _iter_child_stats(pipe_stats[pipe.id])
+                counts[pipe.id] = sum(pynng.lib.nng_stat_value(stat) for name, stat in stats if name == b"rx_msgs")
+    return counts
+
+
+def _get_dialer_id(pipe: pynng.Pipe) -> int:
+    dialer_id: int = pynng.lib.nng_dialer_id(pynng.lib.nng_pipe_dialer(pipe.pipe))
+    return dialer_id
 
 
 @contextlib.contextmanager
@@ -180,7 +184,8 @@ def _translate_to_trio_errors() -> Iterator[None]:
     except pynng.NNGException as error:
         import trio  # deferred because the blocking requester does not need it
 
-        raise getattr(trio, _TRIO_ERRORS.get(type(error), "BrokenResourceError"))(str(error)) from error
+        error_class = getattr(trio, _TRIO_ERRORS.get(type(error), "BrokenResourceError"))
+        raise error_class(str(error)) from error
 
 
 class ReqRepContext:
@@ -326,7 +331,9 @@ class Subscriber:
         addresses = tuple(self._dialers)
         for address in addresses:
             self.unsubscribe(address)
-        self._secret, self._socket.tls_config = secret, psk_tls_config(secret, is_server=False)
+        tls_config = psk_tls_config(secret, is_server=False)
+        self._secret = secret
+        self._socket.tls_config = tls_config
         for address in addresses:
             self.subscribe(address)
 
@@ -341,10 +348,11 @@ class Subscriber:
         backs off for up to a minute between SYNs.
         """
         unconnected = {dialer.id for dialer in self._dialers.values()}
-        unconnected -= {pynng.lib.nng_dialer_id(pynng.lib.nng_pipe_dialer(pipe.pipe)) for pipe in self._socket.pipes}
+        unconnected -= {_get_dialer_id(pipe) for pipe in self._socket.pipes}
         stalled = unconnected & self._unconnected_dialers
         self._unconnected_dialers = unconnected
-        for address in [address for address, dialer in self._dialers.items() if dialer.id in stalled]:
+        stalled_addresses = [address for address, dialer in self._dialers.items() if dialer.id in stalled]
+        for address in stalled_addresses:
             self._redial(address)
         self._received_counts = close_idle_pipes(self._socket, self._received_counts)
 
@@ -366,9 +374,11 @@ class Subscriber:
             return self._split_topic(await self._socket.arecv_msg())
 
     def _split_topic(self, message: pynng.Message) -> TopicMessage:
-        dialer_id = pynng.lib.nng_dialer_id(pynng.lib.nng_pipe_dialer(message.pipe.pipe)) if message.pipe else None
+        """Strip a message's `topic|` prefix, and look up the address that it came from."""
+        dialer_id = _get_dialer_id(message.pipe) if message.pipe else None
         address = next((address for address, dialer in self._dialers.items() if dialer.id == dialer_id), "")
-        return TopicMessage(self._topic, message.bytes[len(self._topic) + 1 :], address)
+        payload = message.bytes[len(self._topic) + 1 :]
+        return TopicMessage(self._topic, payload, address)
 
     def close(self) -> None:
         close_socket(self._socket)
@@ -458,7 +468,8 @@ def _resolvable_host(host: str) -> str:
 
 
 def _format_url(host: str, port: int, secret: Secret | None) -> str:
-    return f"{'tcp' if secret is None else 'tls+tcp'}://{join_address(_resolvable_host(host), port)}"
+    scheme = "tcp" if secret is None else "tls+tcp"
+    return f"{scheme}://{join_address(_resolvable_host(host), port)}"
 
 
 def start_listening(sock: pynng.Socket, host: str, port: int, secret: Secret | None) -> None:

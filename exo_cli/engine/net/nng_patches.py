@@ -65,17 +65,18 @@ def close_endpoint(endpoint: pynng.Dialer | pynng.Listener, grace_seconds: float
     then locks a freed mutex and aborts. nng 1.12 fixes the cause (`nni_task_abort`), but pynng 0.9 bundles 1.11.
     """
     api = _load_refcount_api("dialer" if isinstance(endpoint, pynng.Dialer) else "listener")
+    acquire_reference, release_reference = api or (None, None)
     reference = ctypes.c_void_p()
 
     def release() -> None:  # the closure also keeps the socket alive, whose finalizer would block
-        if api and reference.value:
-            api[1](reference)
+        if release_reference is not None and reference.value:
+            release_reference(reference)
         if with_socket:
             endpoint.socket.close()
 
     try:
-        if api:
-            api[0](ctypes.byref(reference), endpoint.id)
+        if acquire_reference is not None:
+            acquire_reference(ctypes.byref(reference), endpoint.id)
         endpoint.close()
     finally:
         if reference.value:
@@ -95,11 +96,13 @@ def _call_later(seconds: float, callback: Callable[[], None]) -> None:
 
 def close_socket(sock: pynng.Socket) -> None:
     """Close a socket, with a grace period for TLS listeners and for dialers that may be connecting."""
-    dialers = sock.dialers if len(sock.pipes) < len(sock.dialers) else ()
+    may_be_connecting = len(sock.pipes) < len(sock.dialers)
+    dialers = sock.dialers if may_be_connecting else ()
     if dialers and isinstance(sock, pynng.Req0):  # routine while a peer is down, so it must not block
         close_endpoint(dialers[0], GRACE_SECONDS, with_socket=True)
         return
-    for endpoint in (*dialers, *(listener for listener in sock.listeners if listener.url.startswith("tls"))):
+    tls_listeners = [listener for listener in sock.listeners if listener.url.startswith("tls")]
+    for endpoint in (*dialers, *tls_listeners):
         close_endpoint(endpoint, BLOCKING_GRACE_SECONDS)
     sock.close()
 

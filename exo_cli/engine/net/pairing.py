@@ -146,8 +146,10 @@ class PairingServer:
             rejection = self._invitations.finish_attempt(invitation, trio.current_time(), is_verified=key is not None)
             if rejection is not None:
                 self._reject(rejection, peer_host)
-        if rejection is not None or key is None:
-            return rejection or PairingRejection(closed="wrong")
+        if rejection is not None:
+            return rejection
+        if key is None:
+            return PairingRejection(closed="wrong")
         _LOG.info("admitted the machine at %s to the cluster", peer_host)
         return EncryptedCredentials(sealed=key.encrypt(self._get_credentials().model_dump_json().encode()))
 
@@ -174,16 +176,19 @@ async def _exchange_keys(stream: trio.SocketStream, code: JoinCode, request: Pai
 
     pake_message, key = await trio.to_thread.run_sync(derive_key)
     await _send_message(stream, KeyExchangeResponse(half=pake_message))
-    return key if key.verify_proof((await _receive_message(stream, KeyConfirmation)).proof) else None
+    confirmation = await _receive_message(stream, KeyConfirmation)
+    return key if key.verify_proof(confirmation.proof) else None
 
 
 async def _open_listener(host: str) -> trio.SocketListener:
-    for port in PAIRING_PORTS[:-1]:
+    """Listen on the first of PAIRING_PORTS that is free. Raises OSError if even the last one fails."""
+    *preferred_ports, fallback_port = PAIRING_PORTS
+    for port in preferred_ports:
         try:
             return (await trio.open_tcp_listeners(port, host=host))[0]
         except OSError:
             continue
-    return (await trio.open_tcp_listeners(PAIRING_PORTS[-1], host=host))[0]
+    return (await trio.open_tcp_listeners(fallback_port, host=host))[0]
 
 
 def _peer_host(stream: trio.SocketStream) -> str:

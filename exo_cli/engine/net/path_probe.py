@@ -31,6 +31,7 @@ _SYN_RETRANSMIT_SECONDS = 0.9  # kernels wait one second
 _CONNECT_SECONDS = 1.5
 _ACK_SECONDS = 1.6  # allows three retransmissions
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.002, 0.02
+_LAST_POLL_SECONDS = 0.1  # the longest poll after the last SYN
 _SO_NWRITE = 0x1024  # macOS
 _LOCAL_ERRORS = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL}
 
@@ -45,24 +46,32 @@ def probe_path(host: str, port: int, handshakes: int = 1) -> PathSample | None:
 
 
 def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSample:
+    """Time the handshakes, a small segment, a full-size one and any packet train. A timeout skips what follows it."""
+    is_thorough = handshakes > 1
     started_at = time.monotonic()
-    counters = _read_interface_counters() if handshakes > 1 else {}
+    counters = _read_interface_counters() if is_thorough else {}
     connection, times, error = _connect(stack, host, port, handshakes)
     if connection is None:
-        return PathSample(handshakes, handshakes, f"{error} ({join_address(host, port)})")
+        return PathSample(handshakes, lost=handshakes, error=f"{error} ({join_address(host, port)})")
     # A retransmitted handshake takes a second longer than the fast ones, but its lower bound may be well below that.
-    fast_seconds = sorted(times)[len(times) // 4] if handshakes > 1 else 0.0
-    times = [seconds for seconds in times if seconds < fast_seconds + _SYN_RETRANSMIT_SECONDS / 2]
+    lower_quartile_seconds = sorted(times)[len(times) // 4] if is_thorough else 0.0
+    times = [seconds for seconds in times if seconds < lower_quartile_seconds + _SYN_RETRANSMIT_SECONDS / 2]
     rtt_seconds = median_low(times or [0.0])
     timeout_seconds = _ACK_SECONDS + 4 * rtt_seconds
+
     small_seconds, _ = _send(connection, _RECORD_HEADER + bytes(_SMALL_BYTES), timeout_seconds)
     segment_bytes = min(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG), _RECORD_BYTES * 2 // 3)
-    segment_seconds = _send(connection, bytes(segment_bytes), timeout_seconds)[0] if small_seconds < inf else inf
-    rate, traffic = None, 0
-    if handshakes > 1 and segment_seconds < inf:
-        train = bytes(_RECORD_BYTES - _SMALL_BYTES - segment_bytes - 1)
-        seconds, acked_bytes = _send(connection, train, timeout_seconds)
-        rate = round(acked_bytes / max(_MIN_POLL_SECONDS, min(seconds, timeout_seconds) - rtt_seconds))
+    segment_seconds = inf
+    if small_seconds < inf:
+        segment_seconds, _ = _send(connection, bytes(segment_bytes), timeout_seconds)
+
+    rate = None
+    if is_thorough and segment_seconds < inf:
+        train = bytes(_RECORD_BYTES - _SMALL_BYTES - segment_bytes - 1)  # one byte short of ending the TLS record
+        train_seconds, acked_bytes = _send(connection, train, timeout_seconds)
+        transfer_seconds = min(train_seconds, timeout_seconds) - rtt_seconds
+        rate = round(acked_bytes / max(_MIN_POLL_SECONDS, transfer_seconds))
+    traffic = 0
     if counters:
         traffic = round(_count_traffic_bytes(connection, counters) / (time.monotonic() - started_at))
     lost = handshakes - len(times)
@@ -80,13 +89,10 @@ def _connect(stack: ExitStack, host: str, port: int, count: int) -> tuple[socket
     next_at = 0.0
     while count or pending:
         if count and time.monotonic() >= next_at:
-            sock = stack.enter_context(socket.socket(family))
-            sock.setblocking(False)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close with a reset
+            sock = _open_socket(stack, family)
             code = sock.connect_ex(target)
             now = time.monotonic()
-            count = count - 1
+            count -= 1
             next_at = now + _HANDSHAKE_SPACING_SECONDS
             if code in {0, errno.EINPROGRESS}:
                 selector.register(sock, selectors.EVENT_WRITE)
@@ -94,13 +100,14 @@ def _connect(stack: ExitStack, host: str, port: int, count: int) -> tuple[socket
             else:
                 error = _describe_error(code)
         polled_at = time.monotonic()
-        age_seconds = min((polled_at - sent_at for sent_at, _ in pending.values()), default=inf)
-        poll_seconds = min(max(_MIN_POLL_SECONDS, age_seconds / 3), next_at - polled_at if count else 0.1)
-        ready = {key.fileobj for key, _ in selector.select(poll_seconds)} if count or pending else set()
+        next_syn_seconds = next_at - polled_at if count else _LAST_POLL_SECONDS
+        poll_seconds = _choose_poll_seconds([polled_at - sent_at for sent_at, _ in pending.values()], next_syn_seconds)
+        events = selector.select(poll_seconds) if count or pending else []
+        ready = {key.fileobj for key, _ in events}
         for sock, (sent_at, unanswered_at) in list(pending.items()):
-            if sock not in ready and polled_at - sent_at < (
-                _SYN_RETRANSMIT_SECONDS if connection else _CONNECT_SECONDS
-            ):
+            # Only the first connection is worth waiting for a retransmitted SYN.
+            timeout_seconds = _SYN_RETRANSMIT_SECONDS if connection else _CONNECT_SECONDS
+            if sock not in ready and polled_at - sent_at < timeout_seconds:
                 pending[sock] = sent_at, polled_at
                 continue
             selector.unregister(sock)
@@ -117,6 +124,20 @@ def _connect(stack: ExitStack, host: str, port: int, count: int) -> tuple[socket
     return connection, times, error
 
 
+def _open_socket(stack: ExitStack, family: socket.AddressFamily) -> socket.socket:
+    sock = stack.enter_context(socket.socket(family))
+    sock.setblocking(False)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close with a reset
+    return sock
+
+
+def _choose_poll_seconds(handshake_ages: list[float], limit_seconds: float) -> float:
+    """Return a third of the youngest pending handshake's age, within limits. Shorter polls time it more precisely."""
+    youngest_age = min(handshake_ages, default=inf)
+    return min(max(_MIN_POLL_SECONDS, youngest_age / 3), limit_seconds)
+
+
 def _describe_error(code: int) -> str:
     """Describe why a handshake failed. Raises OSError if the cause is on this machine."""
     error = OSError(code, os.strerror(code))
@@ -129,21 +150,23 @@ def _describe_error(code: int) -> str:
 
 
 def _send(connection: socket.socket, data: bytes, timeout_seconds: float) -> tuple[float, int]:
-    """Return the time until `data` is acknowledged, which is infinite after a timeout, and the bytes that were."""
+    """Send data. Return the time until all is acknowledged (infinite after a timeout), and the acknowledged bytes."""
     unsent = data[connection.send(data) :]
     started_at = time.monotonic()
-    seconds = 0.0
+    last_unacked_seconds = 0.0
     while True:
         elapsed = time.monotonic() - started_at
         if code := connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(code, os.strerror(code))
-        if not (remaining := _count_unacked_bytes(connection)):
+        unacked_bytes = _count_unacked_bytes(connection)
+        if not unacked_bytes:
             if not unsent:
-                return seconds, len(data)
+                return last_unacked_seconds, len(data)
             unsent = unsent[connection.send(unsent) :]
             continue
-        if (seconds := elapsed) >= timeout_seconds:
-            return inf, len(data) - len(unsent) - remaining
+        if elapsed >= timeout_seconds:
+            return inf, len(data) - len(unsent) - unacked_bytes
+        last_unacked_seconds = elapsed
         time.sleep(min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, elapsed / 4)))
 
 
@@ -164,6 +187,10 @@ def _read_interface_counters() -> dict[str, tuple[int, int]]:
 def _count_traffic_bytes(connection: socket.socket, before: dict[str, tuple[int, int]]) -> int:
     """Return the bytes that the connection's interface has carried since `before`, in its busier direction."""
     after = _read_interface_counters()
-    names = {interface.name for interface in list_interfaces([connection.getsockname()[0]])} or after.keys()
-    pairs = (zip(before[name], after[name], strict=True) for name in names if name in before and name in after)
-    return max((new - old for pair in pairs for old, new in pair), default=0)
+    local_ip = connection.getsockname()[0]
+    names = {interface.name for interface in list_interfaces([local_ip])} or after.keys()
+    increases: list[int] = []
+    for name in names:
+        if name in before and name in after:
+            increases += [new - old for old, new in zip(before[name], after[name], strict=True)]
+    return max(increases, default=0)

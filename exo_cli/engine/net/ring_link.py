@@ -51,13 +51,15 @@ class RingLink:
         `is_interrupted()`.
         """
         timeout = to_milliseconds(self._POLL_SECONDS)
-        server = psk_tls_config(keys[0], is_server=True)
-        client = psk_tls_config(keys[1], is_server=False)
+        incoming_key, outgoing_key = keys
+        server = psk_tls_config(incoming_key, is_server=True)
+        client = psk_tls_config(outgoing_key, is_server=False)
         self._own = join_address(*own)
         self._following = join_address(*following)
         self._is_interrupted = is_interrupted
-        self._url = build_url(self._following, 0, keys[1])
+        self._url = build_url(self._following, 0, outgoing_key)
         self._unacknowledged = deque[bytes]()
+        # Each count is also the sequence number of the next message at that stage.
         self._acknowledged = self._sent = self._queued = self._received = 0
         self._outgoing_pipes: list[int] = []
         self._newest_incoming_pipe: int | None = None
@@ -68,7 +70,7 @@ class RingLink:
             tls_config=server, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout
         )
         self._incoming.add_pre_pipe_connect_cb(self._on_incoming_pipe)
-        start_listening(self._incoming, *own, keys[0])
+        start_listening(self._incoming, *own, incoming_key)
         self._outgoing = pynng.Pair0(tls_config=client, send_timeout=timeout, **RECONNECT_OPTIONS)
         with translate_to_os_errors():
             self._outgoing.dial(self._url, block=False)
@@ -79,9 +81,13 @@ class RingLink:
     def wait_connected(self, timeout_seconds: float) -> None:
         """Wait until both neighbors have authenticated. Raises OSError."""
         start = time.monotonic()
-        while not all(pipes := (self._incoming.pipes, self._outgoing.pipes)):
+        while True:
+            has_previous = bool(self._incoming.pipes)
+            has_next = bool(self._outgoing.pipes)
+            if has_previous and has_next:
+                return
             if time.monotonic() > start + timeout_seconds:
-                neighbor, address = ("previous", self._own) if pipes[1] else ("next", self._following)
+                neighbor, address = ("previous", self._own) if has_next else ("next", self._following)
                 raise TimeoutError(
                     f"no authenticated connection to the {neighbor} rank within {timeout_seconds:g} s;"
                     f" a firewall may block TCP {address}, or the nodes have different secrets"  # nng does not say.
@@ -102,14 +108,15 @@ class RingLink:
         """Wait for the previous rank's next message, without sleeping for the first `spin_seconds`."""
         start = time.monotonic()
         while True:
-            blocks = time.monotonic() >= start + spin_seconds
+            should_block = time.monotonic() >= start + spin_seconds
             with translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
-                message = memoryview(self._incoming.recv(block=blocks))
-                if int.from_bytes(message[: self._SEQUENCE_BYTES]) == self._received:
-                    self._received += 1
-                    return message[self._SEQUENCE_BYTES :]
-                continue  # A duplicate, or it overtook a lost message and will be sent again after it.
-            if blocks:
+                message = memoryview(self._incoming.recv(block=should_block))
+                sequence = int.from_bytes(message[: self._SEQUENCE_BYTES])
+                if sequence != self._received:
+                    continue  # A duplicate, or it overtook a lost message and will be sent again after it.
+                self._received += 1
+                return message[self._SEQUENCE_BYTES :]
+            if should_block:
                 self._check_wait(start)
             else:
                 os.sched_yield()
@@ -129,17 +136,18 @@ class RingLink:
 
     def _flush(self, *, block: bool) -> bool:
         """Send what the current connection has not carried yet, and return whether that is done. Needs the lock."""
-        if (pipes := [pipe.id for pipe in self._outgoing.pipes]) != self._outgoing_pipes:
-            self._outgoing_pipes = pipes
+        pipe_ids = [pipe.id for pipe in self._outgoing.pipes]
+        if pipe_ids != self._outgoing_pipes:  # The connection has changed, so send all unacknowledged messages again.
+            self._outgoing_pipes = pipe_ids
             self._sent = 0
-        first = self._queued - len(self._unacknowledged)
-        while first < self._acknowledged and self._unacknowledged:
+        oldest_sequence = self._queued - len(self._unacknowledged)
+        while oldest_sequence < self._acknowledged and self._unacknowledged:
             self._unacknowledged.popleft()
-            first += 1
-        self._sent = max(self._sent, first)
+            oldest_sequence += 1
+        self._sent = max(self._sent, oldest_sequence)
         with translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
             while self._sent < self._queued:
-                self._outgoing.send(self._unacknowledged[self._sent - first], block=block)
+                self._outgoing.send(self._unacknowledged[self._sent - oldest_sequence], block=block)
                 self._sent += 1
         return self._sent == self._queued
 
@@ -147,8 +155,10 @@ class RingLink:
         self._newest_incoming_pipe = pipe.id
 
     def _maintain(self) -> None:
-        n_received, is_idle = 0, False
-        while not self._closed.wait(self._IDLE_POLL_SECONDS if is_idle else self._POLL_SECONDS):
+        """Acknowledge, redial and resend in the background until the link is closed."""
+        previously_received = 0
+        poll_seconds = self._POLL_SECONDS
+        while not self._closed.wait(poll_seconds):
             with contextlib.suppress(pynng.NNGException, ConnectionError):
                 self._exchange_acknowledgments()
                 self._replace_dead_connections()
@@ -158,11 +168,13 @@ class RingLink:
                     finally:
                         self._send_lock.release()
             # Each round wakes nng's threads a dozen times, so a quiet link that works sends only heartbeats.
-            is_heard = time.monotonic() - self._heard_at < self._REDIAL_SECONDS / 2
-            is_idle = is_heard and not self._unacknowledged and n_received == self._received
-            n_received = self._received
+            has_recent_ack = time.monotonic() - self._heard_at < self._REDIAL_SECONDS / 2
+            is_idle = has_recent_ack and not self._unacknowledged and previously_received == self._received
+            poll_seconds = self._IDLE_POLL_SECONDS if is_idle else self._POLL_SECONDS
+            previously_received = self._received
 
     def _exchange_acknowledgments(self) -> None:
+        """Tell the previous rank how many messages have arrived, and read the same count from the next rank."""
         with contextlib.suppress(pynng.TryAgain):
             self._incoming.send(self._received.to_bytes(self._SEQUENCE_BYTES), block=False)
         with contextlib.suppress(pynng.TryAgain):

@@ -24,12 +24,14 @@ def read_tcp_counters(hosts: Collection[str]) -> dict[str, dict[int, TcpCounters
         OSError: the kernel does not offer the statistics.
     """
     counters: dict[str, dict[int, TcpCounters]] = {host: {} for host in hosts}
-    for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
+    for family, address_bytes in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
         for message in _dump_sockets(family):
             address, cookie = _SOCKET.unpack_from(message)
-            host = socket.inet_ntop(family, address[:size]).removeprefix("::ffff:")
-            if host in counters and (parsed := _parse_counters(message)):
-                counters[host][cookie] = parsed
+            host = socket.inet_ntop(family, address[:address_bytes]).removeprefix("::ffff:")
+            if host not in counters:
+                continue
+            if socket_counters := _parse_counters(message):
+                counters[host][cookie] = socket_counters
     return counters
 
 
@@ -37,8 +39,11 @@ def _dump_sockets(family: int) -> Iterator[bytes]:
     """Yield an `inet_diag_msg`, with its attributes, for each established connection."""
     if sys.platform == "linux":
         with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
-            request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), 1 << _TCP_ESTABLISHED)
-            netlink.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_DUMP_REQUEST) + request)
+            extension_mask = 1 << (_INET_DIAG_INFO - 1)
+            state_mask = 1 << _TCP_ESTABLISHED
+            request = _REQUEST.pack(family, socket.IPPROTO_TCP, extension_mask, state_mask)
+            header = _HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_DUMP_REQUEST)
+            netlink.send(header + request)
             while data := netlink.recv(1 << 16):
                 offset = 0
                 while offset < len(data):
@@ -52,6 +57,7 @@ def _dump_sockets(family: int) -> Iterator[bytes]:
 
 
 def _parse_counters(message: bytes) -> TcpCounters | None:
+    """Return the counters in the `tcp_info` attribute of an `inet_diag_msg`, or None if it is missing or too short."""
     offset = _SOCKET.size
     while offset < len(message):
         length, kind = _ATTRIBUTE.unpack_from(message, offset)
@@ -59,7 +65,8 @@ def _parse_counters(message: bytes) -> TcpCounters | None:
             retransmits, acked, unsent, segments, busy_us, limited_us = _TCP_INFO.unpack_from(
                 message, offset + _ATTRIBUTE.size
             )
-            return TcpCounters(acked, (busy_us - limited_us) / 1e6, segments, retransmits, unsent)
+            sending_seconds = (busy_us - limited_us) / 1e6  # without the waits for the receiver's window
+            return TcpCounters(acked, sending_seconds, segments, retransmits, unsent)
         offset += _align(length)
     return None
 

@@ -211,6 +211,7 @@ class PeerConnection:
             raise trio.BrokenResourceError(await self._diagnose_connect_failure())
 
     async def _diagnose_connect_failure(self) -> str:
+        """Return why no connection was made: a different secret, a missing one, or an unreachable peer."""
         if self._socket.rejection_counts[WRONG_SECRET]:
             return SECRET_MISMATCH
         if self._secret is None:
@@ -269,10 +270,10 @@ class NngTransport:
             stack.callback(self._publisher.close)
             self._data = open_reply_socket(host, port + DATA_PORT_OFFSET, limits, secret)
             stack.callback(self._data.close)
-            self._subscribers = {
-                topic: stack.enter_context(contextlib.closing(Subscriber(topic, buffer, limits, secret)))
-                for topic, buffer in (("events", limits.events_buffer), ("gossip", limits.gossip_buffer))
-            }
+            self._subscribers: dict[str, Subscriber] = {}
+            for topic, buffer in (("events", limits.events_buffer), ("gossip", limits.gossip_buffer)):
+                self._subscribers[topic] = Subscriber(topic, buffer, limits, secret)
+                stack.callback(self._subscribers[topic].close)
             self._reader = SubscriptionReader(tuple(self._subscribers.values()), wait_readable)
             stack.callback(self._reader.close)
             self._exit_stack = stack.pop_all()  # LIFO: the reader closes before the sockets it polls
@@ -302,7 +303,8 @@ class NngTransport:
         transport = cls(ip, port, address, limits or TransportLimits(), secret, wait_readable)
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(transport._close)
-            if not await transport._run_self_test(_self_dial_address(ip, port), wait_readable):
+            can_poll = await transport._run_self_test(_self_dial_address(ip, port), wait_readable)
+            if not can_poll:
                 if transport.rejection_counts.get(WRONG_SECRET):
                     raise FailedError("pynng failed the TLS self-test", pip_command("install", PYNNG_REQUIREMENT))
                 transport.warning = "descriptor polling is unavailable; receiving messages one at a time"
@@ -359,6 +361,7 @@ class NngTransport:
         self._check_open()
 
     async def _run_worker(self, sock: ReqRepSocket, handler: Handler, workers_scope: trio.CancelScope) -> None:
+        """Serve one request at a time until the socket closes, then cancel the other workers."""
         while not self._closed:
             try:
                 with sock.open_context() as context:
@@ -466,9 +469,14 @@ class NngTransport:
             subscriber.reconnect()
         for peer in (*self._peers.values(), *self._retired_peers):
             peer.disconnect()
-        self._retired_peers |= {self._peers.pop(key) for key, peer in tuple(self._peers.items()) if peer.is_in_use}
+        # A connection that is in use is closed when its last request ends.
+        for key, peer in tuple(self._peers.items()):
+            if peer.is_in_use:
+                del self._peers[key]
+                self._retired_peers.add(peer)
         while self._peers:
-            self._peers.popitem()[1].close()
+            _, peer = self._peers.popitem()
+            peer.close()
 
     def rekey(self, secret: Secret) -> None:
         self._check_open()
@@ -505,7 +513,8 @@ async def _resolve_bind_ip(host: str, port: int, secret: Secret | None) -> str:
         address_infos = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
     except OSError as error:
         raise UsageError(f"cannot listen on {host}: {error.strerror or error}", "exo node start") from error
-    ip = str(address_infos[0][4][0])
+    *_, socket_address = address_infos[0]
+    ip = str(socket_address[0])
     if secret is None and not is_loopback(ip):
         raise UsageError(
             f"cannot listen on {host} without a cluster secret: only loopback addresses are allowed",
@@ -516,5 +525,6 @@ async def _resolve_bind_ip(host: str, port: int, secret: Secret | None) -> str:
 
 def _self_dial_address(ip: str, port: int) -> str:
     """Return the address for connecting to a local listener, using loopback for a wildcard IP."""
-    is_wildcard = is_unspecified(ip)
-    return join_address(("::1" if ":" in ip else "127.0.0.1") if is_wildcard else ip, port)
+    if is_unspecified(ip):
+        ip = "::1" if ":" in ip else "127.0.0.1"
+    return join_address(ip, port)
