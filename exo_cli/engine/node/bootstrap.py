@@ -143,7 +143,8 @@ async def open_transport(options: NodeOptions, secret: Secret | None) -> Transpo
     else:
         host = "127.0.0.1" if secret is None else "0.0.0.0"
         port = find_free_base_port(host)
-    if (listen_address := join_address(host, port)) in options.peers:
+    listen_address = join_address(host, port)
+    if listen_address in options.peers:
         raise UsageError(
             f"--peer {listen_address} is this node's own address", f"exo node start --listen {quote(listen_address)}"
         )
@@ -197,7 +198,8 @@ def next_incarnation(file: Path, logged_incarnation: int) -> int:
     The log's value is a lower bound, because a power loss may leave the file empty.
     """
     stored = file.read_text(errors="replace").strip() if file.exists() else ""
-    incarnation = max(int(stored) if stored.isdecimal() else 0, logged_incarnation) + 1
+    stored_incarnation = int(stored) if stored.isdecimal() else 0
+    incarnation = max(stored_incarnation, logged_incarnation) + 1
     atomic_write(file, f"{incarnation}\n".encode())
     return incarnation
 
@@ -212,7 +214,8 @@ def create_replica(
     """
     logged_incarnation = state.nodes[node_id].incarnation if node_id in state.nodes else 0
     incarnation = next_incarnation(paths.data / "incarnation", logged_incarnation)
-    return Replica(node_id, incarnation, address, facts, state, __version__, peers, _load_vote(paths.data / _VOTE_FILE))
+    vote = _load_vote(paths.data / _VOTE_FILE)
+    return Replica(node_id, incarnation, address, facts, state, __version__, peers, vote)
 
 
 def _load_vote(file: Path) -> Vote:

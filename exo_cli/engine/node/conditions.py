@@ -44,13 +44,15 @@ class ConditionBoard:
         subject: str = "",
     ) -> Condition:
         """Build a condition that this node observes, by default in itself."""
+        one_line = " ".join(detail.split())
+        valid_utf8 = one_line.encode(errors="replace").decode()
         return Condition(
             kind=kind,
             node_id=node_id or self._node_id,
             observer_id=self._node_id,
             peer_id=peer_id,
             subject=subject,
-            detail=" ".join(detail.split()).encode(errors="replace").decode()[:MAX_DETAIL_CHARS],
+            detail=valid_utf8[:MAX_DETAIL_CHARS],
         )
 
     def report(self, monitor: str, *conditions: Condition) -> None:

@@ -67,6 +67,7 @@ class MulticastDiscovery:
         )
 
     async def run(self) -> None:
+        """Send and receive beacons until cancelled. If that is impossible, set `disabled_reason` and return."""
         secret = self._load_secret()
         if secret is None:
             return
@@ -91,7 +92,8 @@ class MulticastDiscovery:
 
     def restart(self) -> None:
         """Announce promptly and under a new boot ID, which makes the peers reply."""
-        self._former_boot_id, self._boot_id = self._boot_id, random_id("b")
+        self._former_boot_id = self._boot_id
+        self._boot_id = random_id("b")
         self._interval_seconds = MIN_BEACON_SECONDS
         self.announce_soon()
 
@@ -99,18 +101,23 @@ class MulticastDiscovery:
         self._reply_due.set()
 
     def _load_secret(self) -> Secret | None:
+        """Return the cluster secret, or None after setting `disabled_reason` if beacons cannot be used."""
         try:
             secret = read_secret(self._paths.secret)
         except ExoError as error:
             self.disabled_reason = str(error)
             return None
         self.has_secret = secret is not None
-        self.disabled_reason = (
-            "this node has no secret" if secret is None else "" if self._options.beacon else "--no-beacon"
-        )
+        if secret is None:
+            self.disabled_reason = "this node has no secret"
+        elif not self._options.beacon:
+            self.disabled_reason = "--no-beacon"
+        else:
+            self.disabled_reason = ""
         return None if self.disabled_reason else secret
 
     async def _announce(self, beacon: Beacon) -> None:
+        """Send a beacon on each usable interface, at doubling intervals or sooner when a reply is due."""
         while True:
             address = self._event_loop.replica.address
             available = await trio.to_thread.run_sync(list_interfaces, self._options.interfaces)
@@ -147,20 +154,23 @@ class MulticastDiscovery:
         is_own = boot_id in {self._boot_id, self._former_boot_id} or address in event_loop.replica.facts.all_addresses
         if is_own or is_loopback_address(address) != is_loopback_address(event_loop.replica.address):
             return
-        if not abs(skew := sent_at - event_loop.now().at.timestamp()) <= MAX_CLOCK_SKEW_SECONDS:
-            if address not in self._peers and len(self._peers) >= MAX_DISCOVERED_PEERS:
+        skew = sent_at - event_loop.now().at.timestamp()
+        is_fresh = abs(skew) <= MAX_CLOCK_SKEW_SECONDS
+        if not is_fresh and address not in self._peers:
+            if len(self._peers) >= MAX_DISCOVERED_PEERS:
                 event_loop.diagnostics.count_dropped("beacon_old")  # a replay must not displace a live peer
                 return
-            if address not in self._peers:
-                _LOG.warning("the clock of the node at %s differs from this one by %+.1f hours", address, skew / 3600)
-        if self._peers.get(address, ("", 0.0))[0] != boot_id:
+            _LOG.warning("the clock of the node at %s differs from this one by %+.1f hours", address, skew / 3600)
+        known_boot_id, _ = self._peers.get(address, ("", 0.0))
+        if known_boot_id != boot_id:  # The peer is new or has restarted.
             self._peers.pop(address, None)
             self._peers_changed.set()
             self._reply_due.set()
         self._peers[address] = (boot_id, trio.current_time())
         self.on_beacon(address)
         if len(self._peers) > MAX_DISCOVERED_PEERS:
-            del self._peers[next(iter(self._peers))]
+            oldest_address = next(iter(self._peers))
+            del self._peers[oldest_address]
 
     async def _report_peers(self) -> None:
         """Report new peers to the replica immediately, and expired ones periodically."""
@@ -201,7 +211,8 @@ class KnownPeerTracker:
         last_error = ""
         while True:
             await self._refresh()
-            if (peers := self._peers) != on_disk:
+            peers = self._peers
+            if peers != on_disk:
                 try:
                     await trio.to_thread.run_sync(partial(write_peers, self._file, peers))
                 except OSError as error:
@@ -246,6 +257,7 @@ class KnownPeerTracker:
         return self._peers.addresses.keys() - self._event_loop.replica.state.nodes.keys()
 
     async def _refresh(self) -> None:
+        """Merge the current members into the known peers, and retire those that the log shows to have left."""
         self._peers = merge_known_peers(self._event_loop.replica, self._peers)
         since = self._scanned_index
         self._scanned_index = self._event_loop.replica.state.index
@@ -260,12 +272,10 @@ class KnownPeerTracker:
         departed = set[str]()
         try:
             while records := await self._event_loop.read_records(index + 1):
-                events = (record.event for record in records)
-                departed |= {
-                    event.node_id
-                    for event in events
-                    if isinstance(event, NodeTimedOut) and event.reason in {"left", "retired"}
-                }
+                for record in records:
+                    event = record.event
+                    if isinstance(event, NodeTimedOut) and event.reason in {"left", "retired"}:
+                        departed.add(event.node_id)
                 index = records[-1].index
         except NotFoundError:
             pass
@@ -276,21 +286,21 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
     """Return the current peers, master first, followed by previously known ones up to the size limit."""
     state = replica.state
     members = replica.membership.peer_addresses(state, replica.node_id)
-    addresses = dict(sorted(members.items(), key=lambda entry: (entry[0] != state.master, entry[0])))
+    master_first = sorted(members, key=lambda node_id: (node_id != state.master, node_id))
+    addresses = {node_id: members[node_id] for node_id in master_first}
     names = {node_id: state.nodes[node_id].facts.name for node_id in addresses}
     retired: tuple[str, ...] = ()
     if previous.cluster_id == state.cluster_id:
         used_addresses = {replica.address, *addresses.values()}
         superseded = (address for node_id, address in previous.addresses.items() if node_id in addresses)
         retired = tuple(address for address in (*previous.retired, *superseded) if address not in used_addresses)
-        addresses |= {
-            node_id: address
-            for node_id, address in previous.addresses.items()
-            if node_id not in addresses and address not in used_addresses
-        }
+        for node_id, address in previous.addresses.items():
+            if node_id not in addresses and address not in used_addresses:
+                addresses[node_id] = address
         names = previous.names | names
     addresses = dict(list(addresses.items())[:MAX_KNOWN_PEERS])
-    clients = {*previous.clients} - state.nodes.keys() | {key for key in members if state.nodes[key].facts.is_client}
+    absent_clients = set(previous.clients) - state.nodes.keys()
+    clients = absent_clients | {node_id for node_id in members if state.nodes[node_id].facts.is_client}
     return KnownPeers(
         cluster_id=state.cluster_id,
         addresses=addresses,
@@ -370,7 +380,8 @@ class Discovery:
         lost = sorted(self.known_peers.missed_names.values())
         if lost and (warning := self._address_warning):
             return f"is offline: {warning}"
-        if len(lost) > sum(not node.facts.is_client for node in self._replica.state.nodes.values()):
+        n_remaining = sum(not node.facts.is_client for node in self._replica.state.nodes.values())
+        if len(lost) > n_remaining:
             return f"is cut off from most of its cluster: cannot reach {', '.join(lost)}"
         return ""
 
@@ -379,7 +390,8 @@ class Discovery:
         has_warned = False
         await trio.sleep(ISOLATION_GRACE_SECONDS)
         while True:
-            if self._is_isolated and (self._options.peers or self._multicast.has_secret):
+            expects_peers = self._options.peers or self._multicast.has_secret
+            if self._is_isolated and expects_peers:
                 probes = await self._probe_addresses()
                 hint = REJOIN_HINT if any(probe.endswith(SECRET_MISMATCH) for probe in probes) else NETWORK_HINT
                 report = self._address_warning or "; ".join(
@@ -410,7 +422,8 @@ class Discovery:
             is_pinned = (self._options.listen or "").startswith((host, f"[{host}]"))
             remedy = "; restart the node without --listen to follow address changes" if is_pinned else ""
             return f"this machine no longer has the address {host}{remedy}"
-        return f"the network interface of {host} is down" if list_interfaces() and not list_interfaces([host]) else ""
+        is_down = list_interfaces() and not list_interfaces([host])
+        return f"the network interface of {host} is down" if is_down else ""
 
     async def _probe_addresses(self) -> list[str]:
         """Probe the known peer addresses and return one diagnostic line for each."""
@@ -453,7 +466,7 @@ class Discovery:
             "peers": list(multicast.peer_addresses),
             "disabled_reason": multicast.disabled_reason,
         }
-        return {
-            "isolation_warning": (self._address_warning or self._isolation_report) if self._is_isolated else None,
-            "beacon": beacon,
-        }
+        warning = None
+        if self._is_isolated:
+            warning = self._address_warning or self._isolation_report
+        return {"isolation_warning": warning, "beacon": beacon}

@@ -58,6 +58,7 @@ class RequestDispatcher:
         return await self._handle(payload, self._dispatch_data)
 
     async def _handle(self, payload: bytes, dispatch: Callable[[Envelope], Awaitable[Message]]) -> bytes:
+        """Decode, check and dispatch one request, and return the encoded response or rejection."""
         version = PROTOCOL_VERSION
         try:
             envelope = decode_envelope(payload)
@@ -76,7 +77,8 @@ class RequestDispatcher:
                 self._event_loop.network.record_refusal(*error.sender)
             response = self._reject(error.reason, str(error)[:2000])
         # An older node reads a response, and so shows its reason, only if it has that node's version.
-        return encode_envelope(copy_with(self._event_loop.replica.build_envelope(response), {"v": version}))
+        reply = self._event_loop.replica.build_envelope(response)
+        return encode_envelope(copy_with(reply, {"v": version}))
 
     def _reject_older_peer(self, envelope: Envelope) -> ErrorResponse:
         hello = envelope.body if isinstance(envelope.body, Hello) else None
@@ -103,15 +105,14 @@ class RequestDispatcher:
         return await self._event_loop.handle_peer_request(envelope)
 
     async def _dispatch_data(self, envelope: Envelope) -> Message:
+        """Answer polls of remote clients, and then probes, model requests and generations from this cluster."""
         body = envelope.body
         cluster_id = self._event_loop.replica.state.cluster_id
-        if (
-            isinstance(body, PollRequest)
-            and len(body.after) == 1
-            and self._relay.has_stream(stream_id := next(iter(body.after)))
-        ):
-            frames = await self._relay.poll(stream_id, body.after[stream_id], body.wait_seconds)
-            return PollResponse(control={stream_id: frames})
+        if isinstance(body, PollRequest) and len(body.after) == 1:
+            [stream_id] = body.after
+            if self._relay.has_stream(stream_id):
+                frames = await self._relay.poll(stream_id, body.after[stream_id], body.wait_seconds)
+                return PollResponse(control={stream_id: frames})
         if isinstance(body, PollRequest) and envelope.cluster == "":
             return PollResponse(unknown=tuple(body.after))
         if isinstance(body, LinkProbe) and envelope.cluster in {"", cluster_id}:
@@ -119,7 +120,8 @@ class RequestDispatcher:
         if envelope.cluster != cluster_id:
             return self._reject("other_cluster", f"this node belongs to cluster {cluster_id}")
         if isinstance(body, LinkProbe):
-            return (await self._bandwidth.offer(body.bandwidth_host) if body.bandwidth_host else None) or Ack()
+            offer = await self._bandwidth.offer(body.bandwidth_host) if body.bandwidth_host else None
+            return offer or Ack()
         if isinstance(body, ModelRequest) and isinstance(self._store, SharingStore):
             return await self._store.handle_request(envelope.source, body)
         return await self._requests.handle_peer_request(body)

@@ -58,15 +58,19 @@ class DownloadManager:
         card = instance.model_card
         # A sole rank has no other to agree with, so restarting it picks up the user's edits to the original.
         is_sole_original = card.digest and instance.node_ids == (card.origin,)
-        if is_sole_original and (path := await trio.to_thread.run_sync(self._store.find, card.unpinned())):
-            return path
+        if is_sole_original:
+            original_path = await trio.to_thread.run_sync(self._store.find, card.unpinned())
+            if original_path:
+                return original_path
         return await trio.to_thread.run_sync(self._store.find, card, self._shard_layers(instance))
 
     async def ensure_downloaded(self, instance: Instance, nursery: trio.Nursery) -> Path | None:
         """Return the path to load, checking the files and fetching any that changed or vanished; None on failure."""
         try:
-            if not self._is_split(instance) and (path := await self.find(instance)):
-                return path
+            if not self._is_split(instance):  # The ranks of a split model must first compare their files.
+                path = await self.find(instance)
+                if path:
+                    return path
         except Exception:
             _LOG.exception("cannot locate the files of %a", instance.model_card.model_id)
             return None
@@ -103,6 +107,7 @@ class DownloadManager:
                         _LOG.debug("cannot locate the files of %a: %s", instance.model_card.model_id, error)
 
     def _is_spare(self, state: State, instance: Instance) -> bool:
+        """Return whether an instance's model has files that no instance on this member node uses."""
         local = (card.model_id for other in state.instances.values() for card in other.cards_on_node(self._node_id))
         has_files = reads_model_files(instance.engine)
         return has_files and self._node_id in state.nodes and instance.model_card.model_id not in local
@@ -110,10 +115,13 @@ class DownloadManager:
     async def _report_spare_copy(
         self, get_state: Callable[[], State], instance: Instance, nursery: trio.Nursery
     ) -> None:
+        """Correct the log if it is wrong about whether this node has a complete copy of the model."""
         card = instance.model_card
-        is_present = await trio.to_thread.run_sync(self._store.find, card, None) is not None
+        path = await trio.to_thread.run_sync(self._store.find, card, None)
+        is_present = path is not None
         logged = get_state().downloads.get(self._node_id, {}).get(card.model_id)
-        if is_present == (logged is not None and logged.has_layers(None)) or not self._is_spare(get_state(), instance):
+        is_logged_as_present = logged is not None and logged.has_layers(None)
+        if is_present == is_logged_as_present or not self._is_spare(get_state(), instance):
             return
         if is_present:
             self.start(instance, nursery)  # completes without fetching anything
@@ -141,6 +149,7 @@ class DownloadManager:
             await self._enqueue(DownloadChanged(tracker.pending_progress()))
 
     async def _download(self, instance: Instance, tracker: "DownloadTracker") -> Path | None:
+        """Verify and fetch a shard's files, and report the outcome. Return their path, or None after a failure."""
         evidence = dict[str, object]()
         try:
             tracker.damaged_files = await self._find_damaged_files(instance)
@@ -149,7 +158,8 @@ class DownloadManager:
                 await self._fetch(instance, tracker)
                 tracker.layers = await trio.to_thread.run_sync(self._store.local_layers, instance.model_card)
             if self._is_split(instance):
-                layers, tracker.layers = tracker.layers, None  # A mismatch leaves no usable layers.
+                layers = tracker.layers
+                tracker.layers = None  # A mismatch raises, and leaves no usable layers.
                 await self._store.compare_ranks(instance)
                 tracker.layers = layers
             path = await self.find(instance)
@@ -184,19 +194,23 @@ class DownloadManager:
         if await self.find(instance) is not None and not self._is_split(instance):
             return ()
         list_incomplete = partial(trio.to_thread.run_sync, self._store.list_incomplete_files, card, layers)
-        never_fetched = [] if self._completed.get(card.model_id) == (card, layers) else await list_incomplete()
+        was_complete = self._completed.get(card.model_id) == (card, layers)
+        never_fetched = [] if was_complete else await list_incomplete()
         if self._is_split(instance) or card.digest:
             await self._check_files(instance)
         if await self.find(instance) is not None:
             return ()
-        return tuple(name for name in await list_incomplete() if name not in never_fetched)[:MAX_DAMAGED_FILES]
+        incomplete = await list_incomplete()
+        damaged = [name for name in incomplete if name not in never_fetched]
+        return tuple(damaged[:MAX_DAMAGED_FILES])
 
     async def _load_existing_progress(self, instance: Instance, tracker: "DownloadTracker") -> None:
         """Initialize the tracker with the bytes and layers already on disk."""
         if reads_model_files(instance.engine):
             card = instance.model_card
             layers = self._shard_layers(instance)
-            tracker.update(*await trio.to_thread.run_sync(self._store.download_progress, card, layers))
+            downloaded_bytes, total_bytes = await trio.to_thread.run_sync(self._store.download_progress, card, layers)
+            tracker.update(downloaded_bytes, total_bytes)
             tracker.layers = await trio.to_thread.run_sync(self._store.local_layers, card)
 
     def _shard_layers(self, instance: Instance) -> range | None:
@@ -206,7 +220,7 @@ class DownloadManager:
     async def _check_files(self, instance: Instance) -> None:
         """Verify the files on disk, reporting progress only if hashing takes a while."""
         tracker = DownloadTracker(self._node_id, instance.model_card.model_id)
-        tracker.poll()
+        tracker.poll()  # Discard the initial, empty progress.
         await run_with_background(
             partial(self._store.check_files, instance.model_card, tracker.update, self._shard_layers(instance)),
             partial(self._report_progress, tracker),

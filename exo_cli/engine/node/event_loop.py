@@ -106,9 +106,12 @@ class Diagnostics:
         """
         if len(self._last_warnings) >= _MAX_TRACKED_WARNINGS:
             self._last_warnings.clear()
-        if kind != _DEDUPLICATED_KIND or self._last_warnings.get(address) != reason:
-            self._last_warnings[address] = reason
-            _LOG.warning("%s", repr(template.format(address=address, why=reason))[1:-1])
+        is_repeat = kind == _DEDUPLICATED_KIND and self._last_warnings.get(address) == reason
+        if is_repeat:
+            return
+        self._last_warnings[address] = reason
+        escaped = repr(template.format(address=address, why=reason))[1:-1]
+        _LOG.warning("%s", escaped)
 
 
 MAX_TAIL_BYTES = 1 << 20
@@ -214,7 +217,8 @@ class EventLoop:
             BadDataError: its files are damaged, unreadable or gone.
         """
         async with self._disk_lock:
-            if first_index > (last_index := self.replica.state.index):
+            last_index = self.replica.state.index
+            if first_index > last_index:
                 return []
             read = partial(self.log.read, first_index, limit_bytes=READ_BATCH_BYTES)
             try:
@@ -224,6 +228,7 @@ class EventLoop:
         return [record for record in records if record.index <= last_index]
 
     async def _apply_effects(self, initial: Effects) -> None:
+        """Perform a step's effects, then those that its append causes, and finally rotate the log if that is due."""
         pending = deque([initial])
         while pending:
             effects = pending.popleft()
@@ -281,13 +286,14 @@ class EventLoop:
     def _apply_pending_reset(self) -> None:
         """Reset the log if a reset is pending, including one that failed earlier, e.g. on a full disk."""
         header = self._pending_reset
-        repair = self._pending_repair
-        records = None
         if header is None:
             return
+        repair = self._pending_repair
         self._pending_repair = None  # a retry restarts the log, which needs less space and works from any state
-        with suppress(BadDataError):
-            records = None if repair is None else verify_repair(self.log, repair, header)
+        records = None
+        if repair is not None:
+            with suppress(BadDataError):
+                records = verify_repair(self.log, repair, header)
         if repair is None or records is None:
             self.log.restart(header)
         else:
@@ -301,7 +307,8 @@ class EventLoop:
         except OSError as error:
             if not self.write_error:
                 _LOG.error("cannot write the event log, this node is read-only: %s", error)
-            self.write_error, self.write_failed_at = str(error), trio.current_time()
+            self.write_error = str(error)
+            self.write_failed_at = trio.current_time()
             return False
         if self.write_error:
             _LOG.warning("the event log is writable again")
@@ -367,6 +374,7 @@ class EventLoop:
             return copy_with(reply.message, {"snapshot_needed": True})
 
     def _read_tail(self, request: GetLogTail, tail: LogTail) -> LogTail:
+        """Fill a tail with the requested records, or tell a follower whose log does not match to get a snapshot."""
         first_index = request.first_index
         if self.log.term_at(first_index - 1) != request.previous_term:
             return copy_with(tail, {"snapshot_needed": True})

@@ -186,9 +186,10 @@ class ActionExecutor:
             instance = process.local.instance
             if process.memory is None or engine_name(instance.engine) not in ("mlx", "llamacpp"):
                 continue
-            if not self._state().nodes.keys() >= {*instance.node_ids}:
+            if any(node_id not in self._state().nodes for node_id in instance.node_ids):
                 continue  # An absent rank would seem to have no memory, and a pause must not evict prefixes.
-            if (spare_bytes := spare_cache_bytes(self._state(), instance)) != process.spare_bytes:
+            spare_bytes = spare_cache_bytes(self._state(), instance)
+            if spare_bytes != process.spare_bytes:
                 process.spare_bytes = spare_bytes
                 process.enqueue(LimitCache(spare_bytes=spare_bytes))
 
@@ -201,6 +202,7 @@ class ActionExecutor:
     # Runners -----------------------------------------------------------------------------------------------------
 
     def _create_runner(self, runner_id: str) -> None:
+        """Start a runner's process, or reuse a spare one that still holds the weights of the same shards."""
         local = self._local_runner(runner_id)
         assert local is not None, f"the planner created {runner_id}"
         spare = self._processes.get(runner_id)
@@ -213,6 +215,7 @@ class ActionExecutor:
         self._nursery.start_soon(self._supervise, process)
 
     async def _supervise(self, process: _RunnerProcess) -> None:
+        """Spawn a runner's process, relay its commands and reports until it exits, and release its ID and port."""
         local = process.local
         process.threads = local.instance.threads or self._threads()
         node = self._state().nodes.get(self._node_id)
@@ -265,16 +268,23 @@ class ActionExecutor:
 
     def _share_cores(self) -> None:
         """Divide the threads among the runners that compute on the CPU now. One that is alone has no limit."""
-        busy = [each for each in self._processes.values() if each.is_busy and each.local.shard.uses_cpu]
+        busy = [process for process in self._processes.values() if process.is_busy and process.local.shard.uses_cpu]
         limits = {}
         if len(busy) > 1:
-            limits = dict(zip(busy, share_threads(max(each.threads for each in busy), len(busy)), strict=True))
+            n_threads = max(process.threads for process in busy)
+            limits = dict(zip(busy, share_threads(n_threads, len(busy)), strict=True))
         for process in self._processes.values():
-            if (limit := limits.get(process)) != process.thread_limit:
+            limit = limits.get(process)
+            if limit != process.thread_limit:
                 process.thread_limit = limit
                 process.enqueue(LimitThreads(threads=limit))
 
     async def _on_status(self, process: _RunnerProcess, status: RunnerStatus) -> None:
+        """Pass a runner's status to the replica.
+
+        An idle rank of a split model first gets a ring port, and a runner that has exited is first released. While a
+        process leaves its group, only its exit is passed on.
+        """
         local = process.local
         if process.disconnected is not None and not isinstance(status, RunnerFailed | RunnerShutdown):
             if isinstance(status, RunnerIdle):
@@ -289,7 +299,8 @@ class ActionExecutor:
                 process.error = f"no free ring port in {min(self._ring_ports)}-{max(self._ring_ports)}"
                 self._nursery.start_soon(self.shut_down, local.runner_id)
                 return
-            status = RunnerIdle(ring_endpoint=f"{host}:{process.ring_socket.getsockname()[1]}")
+            port = process.ring_socket.getsockname()[1]
+            status = RunnerIdle(ring_endpoint=f"{host}:{port}")
         if isinstance(status, RunnerShutdown) and process.error is not None:
             status = RunnerFailed(error_message=process.error, phase="RunnerIdle")
         if isinstance(status, RunnerFailed | RunnerShutdown):
@@ -303,7 +314,11 @@ class ActionExecutor:
     def _choose_ring_host(self, local: LocalRunner) -> str:
         """Return this node's IP on the best link from the previous rank, else its advertised host."""
         edge = ring_link(self._state(), local.instance, local.shard.rank)
-        return host if edge and is_local_ip(host := address_host(edge.address)) else self._ring_host()
+        if edge:
+            host = address_host(edge.address)
+            if is_local_ip(host):
+                return host
+        return self._ring_host()
 
     def _send_command(self, runner_id: str, command: RunnerCommand) -> None:
         # A missing process has exited, and its final report already covers that.
@@ -340,11 +355,13 @@ class ActionExecutor:
                 process.ring_socket.close()
             await self._enqueue(RunnerChanged(runner_id, local.attempt, RunnerShutdown()))
             await trio.sleep(SPARE_SECONDS)
-        if process.local is local:
+        was_reused = process.local is not local
+        if not was_reused:
             process.is_spare = False
             await process.handle.stop()
 
     def _connect_ring(self, instance_id: str, runner_id: str) -> None:
+        """Send a rank the endpoints and key of its ring, or fail it if an endpoint or an RDMA link is missing."""
         instance = self._state().instances.get(instance_id)
         process = self._processes.get(runner_id)
         if instance is None or process is None:
@@ -363,19 +380,21 @@ class ActionExecutor:
             return
         # Peers dial the advertised host, but this rank must bind to a local one.
         rank = process.local.shard.rank
-        ring[rank] = f"{process.bind_host}:{ring[rank].rpartition(':')[2]}"
+        own_port = ring[rank].rpartition(":")[2]
+        ring[rank] = f"{process.bind_host}:{own_port}"
         secret = self._secret() if instance.engine == "mlx" or instance.uses_rpc else None
         key = secret.derive_ring_key(instance_id).text if secret else None
         process.can_rejoin = key is not None and instance.prefers_tls and not (instance.shares or instance.uses_rpc)
         process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key))
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
+        """Make sure that a runner's model, draft and adapter are on disk, and tell it to load them."""
         # Look up the process first: a restart may reuse the runner ID during the download.
         instance = self._state().instances.get(instance_id)
         process = self._processes.get(runner_id)
         if instance is None or process is None:
             return
-        if instance.uses_rpc and process.local.shard.rank:
+        if instance.uses_rpc and process.local.shard.rank != 0:
             process.enqueue(Load(model_path=""))  # Rank 0 sends the weights.
             return
         paths = dict[str, str]()
@@ -388,13 +407,15 @@ class ActionExecutor:
         for key, component in components.items():
             if component is None:
                 continue
-            if (path := await self._downloads.ensure_downloaded(component, self._nursery)) is None:
+            path = await self._downloads.ensure_downloaded(component, self._nursery)
+            if path is None:
                 await self._fail_load(process, component)
                 return
             paths[key] = str(path)
-        has_projector = instance.engine == "llamacpp" and instance.model_card.projector_bytes
-        if has_projector and (projector := await trio.to_thread.run_sync(find_projector, Path(paths["model_path"]))):
-            paths["projector_path"] = str(projector)
+        if instance.engine == "llamacpp" and instance.model_card.projector_bytes:
+            projector = await trio.to_thread.run_sync(find_projector, Path(paths["model_path"]))
+            if projector:
+                paths["projector_path"] = str(projector)
         process.enqueue(Load.model_validate(paths))
 
     async def _fail_load(self, process: _RunnerProcess, instance: Instance) -> None:
@@ -431,11 +452,13 @@ class ActionExecutor:
         def is_running() -> bool:
             return self._local_runner(local.runner_id) is local and local.can_pause
 
-        if not await self._requests.notify_worker_ranks(task, local.instance, is_running) and is_running():
+        are_notified = await self._requests.notify_worker_ranks(task, local.instance, is_running)
+        if not are_notified and is_running():
             # Rank 0 is blocked in a collective waiting for the other ranks, and only a shutdown releases it.
             await self.shut_down(local.runner_id)
 
     def cancel_aborted_task(self, task: GenerationTask) -> None:
-        """Keep a runner that outlives a request from finishing it. The prefix cache gets what it has computed."""
-        if (process := self._find_process(task.instance_id)) is not None and process.local.shard.rank == 0:
+        """Cancel an aborted task on its rank 0 runner, if that is alive. The prefix cache gets what it has computed."""
+        process = self._find_process(task.instance_id)
+        if process is not None and process.local.shard.rank == 0:
             process.enqueue(Cancel(task_id=task.task_id))

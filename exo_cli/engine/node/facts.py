@@ -90,11 +90,17 @@ def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerPr
     This node must not report it as foreign use either, or it would count twice in the pool that they share.
     """
     host = state.nodes[node_id].facts.host if node_id in state.nodes else None
-    for shard in (shard for instance in state.instances.values() for shard in instance.shards if shard.devices):
-        other = state.nodes.get(shard.node_id) if shard.node_id != node_id else None
-        if host and other and other.facts.host and other.facts.host.host_id == host.host_id:
-            unknown = {each.device_id for each in other.facts.devices if not each.runner_bytes and not each.shares_ram}
-            yield RunnerProcess(None, {part.device_id: 0 for part in shard.devices if part.device_id in unknown})
+    if host is None:
+        return
+    shards = (shard for instance in state.instances.values() for shard in instance.shards)
+    for shard in shards:
+        if not shard.devices or shard.node_id == node_id or shard.node_id not in state.nodes:
+            continue
+        facts = state.nodes[shard.node_id].facts
+        if facts.host is None or facts.host.host_id != host.host_id:
+            continue
+        unmeasured = {device.device_id for device in facts.devices if not device.runner_bytes and not device.shares_ram}
+        yield RunnerProcess(None, {part.device_id: 0 for part in shard.devices if part.device_id in unmeasured})
 
 
 class FactsReporter:

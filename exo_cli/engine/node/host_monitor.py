@@ -50,8 +50,11 @@ class _Alarm:
     _streak: int = 0
 
     def update(self, finding: str) -> None:
-        self._streak = self._streak + 1 if bool(finding) != bool(self.detail) else 0
-        if self._streak >= (CLEAR_SAMPLES if self.detail else RAISE_SAMPLES):
+        is_raised = bool(self.detail)
+        contradicts_alarm = bool(finding) != is_raised
+        self._streak = self._streak + 1 if contradicts_alarm else 0
+        needed_samples = CLEAR_SAMPLES if is_raised else RAISE_SAMPLES
+        if self._streak >= needed_samples:
             self.detail = finding
             self._streak = 0
 
@@ -82,7 +85,7 @@ class HostMonitor:
             self.check(trio.current_time() - started_at)
 
     def check(self, seconds: float) -> None:
-        """Take a sample, `seconds` after the previous one."""
+        """Update the memory, CPU and disk alarms from a sample taken `seconds` after the previous one."""
         runners = self._list_runners()
         pids = (os.getpid(), *(handle.pid for _, handle in runners))
         reads_weights = any(_reads_weights(runner) for runner, _ in runners)
@@ -91,7 +94,8 @@ class HostMonitor:
         self._alarms[ConditionKind.MEMORY_PRESSURE].update(shortage)
         busy_pids = [handle.pid for runner, handle in runners if runner.status_name != "RunnerReady"]
         loading = {handle.pid: runner for runner, handle in runners if _is_loading(runner)}
-        usage = self._sample_threads([*busy_pids, os.getpid()] if loading else busy_pids)
+        sampled_pids = [*busy_pids, os.getpid()] if loading else busy_pids
+        usage = self._sample_threads(sampled_pids)
         throttling = self._find_throttling(pids, has_runners=bool(runners))
         starvation = _find_starvation([usage[pid] for pid in busy_pids if pid in usage], seconds)
         self._alarms[ConditionKind.CPU_THROTTLED].update(throttling or starvation)
@@ -107,25 +111,36 @@ class HostMonitor:
         return {pid: sum_usage_since(previous[pid], now) for pid, now in self._threads.items() if pid in previous}
 
     def _find_thrashing(self, pids: Iterable[int], seconds: float, *, reads_weights: bool) -> str:
+        """Describe the first cgroup or machine that thrashes or stalls on memory, or return "" if none does."""
         previous = self._paging
         self._paging = read_paging(pids, self._root)
         for scope, now in self._paging.items():
-            if (before := previous.get(scope)) is None or now.reclaims == before.reclaims:
+            before = previous.get(scope)
+            if before is None or now.reclaims == before.reclaims:
                 continue
             # Weights that are read from disk on purpose count as refaults, but never as swapping.
-            swapped = now.swapped_in_bytes - before.swapped_in_bytes
-            rate = (swapped if reads_weights else now.refaulted_bytes - before.refaulted_bytes) / seconds
+            if reads_weights:
+                paged_in_bytes = now.swapped_in_bytes - before.swapped_in_bytes
+            else:
+                paged_in_bytes = now.refaulted_bytes - before.refaulted_bytes
+            rate = paged_in_bytes / seconds
             has_faults = now.major_faults - before.major_faults >= MIN_MAJOR_FAULTS_PER_SECOND * seconds
-            share = None if now.stall_seconds is None else (now.stall_seconds - (before.stall_seconds or 0)) / seconds
+            stall_share = None
+            if now.stall_seconds is not None:
+                stall_share = (now.stall_seconds - (before.stall_seconds or 0)) / seconds
+            may_stall = stall_share is None or stall_share >= MIN_STALL_SHARE
             name = scope if scope == MACHINE else "its cgroup, at its memory limit,"
-            if has_faults and rate >= MIN_PAGING_BYTES_PER_SECOND and (share is None or share >= MIN_STALL_SHARE):
+            if has_faults and rate >= MIN_PAGING_BYTES_PER_SECOND and may_stall:
                 return f"{name} is thrashing, and pages in {format_bytes(round(rate))}/s"
-            if share is not None and share >= SEVERE_STALL_SHARE and not reads_weights:
-                return f"{name} waits for memory {min(share, 1):.0%} of the time"
+            if stall_share is not None and stall_share >= SEVERE_STALL_SHARE and not reads_weights:
+                return f"{name} waits for memory {min(stall_share, 1):.0%} of the time"
         return ""
 
     def _find_macos_pressure(self, seconds: float, *, reads_weights: bool) -> str:
-        """A model that fills the RAM is enough for the warning level, so that needs paging as well."""
+        """Describe the memory pressure that macOS reports, or return "".
+
+        A model that fills the RAM is enough for the warning level, so that level counts only together with paging.
+        """
         level = macos_memory.pressure_level()
         before = self._paged_in_bytes
         self._paged_in_bytes = None
@@ -140,12 +155,15 @@ class HostMonitor:
         return ""
 
     def _find_throttling(self, pids: Iterable[int], *, has_runners: bool) -> str:
+        """Describe the smallest CPU quota that starves the node or its runners, or return "" if none does."""
         previous = self._quotas
         self._quotas = read_cpu_quotas(pids, self._root)
         is_raised = bool(self._alarms[ConditionKind.CPU_THROTTLED].detail)
         for scope, now in sorted(self._quotas.items(), key=lambda item: item[1].cpus):
             before = previous.get(scope, now)
-            is_throttled = 2 * (now.n_throttled - before.n_throttled) > now.n_periods - before.n_periods
+            n_periods = now.n_periods - before.n_periods
+            n_throttled = now.n_throttled - before.n_throttled
+            is_throttled = 2 * n_throttled > n_periods
             # The quota is the fault, so the condition must not end with each request.
             is_starving = is_throttled or is_raised
             if now.cpus < MIN_CPUS and (is_starving or has_runners):
@@ -163,7 +181,10 @@ def _find_starvation(runners: Iterable[ThreadUsage], seconds: float) -> str:
 
 
 def _find_slow_load(loading: Mapping[int, LocalRunner], usage: Mapping[int, ThreadUsage], seconds: float) -> str:
-    """Judge the node together with its runners, because it reads a model's headers before they do."""
+    """Describe a load that is blocked on a slow disk, or return "" if there is none.
+
+    The node's I/O counts together with that of its runners, because it reads a model's headers before they do.
+    """
     total = usage.get(os.getpid(), ThreadUsage())
     # A file that is mapped from FUSE or the network counts as no I/O, but its pages become resident.
     rate = round(max(total.io_bytes, total.resident_bytes) / seconds)

@@ -74,7 +74,8 @@ class LinkProber:
         self._replica = event_loop.replica
         self._discovery = discovery
         self._board = board
-        self.health, self._tracker = LinkHealth(self._replica.node_id), LinkTracker(self._replica.node_id)
+        self.health = LinkHealth(self._replica.node_id)
+        self._tracker = LinkTracker(self._replica.node_id)
         self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_PROBES)
         self._bandwidth_lock = trio.Lock()  # concurrent transfers would compete for links and the CPU
         self._counters: dict[str, dict[int, TcpCounters]] = {}
@@ -107,14 +108,15 @@ class LinkProber:
             self._next_beacon_at = now + GREETING_SECONDS
             self._discovery.send_beacon()
         if now >= self._next_count_at and (hosts := health.hosts):
-            self._next_count_at = float("inf")
+            self._next_count_at = float("inf")  # The count schedules the next one when it ends.
             nursery.start_soon(self._count_traffic, hosts)
         self._report_conditions(health.list_conditions(now))
 
     def _report_conditions(self, conditions: list[Condition]) -> None:
         """Post the conditions, and journal their changes: a node that cannot reach the master has no other record."""
         self._board.report("links", *conditions)
-        if (keys := {condition.key for condition in conditions}) != self._journaled_keys:
+        keys = {condition.key for condition in conditions}
+        if keys != self._journaled_keys:
             self._journaled_keys = keys
             fields = {f"condition_{number}": each.model_dump(mode="json") for number, each in enumerate(conditions)}
             self._event_loop.diagnostics.journal.record(LINK_CONDITIONS_ENTRY, **fields)
@@ -129,7 +131,8 @@ class LinkProber:
         if self._is_reporting:
             return
         report = tracker.pending_report(state)
-        if report or {*self._event_loop.network.refusals.values()} != self._logged_refusals:
+        refusals = set(self._event_loop.network.refusals.values())
+        if report or refusals != self._logged_refusals:
             self._is_reporting = True
             nursery.start_soon(self._send_reports, report)  # a bad link must not delay its own diagnosis
         if not report and tracker.is_settled and self.health.is_settled:
@@ -147,12 +150,15 @@ class LinkProber:
         replica = self._replica
         state = self._replica.state
         master = replica.membership.peers.get(state.master)
-        if replica.is_master or not replica.is_member or master is None:
-            return replica.is_master
+        if replica.is_master:
+            return True
+        if not replica.is_member or master is None:
+            return False
         # A heartbeat from before this node joined would not list it as unreachable either.
-        is_heard = master.head >= state.nodes[replica.node_id].since_index and master.unreachable_peers is not None
-        is_heard &= replica.membership.is_reachable_from(state.master, replica.node_id, trio.current_time())
-        return is_heard and self.health.has_delivered(state.master)
+        is_after_join = master.head >= state.nodes[replica.node_id].since_index
+        has_verdict = is_after_join and master.unreachable_peers is not None
+        is_heard = replica.membership.is_reachable_from(state.master, replica.node_id, trio.current_time())
+        return has_verdict and is_heard and self.health.has_delivered(state.master)
 
     async def _report(self, command: Command) -> CommandResult:
         by = By(node=self._replica.node_id)
@@ -162,7 +168,8 @@ class LinkProber:
         refusals = {*self._event_loop.network.refusals.values()}
         self._logged_refusals &= refusals
         for refusal in refusals - self._logged_refusals:
-            if (await self._report(refusal)).status == "committed":
+            result = await self._report(refusal)
+            if result.status == "committed":
                 self._logged_refusals.add(refusal)
 
     async def measure_all(self) -> None:
@@ -194,19 +201,24 @@ class LinkProber:
                 self.health.record_contact(response.source, LinkProbe(address=address), trio.current_time())
 
     async def _count_traffic(self, hosts: set[str]) -> None:
+        """Record the TCP traffic to each host since the last count, and suspect the links that are lossy or slow."""
         try:
             counters = await trio.to_thread.run_sync(read_tcp_counters, hosts)
         except (OSError, struct.error) as error:
             _LOG.warning("cannot read TCP statistics, so link speeds do not follow traffic: %s", error)
-            self._counters, self._next_count_at = {}, trio.current_time() + 3600
+            self._counters = {}
+            self._next_count_at = trio.current_time() + 3600
             return
         now = trio.current_time()
         for host in counters.keys() & self._counters.keys():
             traffic = summarize_traffic(self._counters[host], counters[host], now - self._counted_at)
-            if traffic.is_retransmitting or (traffic.is_saturated and traffic.bytes_per_second < SLOW_BYTES_PER_SECOND):
+            is_slow = traffic.is_saturated and traffic.bytes_per_second < SLOW_BYTES_PER_SECOND
+            if traffic.is_retransmitting or is_slow:
                 self.health.suspect(host, now)
             self._tracker.record_traffic(host, traffic, now)
-        self._counters, self._counted_at, self._next_count_at = counters, now, now + TRAFFIC_SECONDS
+        self._counters = counters
+        self._counted_at = now
+        self._next_count_at = now + TRAFFIC_SECONDS
 
     async def _test(self, link: TrackedLink) -> None:
         result: Measurement | ProbeStatus
@@ -221,7 +233,8 @@ class LinkProber:
         self._tracker.record(link, result, trio.current_time())
 
     async def _measure(self, link: TrackedLink) -> Measurement | ProbeStatus:
-        first = await self._connect(link)
+        """Measure a link's latency and bandwidth. Return OK if the peer answers, but the bandwidth test cannot run."""
+        first_handshake = await self._connect(link)
         host = split_address(link.address)[0]
         await self._request(link, LinkProbe())  # outside the lock, so that a stalled peer does not delay the others
         async with self._bandwidth_lock:
@@ -232,7 +245,7 @@ class LinkProber:
                 bytes_per_second = await measure_bandwidth(host, offer)
             except _TRANSPORT_ERRORS:
                 return ProbeStatus.OK  # the peer answered the ping, so the link must not stay broken
-            handshake = min(first, await self._connect(link, _RTT_SAMPLES))
+            handshake = min(first_handshake, await self._connect(link, _RTT_SAMPLES))
         endpoints = self._replica.facts.endpoints
         interface = next((entry.interface for entry in endpoints if entry.host == handshake.local_host), None)
         blocked_port = None if bytes_per_second else offer.port

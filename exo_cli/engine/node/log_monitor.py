@@ -29,7 +29,8 @@ def probe_directory(directory: Path, size_bytes: int) -> str:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.write(os.urandom(size_bytes))  # A compressing file system would store zeros in no space.
     except OSError as error:
-        return "" if error.errno in _UNRELATED_ERRORS else error.strerror or str(error)
+        if error.errno not in _UNRELATED_ERRORS:
+            return error.strerror or str(error)
     return ""
 
 
@@ -43,6 +44,7 @@ class LogMonitor:
         self._problem = ""
 
     async def run(self) -> None:
+        """Probe the directory periodically, and report a probe that fails or hangs, or a recent failed append."""
         while True:
             await trio.sleep(PROBE_INTERVAL_SECONDS)
             async with trio.open_nursery() as nursery:
@@ -53,7 +55,8 @@ class LogMonitor:
                 )
                 nursery.cancel_scope.cancel()
             is_recent = trio.current_time() - self._event_loop.write_failed_at <= WRITE_ERROR_SECONDS
-            self._report(error or (self._event_loop.write_error if is_recent else ""))
+            append_error = self._event_loop.write_error if is_recent else ""
+            self._report(error or append_error)
 
     async def _report_hang(self) -> None:
         # Separate sleeps count a suspension of this process as one interval.

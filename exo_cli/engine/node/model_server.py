@@ -78,7 +78,9 @@ class ModelServer:
                 return await self._get_card(body.model_id)
             case GetChecksums():
                 instance = self._state().instances.get(body.instance_id)
-                return Checksums(files=await trio.to_thread.run_sync(self.rank_checksums, instance) if instance else {})
+                if instance is None:
+                    return Checksums(files={})
+                return Checksums(files=await trio.to_thread.run_sync(self.rank_checksums, instance))
             case GetModelInventory():
                 return await self._get_inventory(source, body)
             case GetFileChunk():
@@ -88,18 +90,24 @@ class ModelServer:
         """Return the SHA-256 of the config and weight files as this rank knows them, including those it lacks."""
         shard = instance.shard_on_node(self._node_id)
         checksums = dict[str, str]()
+        if shard is None:
+            return checksums
         with suppress(OSError, ValueError):
-            if shard and (copy := self._store.describe_copy(instance.model_card, shard.partial_layers)):
-                folder, manifest = copy
-                for name in (CONFIG, *filter(is_weight_file, manifest.files)):
-                    expected = manifest.hashes.get(name, "")
-                    if name != CONFIG and is_checksum(expected) and len(expected) == 64:
-                        checksums[name] = expected
-                    elif actual := self._store.checksums.get(folder / name):
-                        checksums[name] = actual
+            copy = self._store.describe_copy(instance.model_card, shard.partial_layers)
+            if not copy:
+                return checksums
+            folder, manifest = copy
+            for name in (CONFIG, *filter(is_weight_file, manifest.files)):
+                expected = manifest.hashes.get(name, "")
+                is_sha256 = is_checksum(expected) and len(expected) == 64
+                if name != CONFIG and is_sha256:
+                    checksums[name] = expected
+                elif actual := self._store.checksums.get(folder / name):
+                    checksums[name] = actual
         return checksums
 
     async def _get_card(self, name: str) -> ModelCardResponse:
+        """Return a stored model's card, or the progress of hashing it. A model without a commit is pinned first."""
         try:
             card = await trio.to_thread.run_sync(self._store.stored_card, name)
             if card and not card.commit:
@@ -112,8 +120,14 @@ class ModelServer:
         return ModelCardResponse(card=card)
 
     async def _get_inventory(self, source: str, request: GetModelInventory) -> ModelInventory:
-        coordinator = self._coordinators.get(key := (request.model_id, request.commit))
-        activity, layers = (coordinator.status, coordinator.layers) if coordinator else ("nothing", None)
+        """Tell a peer which bytes of a model this node has, and what it is downloading.
+
+        Unhashed files are hashed first. If that takes a while, the response gives only its progress.
+        """
+        key = (request.model_id, request.commit)
+        coordinator = self._coordinators.get(key)
+        activity = coordinator.status if coordinator else "nothing"
+        layers = coordinator.layers if coordinator else None
         layer_range = (layers.start, layers.stop) if layers else None
         if coordinator and request.waits:
             coordinator.record_request(source)
@@ -139,7 +153,10 @@ class ModelServer:
         """Read a chunk. Its delay keeps all uploads together within a fraction of the link speed, if that is known."""
         received_at = trio.current_time()
         key = (request.model_id, request.commit)
-        if (reader := self._sources.get(key) or (await self._open(key))[0]) is None:
+        reader = self._sources.get(key)
+        if reader is None:
+            reader, _ = await self._open(key)
+        if reader is None:
             return FileChunk()
         content = await trio.to_thread.run_sync(reader.read, request.file, request.start)
         local_node = self._state().nodes.get(self._node_id)
@@ -158,10 +175,9 @@ class ModelServer:
         cards = [*self._offered.values(), *placed]
         card = next((card for card in cards if (card.model_id, card.digest) == key), None)
         self._sources.pop(key, None)
+        open_copy = partial(self._open_pinned, card) if card else partial(self._open_commit, *key)
         try:
-            reader, unhashed = await trio.to_thread.run_sync(
-                partial(self._open_pinned, card) if card else partial(self._open_commit, *key)
-            )
+            reader, unhashed = await trio.to_thread.run_sync(open_copy)
         except (OSError, ValueError) as error:
             _LOG.warning("cannot share %s: %s", key[0], error)
             return None, []
@@ -170,18 +186,23 @@ class ModelServer:
         return reader, unhashed
 
     def _open_pinned(self, card: ModelCard) -> tuple[TransferSource | None, list[Path]]:
+        """Open a model that has a digest: its original if this node has that, and otherwise its replica."""
         pinned = self._store.pinned
         if original := pinned.find_original(card):
             return ExternalSource(*original), []
         folder, manifest = pinned.replica(card)
         files = [file for candidate in pinned.candidates(card).values() for file in candidate.values()]
         is_hashed = all(map(self._store.checksums.get, files))
-        return TransferSource(folder, manifest) if manifest else None, [] if is_hashed else files
+        reader = TransferSource(folder, manifest) if manifest else None
+        unhashed = [] if is_hashed else files
+        return reader, unhashed
 
     def _open_commit(self, name: str, commit: str) -> tuple[TransferSource | None, list[Path]]:
+        """Open a hub commit: a complete, undamaged copy outside exo's folders, and otherwise exo's own download."""
         checksums = self._store.checksums
         own_folders = self._store.own_folders(name)
-        if (folder := self._store.complete_folder(name, commit)) and folder not in own_folders:
+        folder = self._store.complete_folder(name, commit)
+        if folder and folder not in own_folders:
             repository = resolve_short_name(name).partition("@")[0]
             external = integrity.describe_folder(folder, repository, commit, code=True)
             files = {file: folder / file for file in external.files}
@@ -191,7 +212,8 @@ class ModelServer:
                 external = integrity.fill_checksums(checksums, folder, external, save=False)
                 return ExternalSource(folder, external, files), integrity.unhashed_files(folder, external)
         for folder in own_folders:
-            if (manifest := read_manifest(folder)) and manifest.commit == commit:
+            manifest = read_manifest(folder)
+            if manifest and manifest.commit == commit:
                 manifest = integrity.fill_checksums(checksums, folder, manifest, save=True)
                 return TransferSource(folder, manifest), integrity.unhashed_files(folder, manifest)
         return None, []

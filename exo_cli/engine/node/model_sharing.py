@@ -100,7 +100,7 @@ class SharingStore(ModelStore):
             else:
                 await hub_failed.wait()
 
-        await run_with_background(ask_hub, ask_peers)
+        await run_with_background(ask_hub, ask_peers)  # Ends as soon as either returns.
         if not cards:
             raise errors[0]
         return cards[0]
@@ -111,7 +111,8 @@ class SharingStore(ModelStore):
         seconds = HASH_WAIT_SECONDS + QUERY_TIMEOUT_SECONDS
         responses = await query_peers(self._request_peer, self._peer_addresses(), request, seconds)
         offers = {node_id: body for node_id, body in responses.items() if isinstance(body, ModelCardResponse)}
-        cards = [card for offer in offers.values() if (card := offer.card) and card.model_id == name and card.revision]
+        offered_cards = (offer.card for offer in offers.values())
+        cards = [card for card in offered_cards if card and card.model_id == name and card.revision]
         if cards:
             placed = {instance.model_card.revision for instance in self._state().instances.values()}
             _LOG.info("using the metadata of %s from a peer", name)
@@ -126,16 +127,20 @@ class SharingStore(ModelStore):
         if card.source == "gguf" and card.revision and await trio.to_thread.run_sync(self.find, card) is None:
             addresses = self._peer_addresses()
             request = GetModelInventory(model_id=card.model_id, commit=card.revision, waits=False)
-            for node_id, response in (await query_peers(self._request_peer, addresses, request)).items():
-                if isinstance(response, ModelInventory) and (manifest := parse_manifest(response.manifest)):
-                    with suppress(ValueError, trio.BrokenResourceError, trio.TooSlowError):
-                        return await read_peer_headers(self._request_peer, addresses[node_id], card.model_id, manifest)
+            responses = await query_peers(self._request_peer, addresses, request)
+            for node_id, response in responses.items():
+                manifest = parse_manifest(response.manifest) if isinstance(response, ModelInventory) else None
+                if manifest is None:
+                    continue
+                with suppress(ValueError, trio.BrokenResourceError, trio.TooSlowError):
+                    return await read_peer_headers(self._request_peer, addresses[node_id], card.model_id, manifest)
         return await super().gguf_headers(card)
 
     # Integrity
 
     async def pin(self, card: ModelCard) -> ModelCard:
-        if (card := await super().pin(card)).digest:
+        card = await super().pin(card)
+        if card.digest:
             self._server.offer(card)
         return card
 
@@ -156,7 +161,8 @@ class SharingStore(ModelStore):
             _LOG.warning("cannot compare the files of %s with %s", card.model_id, ", ".join(sorted(silent)))
         for node_id, response in responses.items():
             theirs = response.files if isinstance(response, Checksums) else {}
-            if differing := [name for name, checksum in own.items() if theirs.get(name, checksum) != checksum]:
+            differing = [name for name, checksum in own.items() if name in theirs and theirs[name] != checksum]
+            if differing:
                 hosts = f"{self._node_name(self._node_id)} and {self._node_name(node_id)}"
                 raise BadDataError(
                     f"{differing[0]} of {card.model_id} differs between {hosts}",
@@ -170,12 +176,15 @@ class SharingStore(ModelStore):
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> Path:
         """Download the needed files from peers where available, and the rest from the hub."""
-        if card.revision is None or (card.own_code and (card.digest or not self._trusts_code)):
+        # Peers never transfer Python code. It must be trusted and come from the hub.
+        has_unobtainable_code = card.own_code and (card.digest or not self._trusts_code)
+        if card.revision is None or has_unobtainable_code:
             return await super().fetch(card, on_progress, layers)
         key = (card.model_id, card.revision)
         on_progress = monotonic_progress(on_progress)
         while key in self._coordinators:  # another local task is downloading this model
-            on_progress(*await trio.to_thread.run_sync(self.download_progress, card, layers))
+            downloaded_bytes, total_bytes = await trio.to_thread.run_sync(self.download_progress, card, layers)
+            on_progress(downloaded_bytes, total_bytes)
             await trio.sleep(_POLL_SECONDS)
         started_at = trio.current_time()
         is_offline = self.is_offline or card.digest is not None
@@ -196,9 +205,12 @@ class SharingStore(ModelStore):
     async def _find_fault(self, card: ModelCard) -> FileFault | None:
         """Only the node that supplied a model is expected to have it at its path."""
         fault = await super()._find_fault(card)
-        return None if fault and fault.cause is FailureCause.FILE_MISSING and card.origin != self._node_id else fault
+        if fault and fault.cause is FailureCause.FILE_MISSING and card.origin != self._node_id:
+            return None
+        return fault
 
     async def _explain_no_source(self, card: ModelCard) -> tuple[str, str, bool]:
+        """Return why no peer supplies a local model, a hint, and whether the failure is permanent."""
         if card.own_code:
             return "peers never transfer a model's Python code", manual_copy_hint(card), True
         hint = Hint(f"exo delete {quote(card.model_id)}", "then place it again")
@@ -206,7 +218,8 @@ class SharingStore(ModelStore):
             return "no peer has a copy", hint, True
         origin = {node_id: address for node_id, address in self._peer_addresses().items() if node_id == card.origin}
         request = GetModelInventory(model_id=card.model_id, commit=card.digest or "", waits=False)
-        for node_id, response in (await query_peers(self._request_peer, origin, request)).items():
+        responses = await query_peers(self._request_peer, origin, request)
+        for node_id, response in responses.items():
             host = self._node_name(node_id)
             if not isinstance(response, ModelInventory):
                 return f"{host} was started with --no-share", manual_copy_hint(card), True
@@ -214,7 +227,8 @@ class SharingStore(ModelStore):
                 break
             if (manifest := parse_manifest(response.manifest)) is None:
                 return f"the files on {host} have changed or cannot be shared", hint, True
-            if withheld := [name for name, size in manifest.files.items() if response.here.get(name) != size]:
+            withheld = [name for name, size in manifest.files.items() if response.here.get(name) != size]
+            if withheld:
                 return f"{withheld[0]} on {host} is missing or is a symlink to another file", hint, True
         return "no reachable node has a copy", "exo node list", False
 
@@ -224,7 +238,7 @@ class SharingStore(ModelStore):
 
     def _link_rate(self, node_id: str) -> int:
         edge = best_link(self._state(), node_id, self._node_id)
-        return edge.bytes_per_second or 0 if edge else 0
+        return (edge.bytes_per_second or 0) if edge else 0
 
     def _peer_addresses(self) -> dict[str, str]:
         return {

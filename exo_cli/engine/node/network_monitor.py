@@ -38,11 +38,15 @@ def choose_host(current: str, peer_addresses: Sequence[str], *, is_isolated: boo
         return current
 
     def is_usable(ip: str) -> bool:
-        return bool(ip) and not is_loopback(ip) and (":" in current or ":" not in ip)
+        switches_to_ipv6 = ":" in ip and ":" not in current
+        return bool(ip) and not is_loopback(ip) and not switches_to_ipv6
 
-    routes = [ip for address in peer_addresses if is_usable(ip := source_ip(address_host(address)))]
+    source_ips = (source_ip(address_host(address)) for address in peer_addresses)
+    routes = list(filter(is_usable, source_ips))
     candidates = sort_hosts(routes) or list(filter(is_usable, [default_host()]))
-    return current if current in candidates or not candidates else candidates[0]
+    if current in candidates or not candidates:
+        return current
+    return candidates[0]
 
 
 class NetworkMonitor:
@@ -64,7 +68,8 @@ class NetworkMonitor:
             if has_slept(before, self._event_loop.now()):
                 _LOG.info("reconnecting after a suspend")
                 self._reconnect()
-            if (addresses := self._event_loop.replica.facts.all_addresses) != self._announced_addresses:
+            addresses = self._event_loop.replica.facts.all_addresses
+            if addresses != self._announced_addresses:
                 self._announced_addresses = addresses
                 self._discovery.restart_beacons()
             if self._follows_address:
@@ -72,6 +77,7 @@ class NetworkMonitor:
                     await self._check_address()
 
     async def _check_address(self) -> None:
+        """Advertise another address if the current one is gone, is useless, or has reached no peer for a while."""
         replica = self._event_loop.replica
         now = trio.current_time()
         is_reachable = replica.is_member and any(
@@ -79,10 +85,12 @@ class NetworkMonitor:
         )
         self._isolated_polls = 0 if is_reachable else self._isolated_polls + 1
         is_isolated = self._isolated_polls == ISOLATED_POLLS
-        self._isolated_polls %= ISOLATED_POLLS
+        if is_isolated:
+            self._isolated_polls = 0
         current, port = split_address(self._address)
         peers = [address for address in self._discovery.peer_addresses if not leads_to_self(address, self._address)]
-        if (host := self._find_better_host() or choose_host(current, peers, is_isolated=is_isolated)) != current:
+        host = self._find_better_host() or choose_host(current, peers, is_isolated=is_isolated)
+        if host != current:
             self._address = join_address(host, port)
             self._reconnect()
             await self._event_loop.enqueue(AddressChanged(self._address))
@@ -94,7 +102,8 @@ class NetworkMonitor:
         better = find_better_address(state, node_id)
         if better is None or self._address not in state.nodes[node_id].facts.addresses:
             return None
-        return host if is_local_ip(host := address_host(better)) else None
+        host = address_host(better)
+        return host if is_local_ip(host) else None
 
     def _reconnect(self) -> None:
         self._event_loop.transport.reconnect()

@@ -189,6 +189,7 @@ class Node:
         log.close(build_log_footer(self.replica.state, log) if hasattr(self, "replica") else None)
 
     async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
+        """Start the event loop and all services, and shut them down once a stop is requested."""
         environment = partial(runner_environment, self.options, self.paths)
         await trio.to_thread.run_sync(environment)  # The first runner should not wait for OpenBLAS.
         command = await trio.to_thread.run_sync(runner_command, self.options, self.paths)

@@ -125,6 +125,7 @@ class PeerDownloader:
             self._transfer = None
 
     async def _run_rounds(self) -> None:
+        """In each round, ask the peers what they have, and then download it, wait, or leave the rest to the hub."""
         while addresses := self.addresses():
             local_sizes = await trio.to_thread.run_sync(self._local_sizes)
             if self._needed_manifest is not None and not self._missing_files(local_sizes):
@@ -135,15 +136,14 @@ class PeerDownloader:
                 return
             # No await between here and the decision, so that it reflects these responses.
             now = trio.current_time()
-            self.coordinator.update_inventories(
-                {node_id: self._parse_offer(response, local_sizes) for node_id, response in responses.items()}, now
-            )
+            offers = {node_id: self._parse_offer(response, local_sizes) for node_id, response in responses.items()}
+            self.coordinator.update_inventories(offers, now)
             if self._select_sources(local_sizes):
                 local_sizes = await self._download_files(addresses)
-            elif self.coordinator.should_fetch_from_hub(
-                now, self._missing_files(local_sizes) if self._needed_manifest else ()
-            ):
-                return
+            else:
+                missing = self._missing_files(local_sizes) if self._needed_manifest else ()
+                if self.coordinator.should_fetch_from_hub(now, missing):
+                    return
             if self._needed_manifest is None or self._missing_files(local_sizes):
                 await trio.sleep(len(addresses) / _QUERIES_PER_SECOND)
 
@@ -166,7 +166,8 @@ class PeerDownloader:
             return False
         # A download without the projector can still supply the weights.
         if self._full_manifest is None and (manifest.projector_file or not self.need.projector):
-            self._full_manifest, self._needed_manifest = manifest, manifest.select(self.need)
+            self._needed_manifest = manifest.select(self.need)
+            self._full_manifest = manifest
         return self._full_manifest is not None
 
     def _missing_files(self, local_sizes: Mapping[str, int]) -> list[str]:
@@ -194,18 +195,18 @@ class PeerDownloader:
         # If a mirror gives no checksums, the peer's manifest gains them as it completes files.
         merged = adopt_checksums(self._full_manifest, peer_manifest, self._missing_files(local_sizes))
         if merged != self._full_manifest:
-            self._full_manifest, self._needed_manifest = merged, merged.select(self.need)
+            self._needed_manifest = merged.select(self.need)
+            self._full_manifest = merged
             self._close_transfer()
         needed_files = None
         if response.doing != "nothing":  # a peer's needs are unknown until it starts
-            needed_files = frozenset(
-                self._full_manifest.select(FileSelection(range(*response.layers) if response.layers else None)).files
-            )
+            peer_layers = range(*response.layers) if response.layers else None
+            needed_files = frozenset(self._full_manifest.select(FileSelection(peer_layers)).files)
         return PeerInventory(
             response.doing,
             usable_peer_bytes(self._full_manifest, peer_manifest, response.here),
             needed_files,
-            sum(response.here.values()) + (response.hashed_bytes or 0),
+            progress_bytes=sum(response.here.values()) + (response.hashed_bytes or 0),
         )
 
     # Transfer
@@ -214,10 +215,13 @@ class PeerDownloader:
         """Map each missing file, smallest first, to a source node ID and the bytes available there."""
         if self._needed_manifest is None:
             return {}
-        files = sorted(self._missing_files(local_sizes), key=self._needed_manifest.files.__getitem__)
-        return {
-            file: source for file in files if (source := self.coordinator.select_source(file, local_sizes.get(file, 0)))
-        }
+        sizes = self._needed_manifest.files
+        smallest_first = sorted(self._missing_files(local_sizes), key=lambda file: sizes[file])
+        sources = {}
+        for file in smallest_first:
+            if source := self.coordinator.select_source(file, local_sizes.get(file, 0)):
+                sources[file] = source
+        return sources
 
     async def _download_files(self, addresses: Mapping[str, str]) -> Mapping[str, int]:
         """Download the offered files and return the new local sizes."""
@@ -231,9 +235,9 @@ class PeerDownloader:
             )
             _LOG.info("downloading available files of %s from peers", self.card.model_id)
         for file, (node_id, offered_bytes) in self._select_sources(self._transfer.offsets).items():
-            if not await self._download_file(
-                self._transfer, self._needed_manifest, file, addresses[node_id], offered_bytes
-            ):
+            address = addresses[node_id]
+            is_valid = await self._download_file(self._transfer, self._needed_manifest, file, address, offered_bytes)
+            if not is_valid:
                 _LOG.warning("node %s did not supply a valid %s of %s", node_id, file, self.card.model_id)
                 self.coordinator.record_failure(node_id, file)
         return self._transfer.offsets
@@ -244,16 +248,16 @@ class PeerDownloader:
         """Download a file up to `offered_bytes`. Return False if the peer sent no data or bad data."""
         await trio.to_thread.run_sync(transfer.open, file)
         initial_bytes = transfer.offsets[file]
-        while (start := transfer.offsets[file]) < offered_bytes:
+        while transfer.offsets[file] < offered_bytes:
+            start = transfer.offsets[file]
             request = GetFileChunk(model_id=self.card.model_id, commit=manifest.commit, file=file, start=start)
             try:
                 response = await self.request_peer(address, request, PIECE_TIMEOUT_SECONDS)
             except (trio.BrokenResourceError, trio.TooSlowError):
                 return start > initial_bytes
             received_at = trio.current_time()
-            if not isinstance(response, FileChunk) or len(response.content) < min(
-                TRANSFER_CHUNK_BYTES, offered_bytes - start
-            ):
+            expected_bytes = min(TRANSFER_CHUNK_BYTES, offered_bytes - start)
+            if not isinstance(response, FileChunk) or len(response.content) < expected_bytes:
                 return False
             if not await trio.to_thread.run_sync(transfer.append, file, response.content):
                 return False

@@ -56,7 +56,10 @@ class PeerNetwork:
         """Update the subscriptions if this node's addresses or those of a peer have changed."""
         replica = self._replica
         for change in self.routes.sync(replica.state, replica.node_id, replica.facts):
-            (self._transport.subscribe if change.enabled else self._transport.unsubscribe)(change.address, change.topic)
+            if change.enabled:
+                self._transport.subscribe(change.address, change.topic)
+            else:
+                self._transport.unsubscribe(change.address, change.topic)
 
     def learn(self, envelope: Envelope) -> None:
         """Record the addresses in a peer's handshake."""
@@ -64,8 +67,10 @@ class PeerNetwork:
 
     def accept(self, message: TopicMessage) -> Envelope | None:
         """Decode a published message, or return None for a duplicate. Raises InvalidMessageError."""
-        envelope = self._decode(message[1])
-        return envelope if self.routes.accept(envelope, message[0], message.address, trio.current_time()) else None
+        topic, payload = message
+        envelope = self._decode(payload)
+        is_new = self.routes.accept(envelope, topic, message.address, trio.current_time())
+        return envelope if is_new else None
 
     def record_refusal(self, node_id: str, protocol: int) -> None:
         if node_id in self.refusals or len(self.refusals) < _MAX_REFUSALS:
@@ -76,6 +81,7 @@ class PeerNetwork:
                 self._refused_at[node_id] = trio.current_time()
 
     def _decode(self, payload: bytes) -> Envelope:
+        """Decode an envelope. Record a sender of another protocol, and forget one that now publishes in this one."""
         try:
             envelope = decode_peer_envelope(payload)
         except InvalidMessageError as error:
@@ -118,6 +124,7 @@ class PeerNetwork:
         owner = self.routes.owner(name)
 
         async def attempt(address: str, scope: trio.CancelScope) -> None:
+            """Try one link, and cancel `scope` once there is a response or all links have failed."""
             try:
                 response = await self.request_at(address, message, seconds, data=data)
             except (
@@ -146,4 +153,5 @@ class PeerNetwork:
         if responses:
             return responses[0]
         mismatches = (error for error in errors.values() if isinstance(error, InvalidMessageError))
-        raise next(mismatches, next(errors[address] for address in candidates if address in errors))
+        first_error = next(errors[address] for address in candidates if address in errors)
+        raise next(mismatches, first_error)

@@ -33,7 +33,10 @@ async def kill_orphaned_runners(home_id: str | None) -> None:
 
 def find_mismatches(state: State, node_id: str, pids: Mapping[str, int]) -> Iterator[tuple[ConditionKind, str, str]]:
     """Yield the kind, runner ID and detail of each difference between the state and a node's supervised processes."""
-    paused = {key for each in state.pending_placements.values() if each.is_paused for key in each.instance.runner_ids}
+    paused = set[str]()
+    for placement in state.pending_placements.values():
+        if placement.is_paused:
+            paused.update(placement.instance.runner_ids)
     for runner_id, pid in pids.items():
         if runner_id not in state.runners and runner_id not in paused and state.node_of_runner(runner_id) != node_id:
             yield ConditionKind.RUNNER_UNTRACKED, runner_id, f"pid {pid}"
@@ -66,6 +69,7 @@ class ProcessMonitor:
             await self.check()
 
     async def check(self) -> None:
+        """Kill stray processes, and report the mismatches that `CHECKS_TO_REPORT` checks in a row have found."""
         await self._kill_strays()
         found = {condition.key: condition for condition in self._list_conditions()}
         self._counts = Counter({key: self._counts[key] + 1 for key in found})
@@ -78,7 +82,9 @@ class ProcessMonitor:
             return
         marked = await trio.to_thread.run_sync(list_marked_processes, self._home_id, abandon_on_cancel=True)
         previous = {stray.process for stray in self._strays}
-        self._scanned_pids, self._strays = pids, find_strays(marked, {**pids, **self._runner_pids()})
+        supervised = {**pids, **self._runner_pids()}  # A runner may have started during the scan.
+        self._strays = find_strays(marked, supervised)
+        self._scanned_pids = pids
         kill_processes(stray for stray in self._strays if stray.process in previous)
 
     def _list_conditions(self) -> Iterator[Condition]:

@@ -50,8 +50,10 @@ class Restarter:
                 if not process.returncode:
                     return
                 lines = process.stderr.decode(errors="replace").strip().splitlines() or ["no error message"]
-                reason = next((line for line in lines if line.startswith("error: ")), lines[-1]).removeprefix("error: ")
-                exit_code = ExitCode.USAGE if process.returncode == ExitCode.USAGE else exit_code
+                error_line = next((line for line in lines if line.startswith("error: ")), lines[-1])
+                reason = error_line.removeprefix("error: ")
+                if process.returncode == ExitCode.USAGE:
+                    exit_code = ExitCode.USAGE
         message = f"the node keeps running, because it would not start again: {reason[:500]}"
         raise FailedError(message, Hint(hint, "on that machine"), exit_code=exit_code)
 

@@ -54,7 +54,8 @@ class StallMonitor:
         previous = self._watched
         self._watched = {}
         for runner, handle in self._list_runners():
-            watched = self._watched[handle.pid] = previous.get(handle.pid) or self._watch(runner, handle.pid)
+            watched = previous.get(handle.pid) or self._watch(runner, handle.pid)
+            self._watched[handle.pid] = watched
             self._check_runner(watched, runner, handle)
         self._board.report("stalls", *(each.condition for each in self._watched.values() if each.condition))
 
@@ -65,6 +66,7 @@ class StallMonitor:
         return _WatchedRunner(ProcessSampler(pid), detector)
 
     def _check_runner(self, watched: _WatchedRunner, runner: LocalRunner, handle: RunnerHandle) -> None:
+        """Sample one runner, update its condition, and kill it if its stall cannot recover."""
         if (liveness := handle.ping()) is None:
             return
         # Engines start their children during setup.
@@ -96,6 +98,7 @@ class StallMonitor:
         return are_heard and are_connected and replica.is_member and not is_disabled
 
     def _defers_to_sibling(self, runner: LocalRunner, stall: Stall) -> bool:
+        """Return whether to keep quiet about a dead ring connection, as a rank has reported a stall or rank 0 may."""
         if stall.peer_rank is None:
             return False
         is_early = runner.shard.rank > 0 and stall.seconds < UNREACHABLE_SECONDS + _FOLLOWER_DELAY_SECONDS

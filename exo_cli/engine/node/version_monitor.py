@@ -21,8 +21,12 @@ async def watch_package(package: Package, board: ConditionBoard) -> None:
     previous: str | None = None
     while True:
         change = await trio.to_thread.run_sync(package.describe_change, abandon_on_cancel=True)
-        board.report("package", *([board.build(ConditionKind.PACKAGE_CHANGED, change)] if change and previous else []))
-        await trio.sleep(REINSTALL_SECONDS if change and not previous else PACKAGE_CHECK_SECONDS)
+        if change and previous:
+            board.report("package", board.build(ConditionKind.PACKAGE_CHANGED, change))
+        else:
+            board.report("package")
+        needs_confirmation = change and not previous
+        await trio.sleep(REINSTALL_SECONDS if needs_confirmation else PACKAGE_CHECK_SECONDS)
         previous = change
 
 
