@@ -81,10 +81,13 @@ def choose_entry_format(
     if not losers:
         return FormatChoice(model_id, "llama.cpp runs only GGUF files" if model_id == entry.gguf else None)
     [loser] = losers
-    if model_id == entry.repository:
-        return FormatChoice(model_id, fallback_id=entry.gguf if loser.variant.format.is_stored else None)
+    has_mlx_won = model_id == entry.repository
+    if has_mlx_won:
+        fallback_id = entry.gguf if loser.variant.format.is_stored else None
+        return FormatChoice(model_id, fallback_id=fallback_id)
     reason = f"the MLX conversion {loser.explain_loss(winner)}"
-    return FormatChoice(model_id, reason, entry.repository if loser.fitting_plan else None)
+    fallback_id = entry.repository if loser.fitting_plan else None
+    return FormatChoice(model_id, reason, fallback_id)
 
 
 def _choose_default_format(state: State, entry: CatalogEntry, engine: str, stored_ids: Collection[str]) -> FormatChoice:
@@ -100,18 +103,20 @@ def without_other_models(state: State, model_ids: Collection[str]) -> State:
 
 
 async def add_related_formats(node: ModelHost, name: str, request: PlacementRequest) -> PlacementRequest:
-    """Add to the request for one catalog format the other that `name` can mean, and files that might fit instead.
+    """Add the catalog's related formats to a request that has a single format.
 
-    Those are the other format, if `name` does not cover it, and then the smaller quantizations, largest first.
+    If `name` is a catalog name for both formats, the other format becomes a candidate. Otherwise it becomes a
+    substitute, a file that might fit instead. The smaller quantizations follow as substitutes, largest first.
     """
     [own] = request.formats
-    entries = load_catalog().values()
-    if (entry := next((each for each in entries if own.card.model_id in each.model_ids), None)) is None:
+    model_id = own.card.model_id
+    entry = next((entry for entry in load_catalog().values() if model_id in entry.model_ids), None)
+    if entry is None:
         return request
     available_ids = await list_available(node, entry)
-    own = replace(own, is_stored=own.card.model_id in available_ids)
-    others = [each for each in list_entry_formats(entry, available_ids) if each.card.model_id != own.card.model_id]
-    smaller = [model for each in _list_smaller_entries(entry) for model in list_entry_formats(each)]
+    own = replace(own, is_stored=model_id in available_ids)
+    others = [model for model in list_entry_formats(entry, available_ids) if model.card.model_id != model_id]
+    smaller = [model for relative in _list_smaller_entries(entry) for model in list_entry_formats(relative)]
     if await find_entry(node, name):
         return replace(request, formats=[own, *others], name=name, substitutes=smaller)
     return replace(request, formats=[own], substitutes=[*others, *smaller])
@@ -157,7 +162,8 @@ async def resolve_catalog_name(
         choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, node.engine_name(None), stored_ids)
     else:
         command = await build_command(entry.card)
-        state = without_other_models(state, entry.model_ids) if can_wait else state
+        if can_wait:
+            state = without_other_models(state, entry.model_ids)
         choice = await trio.to_thread.run_sync(choose_entry_format, state, entry, command, stored_ids)
     return await _obtain_format(node, entry, choice, stored_ids)
 
@@ -169,11 +175,17 @@ async def _obtain_format(
     name = entry.name
     model_id = choice.model_id
     note = choice.reason and f"{name} is {choice.model_id} here, because {choice.reason}"
-    if choice.fallback_id and model_id not in stored_ids and (error := await _try_resolve(node, model_id)):
+    error = None
+    if choice.fallback_id and model_id not in stored_ids:
+        error = await _try_resolve(node, model_id)
+    if error and choice.fallback_id:
         model_id = choice.fallback_id
-        # A brief outage must not cause the download of a worse format.
-        if model_id not in stored_ids and (isinstance(error, UnavailableError) or await _try_resolve(node, model_id)):
-            raise error
+        if model_id not in stored_ids:
+            if isinstance(error, UnavailableError):  # A brief outage must not cause the download of a worse format.
+                raise error
+            fallback_error = await _try_resolve(node, model_id)
+            if fallback_error:
+                raise error
         loss = f", although {choice.reason}" if choice.reason else ""
         note = f"warning: using {model_id} instead of {choice.model_id}{loss}: {error.message}"
     if note:
@@ -200,20 +212,24 @@ async def resolve_stored_name(node: ModelHost, name: str) -> str:
         engine = node.engine_name(None)
         choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, engine, stored_ids)
         stored_ids = [choice.model_id]
-    return next((model_id for model_id in stored_ids if model_id != entry.repository), name)
+    gguf_ids = (model_id for model_id in stored_ids if model_id != entry.repository)
+    return next(gguf_ids, name)
 
 
 async def resolve_removed_name(node: ModelHost, name: str) -> str:
     """Return the name of the format that exo has downloaded. Raises UsageError if it has both."""
     if (entry := await find_entry(node, name)) is None:
         return name
-    own_ids = await trio.to_thread.run_sync(
-        lambda: [each for each in entry.model_ids if any(folder.exists() for folder in node.store.own_folders(each))]
-    )
+
+    def is_downloaded(model_id: str) -> bool:
+        return any(folder.exists() for folder in node.store.own_folders(model_id))
+
+    own_ids = await trio.to_thread.run_sync(lambda: list(filter(is_downloaded, entry.model_ids)))
     if len(own_ids) > 1:
         hints = (f"exo models rm {quote(model_id)}" for model_id in own_ids)
         raise UsageError(f"{name} is stored in two formats", *hints, code="ambiguous", details={"candidates": own_ids})
-    return next((model_id for model_id in own_ids if model_id != entry.repository), name)
+    gguf_ids = (model_id for model_id in own_ids if model_id != entry.repository)
+    return next(gguf_ids, name)
 
 
 async def _list_stored(node: ModelHost, entry: CatalogEntry, *, with_partial: bool = False) -> list[str]:

@@ -34,10 +34,13 @@ class WaitDeadline:
 
     def observe(self, state: State, instances: Iterable[Instance]) -> None:
         """Restart an idle limit if any of `instances` has made progress."""
-        for instance in () if self.is_total else instances:
+        if self.is_total:
+            return
+        for instance in instances:
             model_id = instance.model_card.model_id
             for download in state.downloads_of(instance):
-                self._advance(key := (download.node_id, download.model_id, download.kind), download.downloaded_bytes)
+                key = (download.node_id, download.model_id, download.kind)
+                self._advance(key, download.downloaded_bytes)
                 # The count starts again after hashing, and when a rescheduled rank needs other files.
                 self._marks[key] = download.downloaded_bytes
             for node_id, runner_id in zip(instance.node_ids, instance.runner_ids, strict=True):
@@ -51,6 +54,7 @@ class WaitDeadline:
             self._advance(("", "", progress), 0)
 
     def _advance(self, key: tuple[str, str, str], value: int) -> None:
+        """Extend the deadline if `value` exceeds the high-water mark of `key`, or if `key` is new."""
         if value > self._marks.get(key, -1):
             self._marks[key] = value
             self.expires_at = trio.current_time() + self.seconds

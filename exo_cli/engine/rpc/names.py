@@ -40,9 +40,11 @@ def resolve_item(
         NotFoundError: nothing matches.
         UsageError: the query is ambiguous.
     """
-    exact_matches = ([item for item in items if item[key] == query] for key in keys)
-    prefix_matches = [item for item in items if query and any(str(item[key]).startswith(query) for key in keys)]
-    matches = next(filter(None, exact_matches), prefix_matches)
+    matches = [item for item in items if query and any(str(item[key]).startswith(query) for key in keys)]
+    for key in keys:
+        if exact_matches := [item for item in items if item[key] == query]:
+            matches = exact_matches
+            break
     if not matches:
         raise NotFoundError(f"{kind} {query!a} not found", hint)
     _require_unique(query, (str(item[identity or keys[0]]) for item in matches), kind, hint)
@@ -50,7 +52,8 @@ def resolve_item(
 
 
 def _require_unique(query: str, matches: Iterable[str], kind: str, hint: str) -> None:
-    if len(candidates := list(dict.fromkeys(matches))) > 1:
+    candidates = list(dict.fromkeys(matches))
+    if len(candidates) > 1:
         lines = "".join(f"\n  {candidate}" for candidate in candidates)
         details: dict[str, object] = {"candidates": candidates}
         raise UsageError(f"{kind} {query!a} is ambiguous{lines}", hint, code="ambiguous", details=details)
@@ -61,7 +64,8 @@ def resolve_node(query: str, items: list[rpc.Node]) -> rpc.Node:
     try:
         return resolve_item(query, items, ("node_id", "name"), "node", "exo node list")
     except NotFoundError:
-        if not (matches := [item for item in items if item["name"].lower() == query.lower()]):
+        matches = [item for item in items if item["name"].lower() == query.lower()]
+        if not matches:
             raise
     _require_unique(query, (item["node_id"] for item in matches), "node", "exo node list")
     return matches[0]
@@ -83,30 +87,46 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     """
     name = normalize_hub_name(name)
     if name.startswith("/"):
-        paths = [Path(path) for each in desired_instances(node.state) if (path := each.served_card.path)]
+        cards = (instance.served_card for instance in desired_instances(node.state))
+        paths = [Path(card.path) for card in cards if card.path]
         return await trio.to_thread.run_sync(_normalize_path, name, paths)
     if name.endswith(":latest") and (preset := await find_preset(node, name)):
         return preset.name
     placed = {instance.served_card.model_id for instance in desired_instances(node.state)}
-    if not name or name in placed or name in node.state.instances or resolve_short_name(name) != name:
+    if not name or name in placed or name in node.state.instances or _is_catalog_name(name):
         return name
     stored = set[str]()
     with suppress(OSError):  # An unreadable model directory must not keep the user from managing instances.
         stored = await trio.to_thread.run_sync(node.store.names)
-    if any(name in (each, each.partition("@")[0]) for each in stored):
+    return _match_alias(name, placed, stored)
+
+
+def _match_alias(name: str, placed: set[str], stored: set[str]) -> str:
+    """Return `name` if it is stored, else the placed or stored model that it abbreviates, else a tag's catalog name."""
+    without_revisions = {model.partition("@")[0] for model in stored}
+    if name in stored or name in without_revisions:
         return name
     # A short name that was never downloaded must not hide a peer's model whose name differs only in case.
-    for candidates in (placed, {each for each in stored if resolve_short_name(each) == each}):
-        if matches := sorted(candidate for candidate in candidates if is_model_alias(name, candidate)):
+    stored_ids = {model for model in stored if not _is_catalog_name(model)}
+    for candidates in (placed, stored_ids):
+        matches = sorted(candidate for candidate in candidates if is_model_alias(name, candidate))
+        if matches:
             _require_unique(name, matches, "model", "exo models")
             return matches[0]
     return resolve_tagged_name(name) or name
 
 
+def _is_catalog_name(name: str) -> bool:
+    return resolve_short_name(name) != name
+
+
 def _normalize_path(name: str, placed: list[Path]) -> str:
     """Normalize a path, and replace a directory with its only GGUF model if that is placed."""
     path = Path(os.path.normpath(name))
-    return str(next((file for file in placed if file.parent == path and file == find_sole_gguf(path)), path))
+    for file in placed:
+        if file.parent == path and file == find_sole_gguf(path):
+            return str(file)
+    return str(path)
 
 
 async def resolve_model_name(node: ModelHost, name: str) -> str:
@@ -120,12 +140,17 @@ async def resolve_model_name(node: ModelHost, name: str) -> str:
 async def resolve_model_source(node: ModelHost, name: str) -> str:
     """Return the name, preset or path under which the store finds the model that a name or instance ID refers to."""
     name = await resolve_request_target(node, name)
-    card = next((each.served_card for each in desired_instances(node.state) if serves_model(each, name)), None)
-    if card is None:
+    instance = next((instance for instance in desired_instances(node.state) if serves_model(instance, name)), None)
+    if instance is None:
         return name
-    name = card.model_id if placement_status(node.state, name).latest_instance else name
-    if card.path and card.origin in {None, node.node_id} and "/" not in name:
-        return name if name in await trio.to_thread.run_sync(node.store.names) else card.path
+    card = instance.served_card
+    if placement_status(node.state, name).latest_instance:  # The name is a placement ID.
+        name = card.model_id
+    is_local = card.origin in {None, node.node_id}
+    if card.path and is_local and "/" not in name:
+        stored_names = await trio.to_thread.run_sync(node.store.names)
+        if name not in stored_names:
+            return card.path
     return name
 
 
@@ -169,11 +194,13 @@ def resolve_instance(query: str, state: State, items: list[rpc.Instance]) -> rpc
     The ID of a lost or moved instance selects its replacement.
     """
     latest = placement_status(state, query).latest_instance
-    matches = [latest] if latest else [each for each in desired_instances(state) if serves_model(each, query)]
+    if latest:
+        matches = [latest]
+    else:
+        matches = [instance for instance in desired_instances(state) if serves_model(instance, query)]
     _require_unique(query, (instance.instance_id for instance in matches), "instance", "exo runners")
-    return resolve_item(
-        matches[0].instance_id if matches else query, items, ("instance_id",), "instance", "exo runners"
-    )
+    id_or_prefix = matches[0].instance_id if matches else query
+    return resolve_item(id_or_prefix, items, ("instance_id",), "instance", "exo runners")
 
 
 def match_runners(

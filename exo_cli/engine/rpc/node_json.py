@@ -48,13 +48,14 @@ def master_link_item(node: RpcContext) -> rpc.MasterLink:
     """Describe the node's link to the master."""
     link = node.replica.follower.link
     is_master = node.replica.is_master
+    phase = "master" if is_master else link.phase
+    master_address = node.replica.address if is_master else (link.master_address or None)
+    tried = {node.replica.address, *link.contacted, *link.peer_errors}
     return {
-        "phase": "leaving" if node.fatal_error else "master" if is_master else link.phase,
-        "master_address": node.replica.address if is_master else link.master_address or None,
+        "phase": "leaving" if node.fatal_error else phase,
+        "master_address": master_address,
         "peer_errors": dict(link.peer_errors),
-        "uncontacted_seeds": [
-            seed for seed in link.seeds if seed not in {node.replica.address, *link.contacted, *link.peer_errors}
-        ],
+        "uncontacted_seeds": [seed for seed in link.seeds if seed not in tried],
     }
 
 
@@ -116,7 +117,9 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> r
     if facts.host is not None:
         devices = device_items(state, node_id) if node_id in state.nodes else list(map(device_item, facts.devices))
         item |= {"host_id": facts.host.host_id, "devices": devices}
-    return {**item, "rdma_devices": [port.device for port in facts.rdma.ports]} if facts.rdma else item
+    if facts.rdma:
+        item["rdma_devices"] = [port.device for port in facts.rdma.ports]
+    return item
 
 
 def _cordon_status(state: State, node_id: str) -> str | None:
@@ -168,9 +171,13 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     problems += _instance_problems(state, instances)
     problems += _server_problems(node)
     heartbeats = node.replica.membership.peers
+    peer_streams = sum(heartbeats[node_id].open_streams for node_id in state.nodes if node_id in heartbeats)
     server: rpc.ServerField = {"server": node.http_server} if node.http_server else {}
+    health = "pending" if problems else "ok"
+    if any(problem["fatal"] for problem in problems):
+        health = "failed"
     return {
-        "health": "failed" if any(entry["fatal"] for entry in problems) else "pending" if problems else "ok",
+        "health": health,
         "faults": problems,
         "broken_links": list(link_problem_items(state)),
         "shortened_contexts": [item for item in instances if "shortened_from_tokens" in item and item["nodes"]],
@@ -186,8 +193,7 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
         "instances": len(instances),
         "instance_states": dict(Counter(entry["status"] for entry in instances)),
         "downloads": _active_download_items(node),
-        "chats": node.open_streams
-        + sum(heartbeats[entry].open_streams for entry in state.nodes if entry in heartbeats),
+        "chats": node.open_streams + peer_streams,
         "open_streams": node.open_streams,
         "dropped": dict(node.dropped),
         **link,
@@ -225,6 +231,7 @@ def _condition_item(condition: Condition) -> rpc.Fault:
 def _node_problems(
     node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node], impaired_links: set[tuple[str | None, str]]
 ) -> Iterator[rpc.Fault]:
+    """Yield what keeps this node from the master or its cluster, and then the peers that are silent."""
     if (quorum_error := no_quorum_error(node)) is not None:
         yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
     elif node.replica.context.is_disabled(node.node_id, trio.current_time()):
@@ -237,7 +244,9 @@ def _node_problems(
         yield _problem_item(node.node_id, "has lost contact with the master")
     if isolation := node.discovery.isolation_problem():
         yield _problem_item(node.node_id, isolation)
-    for member in (member for member in nodes if not member["client"]):
+    for member in nodes:
+        if member["client"]:
+            continue
         member_id = member["node_id"]
         if impaired_links & {(node.node_id, member_id), (member_id, node.node_id)}:
             continue  # the condition says why it is silent
@@ -248,7 +257,8 @@ def _node_problems(
 
 
 def _server_problems(node: RpcContext) -> Iterator[rpc.Fault]:
-    if (server := node.http_server) is None or server["state"] == "running":
+    server = node.http_server
+    if server is None or server["state"] == "running":
         return
     if "error" not in server:
         yield {**_problem_item(node.node_id, "is starting its HTTP server"), "starting": True}
@@ -259,21 +269,28 @@ def _server_problems(node: RpcContext) -> Iterator[rpc.Fault]:
 
 
 def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
+    """Yield a fault for each instance that is not ready. One without any sign of trouble is marked as `starting`."""
     for instance in instances:
         status = instance["status"]
         progress = instance["progress"] or ""
         if status == "ready":
             continue
         summary = progress if progress.startswith(status) else f"{status}: {progress}"
-        message = f"({instance['model']}) {'has' if status == 'failed' else 'is'} {summary}"
+        verb = "has" if status == "failed" else "is"
+        message = f"({instance['model']}) {verb} {summary}"
         item = _problem_item(instance["instance_id"], message, fatal=status == "failed")
         placed = state.instances.get(item["id"])
-        if placed and (hints := list_failure_hints(state, placed, is_retried=not item["fatal"])):
+        hints = list_failure_hints(state, placed, is_retried=not item["fatal"]) if placed else None
+        if placed and hints:
             item["host"] = find_failure(state, placed).host
             item["remedy"], advice = split_hint(hints[0])
-            item |= {"advice": advice} if advice else {}
+            if advice:
+                item["advice"] = advice
         has_trouble = item["fatal"] or instance["error"] or instance["pending_reason"]
-        yield item if has_trouble or (placed and find_blocked_hop(state, placed)) else {**item, "starting": True}
+        if has_trouble or (placed and find_blocked_hop(state, placed)):
+            yield item
+        else:
+            yield {**item, "starting": True}
 
 
 def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> rpc.Fault:

@@ -63,8 +63,11 @@ async def gather_items(
 
     async def query_peer(node_id: str, address: str) -> None:
         with suppress(ExoError):
-            if isinstance(items := (await call_peer(node, address, request)).get("items"), list):
-                items_by_node[node_id] = list(filter(None, (sanitize_item(item_type, item) for item in items)))
+            response = await call_peer(node, address, request)
+            items = response.get("items")
+            if isinstance(items, list):
+                sanitized = (sanitize_item(item_type, item) for item in items)
+                items_by_node[node_id] = list(filter(None, sanitized))
 
     if any(member["node_id"] == node.node_id for member in nodes):  # a nursery would wrap its errors in a group
         items_by_node[node.node_id] = (await local_handler(request.params, None))["items"]

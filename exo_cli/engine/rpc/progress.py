@@ -28,6 +28,7 @@ def node_progress_items(state: State, instance: Instance) -> list[rpc.NodeProgre
 
 
 def _describe_phase(state: State, instance: Instance, node_id: str, runner_id: str) -> rpc.NodeProgress:
+    """Describe one rank: its download if one is unfinished, and otherwise the status of its runner."""
     for card in instance.cards_on_node(node_id):
         download = state.downloads.get(node_id, {}).get(card.model_id)
         if download is not None and download.kind in {DownloadKind.ONGOING, DownloadKind.FAILED}:
@@ -41,7 +42,8 @@ def _describe_phase(state: State, instance: Instance, node_id: str, runner_id: s
             }
     if (runner := state.runners.get(runner_id)) is None:
         return {"node_id": node_id, "phase": "starting"}
-    if isinstance(status := runner.status, RunnerLoading):
+    status = runner.status
+    if isinstance(status, RunnerLoading):
         return {
             "node_id": node_id,
             "phase": "loading",

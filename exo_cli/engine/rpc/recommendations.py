@@ -92,8 +92,10 @@ class Recommender:
         """Return the best model, and the best one of at most half its size."""
         if (best := self.recommend(purpose)) is None:
             return []
-        smaller = (item for item in self._list_fitting(purpose) if 2 * item["total_bytes"] <= best["total_bytes"])
-        return [best, *filter(None, [next((item for item in smaller if not _is_slow(item)), None)])]
+        for item in self._list_fitting(purpose):
+            if 2 * item["total_bytes"] <= best["total_bytes"] and not _is_slow(item):
+                return [best, item]
+        return [best]
 
     def recommend_all(self) -> tuple[list[rpc.Recommendation], str | None]:
         """Return the best model for each purpose, then those that a second machine would improve.
@@ -105,11 +107,11 @@ class Recommender:
         if not items:
             return [], None
         name, larger = self._add_machine()
-        gains: list[rpc.Recommendation] = [
-            {**item, "with_node_like": name}
-            for purpose, old in current.items()
-            if (item := larger.recommend(purpose)) and _is_better(item, old)
-        ]
+        gains = list[rpc.Recommendation]()
+        for purpose, old in current.items():
+            new = larger.recommend(purpose)
+            if new and _is_better(new, old):
+                gains.append({**new, "with_node_like": name})
         if gains:
             return items + gains, None
         largest = larger._find_largest()
@@ -120,19 +122,20 @@ class Recommender:
 
     def describe_unused_cards(self) -> Iterator[str]:
         """Yield a note for each GPU that llama.cpp cannot use, and then what a GPU build of it would gain."""
-        cards = [
-            (node.facts.name, device)
-            for node in self.state.nodes.values()
-            for device in node.facts.devices
-            if device.device_id in advise(node.facts.devices, "llamacpp") and device.backend != "metal"
-        ]
+        cards = []
+        for node in self.state.nodes.values():
+            for device in node.facts.devices:
+                is_unused = device.device_id in advise(node.facts.devices, "llamacpp")
+                if is_unused and device.backend != "metal":
+                    cards.append((node.facts.name, device))
         for name, device in cards:
             subject = "no engine can" if device.is_idle else "llama.cpp cannot"
             caveat = ", an integrated GPU that may not beat the CPU" if may_be_slow(device) else ""
             yield f"{subject} use {device.device_id} on {name}{caveat}; to enable it, run there: exo engine install"
         if cards:
             upgraded = replace(self, state=assume_gpu_builds(self.state))
-            if (item := upgraded.recommend("agent")) and _is_better(item, self.recommend("agent")):
+            item = upgraded.recommend("agent")
+            if item and _is_better(item, self.recommend("agent")):
                 yield f"with a GPU build of llama.cpp, an agent would get {item['name']}"
 
     def _add_machine(self) -> tuple[str, "Recommender"]:
@@ -142,11 +145,14 @@ class Recommender:
         host = facts.host and copy_with(facts.host, {"host_id": _SECOND_NODE_ID})
         identity = {"name": _SECOND_NODE_ID, "addresses": (f"{_SECOND_NODE_ID}:1",), "endpoints": (), "host": host}
         second = Node(facts=copy_with(facts, identity))
-        return facts.name, replace(self, state=replace(self.state, nodes={**self.state.nodes, _SECOND_NODE_ID: second}))
+        state = replace(self.state, nodes={**self.state.nodes, _SECOND_NODE_ID: second})
+        return facts.name, replace(self, state=state)
 
     def _find_largest(self) -> CatalogEntry | None:
-        nodes = [node.facts for node in self.state.nodes.values()]
-        total_bytes = sum(facts.memory_bytes + sum(each.memory_bytes for each in facts.devices) for facts in nodes)
+        """Return the largest catalog model that the cluster can run for chat, however slowly."""
+        total_bytes = 0
+        for node in self.state.nodes.values():
+            total_bytes += node.facts.memory_bytes + sum(device.memory_bytes for device in node.facts.devices)
         entries = (entry for entry in load_catalog().values() if entry.storage_bytes < total_bytes)
         by_size = sorted(entries, key=lambda entry: -entry.storage_bytes)
         return next((entry for entry in by_size if self._plan(entry, PURPOSES["chat"], _Options())), None)
@@ -155,7 +161,9 @@ class Recommender:
         """Yield the candidates that fit, in order. For an agent, which prefills a lot, those on a CPU come last."""
         deferred = list[rpc.Recommendation]()
         for name, options in PURPOSES[purpose].candidates:
-            if (plan := self._plan(entry := load_catalog()[name], PURPOSES[purpose], options)) is None:
+            entry = load_catalog()[name]
+            plan = self._plan(entry, PURPOSES[purpose], options)
+            if plan is None:
                 continue
             item = self._describe(purpose, entry, options, plan)
             if purpose == "agent" and not plan.uses_gpu:
@@ -167,7 +175,8 @@ class Recommender:
     def _plan(self, entry: CatalogEntry, purpose: _Purpose, options: _Options) -> Plan | None:
         """Return the plan for a command, if it fits the memory and the disks and serves the purpose."""
         command = copy_with(PlaceInstance(model_card=entry.card, engine=self.engine), options._asdict())
-        if (plan := plan_request(self.state, build_entry_request(entry, command, self.stored_ids))) is None:
+        plan = plan_request(self.state, build_entry_request(entry, command, self.stored_ids))
+        if plan is None:
             return None
         plan = default_context_plan(plan)
         card = plan.problem.card
@@ -207,17 +216,21 @@ class Recommender:
 def _find_agent_caveat(plan: Plan) -> str | None:
     if not plan.uses_gpu:
         return "without a GPU, an agent's first response takes minutes"
-    return (
-        "a model this small manages only simple edits" if plan.problem.card.storage_bytes < _SMALL_MODEL_BYTES else None
-    )
+    if plan.problem.card.storage_bytes < _SMALL_MODEL_BYTES:
+        return "a model this small manages only simple edits"
+    return None
 
 
 def _is_slow(item: rpc.Recommendation) -> bool:
     minimum = _MIN_SMALL_TOKENS_PER_SECOND if item["total_bytes"] < _SMALL_MODEL_BYTES else _MIN_TOKENS_PER_SECOND
-    return (item["tokens_per_second"] or minimum) < minimum
+    speed = item["tokens_per_second"]
+    if not speed:  # An unknown speed does not count as slow.
+        return False
+    return speed < minimum
 
 
 def _is_better(new: rpc.Recommendation, old: rpc.Recommendation | None) -> bool:
+    """Return whether `new` is the only choice, or is fast enough and comes before `old` in the order of preference."""
     if old is None:
         return True
     names = [name for name, _ in PURPOSES[new["purpose"]].candidates]

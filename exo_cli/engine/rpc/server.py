@@ -143,7 +143,10 @@ class ControlServer:
         return trio.SocketListener(listener)
 
     async def _accept_until_removed(self, listener: trio.SocketListener, clients: trio.Nursery) -> trio.SocketListener:
-        """Return a new listener once the socket file is gone: it is in a directory that cleaners and logouts empty."""
+        """Accept clients until the socket file disappears, then create it again and return the new listener.
+
+        The file is in a directory that cleaners and logouts empty.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(trio.serve_listeners, self._serve_client, [listener], handler_nursery=clients))
             while True:
@@ -201,6 +204,10 @@ class _Connection:
             nursery.cancel_scope.cancel()
 
     def _dispatch_line(self, line: bytes, nursery: trio.Nursery) -> None:
+        """Start or cancel the request on one line.
+
+        A line that exceeds a limit is rejected. A malformed one closes the connection, by cancelling `nursery`.
+        """
         if len(line) > LINE_LIMIT_BYTES:
             self._reject(line, limits.TOO_LARGE, nursery)
             return
@@ -239,6 +246,8 @@ class _Connection:
             nursery.cancel_scope.cancel()
 
     async def _handle_request(self, request_id: int, fields: JsonObject, scope: trio.CancelScope) -> None:
+        """Run one request in `scope`, and send its events and then its result or error."""
+
         async def emit(event: JsonObject) -> None:
             await self._send({"id": request_id, "event": event})
 
@@ -282,7 +291,8 @@ class _Connection:
     def _write_nowait(self) -> None:
         """Write as many buffered bytes as the socket accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
-            del self._send_buffer[: os.write(self._stream.socket.fileno(), self._send_buffer)]
+            n_written = os.write(self._stream.socket.fileno(), self._send_buffer)
+            del self._send_buffer[:n_written]
 
 
 async def _unknown_method(_params: JsonObject, _emit: rpc.Emit[JsonObject]) -> JsonObject:
@@ -329,7 +339,8 @@ class RpcRelay:
     async def handle_request(self, control: ControlRequest) -> Message:
         """Return the result of a unary method, or start a streaming method and return its stream ID."""
         if control.method == "cancel":
-            if (stream := self._streams.get(str(control.params.get("stream_id")))) is not None:
+            stream = self._streams.get(str(control.params.get("stream_id")))
+            if stream is not None:
                 stream.scope.cancel()
             return ControlResponse(result={})
         if control.method in _LOCAL_METHODS:
@@ -342,19 +353,20 @@ class RpcRelay:
             )
         if control.method not in _STREAMING_METHODS:
             final_frame = await invoke_method(method, control.params, discard_event)
-            return (
-                ControlResponse(result=final_frame["result"])
-                if "result" in final_frame
-                else _to_rejection(final_frame["error"])
-            )
+            if "result" in final_frame:
+                return ControlResponse(result=final_frame["result"])
+            return _to_rejection(final_frame["error"])
         stream_id = random_id("s")
         stream = self._streams[stream_id] = _RelayedStream(trio.CancelScope())
         self._nursery.start_soon(self._run_stream, stream_id, stream, method, control.params)
         return ControlResponse(stream_id=stream_id)
 
     async def _run_stream(self, stream_id: str, stream: _RelayedStream, method: RpcMethod, params: JsonObject) -> None:
+        """Run a streaming method and buffer its frames. While the buffer is full, the method waits for a poll."""
+
         async def emit(event: JsonObject) -> None:
-            while len(stream.frames) >= (MAX_BUFFERED_IMAGES if event.get("type") == "image" else MAX_BUFFERED_FRAMES):
+            capacity = MAX_BUFFERED_IMAGES if event.get("type") == "image" else MAX_BUFFERED_FRAMES
+            while len(stream.frames) >= capacity:
                 stream.drained = trio.Event()
                 await stream.drained.wait()
             stream.frames.append({"event": event})

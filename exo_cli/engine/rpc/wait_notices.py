@@ -63,7 +63,9 @@ class WaitNotifier(Generic[_EventT]):
             await trio.sleep_until(self._told_at + NOTICE_SECONDS)
             if self._is_sending:
                 self.reset()
-            elif (now := trio.current_time()) >= self._told_at + NOTICE_SECONDS:
+                continue
+            now = trio.current_time()
+            if now >= self._told_at + NOTICE_SECONDS:  # A reset during the sleep postpones the notice.
                 self._told_at = now
                 await self._emit(self._build_notice(now - self._silent_since))
 
@@ -97,8 +99,12 @@ def host_name(node: RpcContext, node_id: str) -> str:
 def require_enabled(node: RpcContext) -> None:
     """Raise UnavailableError if this node cannot apply the log, so that it would wait on a stale state forever."""
     own = [condition for condition in node.list_conditions() if condition.node_id == node.node_id]
-    if disabling := [condition for condition in own if impact_of(condition) is Impact.DISABLE]:
-        is_lagging = disabling[0].kind is ConditionKind.LOG_LAGGING  # A bad link then explains it.
-        causes = [*(condition for condition in own if is_lagging and condition.kind in LINK_KINDS), disabling[0]]
-        hint = Hint("exo status --check", f"first {diagnose_condition(causes[0]).advice}")
-        raise UnavailableError("; ".join(map(describe_condition, causes)), hint, code="node_impaired")
+    disabling = [condition for condition in own if impact_of(condition) is Impact.DISABLE]
+    if not disabling:
+        return
+    causes = [disabling[0]]
+    if disabling[0].kind is ConditionKind.LOG_LAGGING:  # A bad link then explains it.
+        bad_links = [condition for condition in own if condition.kind in LINK_KINDS]
+        causes = bad_links + causes
+    hint = Hint("exo status --check", f"first {diagnose_condition(causes[0]).advice}")
+    raise UnavailableError("; ".join(map(describe_condition, causes)), hint, code="node_impaired")

@@ -23,17 +23,24 @@ async def resolve_adapter(
     if adapter_name is not None:
         if card.lora:
             raise UsageError(f"{card.model_id} is itself an adapter", _format_hint(adapter_name))
-        return name, card, require_adapter(await resolve_card(await resolve_model_source(node, adapter_name)))
+        adapter_source = await resolve_model_source(node, adapter_name)
+        return name, card, require_adapter(await resolve_card(adapter_source))
     if card.lora is None:
         return name, card, None
     # An adapter that is already placed keeps its base, which may be a quantized copy of the one that it names.
-    placed = (each for each in desired_instances(node.state) if each.adapter and each.adapter.model_id == card.model_id)
-    if (base_name := next((each.model_card.model_id for each in placed), card.lora.base_model)) is None:
+    base_name = card.lora.base_model
+    for instance in desired_instances(node.state):
+        if instance.adapter and instance.adapter.model_id == card.model_id:
+            base_name = instance.model_card.model_id
+            break
+    if base_name is None:
         raise NotFoundError(f"{card.model_id} is an adapter that names no available base model", _format_hint(name))
     try:
-        base = await resolve_card(base_name := await resolve_model_source(node, base_name))
+        base_name = await resolve_model_source(node, base_name)
+        base = await resolve_card(base_name)
     except ExoError as error:
-        error.message, error.hints = f"base model of {card.model_id}: {error.message}", (_format_hint(name),)
+        error.message = f"base model of {card.model_id}: {error.message}"
+        error.hints = (_format_hint(name),)
         raise
     if base.lora:
         raise UsageError(f"the base model of {card.model_id} is itself an adapter", _format_hint(name))

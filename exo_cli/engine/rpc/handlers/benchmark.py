@@ -91,8 +91,13 @@ async def select_instance(node: RpcContext, query: str | None) -> Instance:
     state = node.state
     if not (items := instance_items(state)):
         raise no_master_error(node) or NotFoundError("no model is placed", "exo place smollm2", code="no_instance")
-    non_text = {key for key, each in state.instances.items() if "completion" not in instance_capabilities(state, each)}
-    items = [item for item in items if item["instance_id"] not in non_text] or items
+    non_text_ids = {
+        instance_id
+        for instance_id, instance in state.instances.items()
+        if "completion" not in instance_capabilities(state, instance)
+    }
+    text_items = [item for item in items if item["instance_id"] not in non_text_ids]
+    items = text_items or items
     if name is None and len(items) > 1:
         hints = (Hint(f"exo bench {item['instance_id']}", item["model"]) for item in items)
         raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
@@ -102,7 +107,8 @@ async def select_instance(node: RpcContext, query: str | None) -> Instance:
     if instance is None or not is_serving(state, instance):
         message = f"instance {instance_id} is not ready: {item['progress']}"
         raise BadStateError(message, f"exo wait {instance_id}", code="not_ready")
-    if "completion" not in (served := instance_capabilities(state, instance)):
+    served = instance_capabilities(state, instance)
+    if "completion" not in served:
         raise missing_capability_error(instance.model_card, instance.engine, served, "completion")
     return instance
 
@@ -143,13 +149,13 @@ class BenchmarkSession:
         self._check_length("--prompt-tokens", prompt_tokens, context_tokens - 1)
         await self._emit({"type": "progress", "text": "calibrating the prompt length"})
         # Only the runner has the tokenizer. Two probes give the tokens per word and the fixed overhead.
-        short, longer = [
-            await self._count_tokens(_create_random_prompt(n)) for n in (_SHORT_PROMPT_WORDS, _PROBE_WORDS)
-        ]
-        self._check_length("--output-tokens", output_tokens, context_tokens - short)
-        tokens_per_word = max(1, round((longer - short) / (_PROBE_WORDS - _SHORT_PROMPT_WORDS)))
-        words = max(1, _PROBE_WORDS + (prompt_tokens - (longer or _PROBE_WORDS)) // tokens_per_word)
-        return _Test("prefill", partial(_create_random_prompt, words), 1), output_tokens
+        short_tokens = await self._count_tokens(_create_random_prompt(_SHORT_PROMPT_WORDS))
+        probe_tokens = await self._count_tokens(_create_random_prompt(_PROBE_WORDS))
+        self._check_length("--output-tokens", output_tokens, context_tokens - short_tokens)
+        tokens_per_word = max(1, round((probe_tokens - short_tokens) / (_PROBE_WORDS - _SHORT_PROMPT_WORDS)))
+        extra_tokens = prompt_tokens - (probe_tokens or _PROBE_WORDS)
+        n_words = max(1, _PROBE_WORDS + extra_tokens // tokens_per_word)
+        return _Test("prefill", partial(_create_random_prompt, n_words), max_tokens=1), output_tokens
 
     async def measure_profile(self) -> Profile:
         """Time one stream with the speculation that the instance would give a real request."""
@@ -159,8 +165,8 @@ class BenchmarkSession:
         decode = _Test("prose", _create_short_prompt, max_tokens)
         if drafts_new_text(instance):
             decode = _Test("prose", lambda: _PROSE_PROMPT, max_tokens, allows_drafts=True)
-        tests = prefill, decode, _Test("edit", lambda: _EDIT_PROMPT, max_tokens, allows_drafts=True)
-        samples = [(await self._run_test(test))["samples"] for test in tests]
+        edit = _Test("edit", lambda: _EDIT_PROMPT, max_tokens, allows_drafts=True)
+        samples = [(await self._run_test(test))["samples"] for test in (prefill, decode, edit)]
         if any(None in rates for rates in samples):
             raise BadStateError("the engine generated too few tokens to time", f"exo bench {instance.instance_id}")
         return Profile(*(list(filter(None, rates)) for rates in samples))
@@ -209,12 +215,15 @@ class BenchmarkSession:
             )
 
     async def _run_test(self, test: _Test) -> rpc.Benchmark:
-        label = f"{test.phase}, {'with drafts' if test.allows_drafts else format_count(test.streams, 'stream')}"
+        """Warm up, time the runs of one test, and summarize them with warnings about what distorts the figures."""
+        mode = "with drafts" if test.allows_drafts else format_count(test.streams, "stream")
+        label = f"{test.phase}, {mode}"
         n_runs = self._workload.runs
         max_tokens = test.max_tokens
         # Engines compile kernels for each new input shape.
         await self._emit({"type": "progress", "text": f"{label}: warming up"})
-        await self._time_run(test if test.allows_drafts else replace(test, max_tokens=min(max_tokens, _WARMUP_TOKENS)))
+        warmup = test if test.allows_drafts else replace(test, max_tokens=min(max_tokens, _WARMUP_TOKENS))
+        await self._time_run(warmup)
         is_shared = await has_requests(self._node, self._instance)
         runs = list[Run]()
         warnings = list[str]()
@@ -225,16 +234,19 @@ class BenchmarkSession:
         if is_shared:
             self.was_shared = True
             warnings.append("the instance served other requests during the benchmark")
-        if test.phase != "prefill" and any(request.usage.tokens < max_tokens for run in runs for request in run):
+        usages = [request.usage for run in runs for request in run]
+        if test.phase != "prefill" and any(usage.tokens < max_tokens for usage in usages):
             warnings.append(f"the engine reported fewer than the {max_tokens} tokens requested per stream")
-        if not test.allows_drafts and any(request.usage.draft_tokens for run in runs for request in run):
+        if not test.allows_drafts and any(usage.draft_tokens for usage in usages):
             warnings.append("the figures include speculative decoding: place the model with --draft none to exclude it")
         speculates = test.allows_drafts or self._always_speculates
         return summarize_runs(self._instance, self._node_names, test.phase, runs, warnings, speculates=speculates)
 
     async def _time_run(self, test: _Test) -> Run:
         """Run concurrent requests. The first error cancels the others and is raised."""
-        timings, errors, start = list[RequestTiming](), list[ExoError](), trio.current_time()
+        timings = list[RequestTiming]()
+        errors = list[ExoError]()
+        start = trio.current_time()
 
         async def run_stream() -> None:
             try:
@@ -251,6 +263,7 @@ class BenchmarkSession:
         return timings
 
     async def _time_request(self, test: _Test, start: float) -> RequestTiming:
+        """Send one request. Return its usage, and the seconds from `start` to its first output and to its end."""
         first_output_at: float | None = None
 
         async def record_event(event: rpc.GenerationEvent) -> None:

@@ -61,8 +61,10 @@ class DrainHandlers:
         command = CordonNode(node_id=node_id, ends_after_seconds=timeout if force else None)
         result = await self._commands.submit(command, params)
         await self._commands.wait_applied(result)
-        await emit({"type": "cordoned", "item": cast("rpc.ProgressItem", self._node_response(node_id, result)["item"])})
-        with trio.move_on_after(timeout + FORCE_GRACE_SECONDS * force):
+        cordoned_item = self._node_response(node_id, result)["item"]
+        await emit({"type": "cordoned", "item": cast("rpc.ProgressItem", cordoned_item)})
+        grace_seconds = FORCE_GRACE_SECONDS if force else 0.0
+        with trio.move_on_after(timeout + grace_seconds):
             await self._wait_drained(node_id, emit, force=force)
             return self._node_response(node_id, result)
         blockers = find_drain_blockers(self._node.state, node_id)
@@ -82,11 +84,13 @@ class DrainHandlers:
             if index != state.index:
                 index = state.index
                 blockers = find_drain_blockers(state, node_id)
-                if not blockers and node_id not in map(state.node_of_runner, state.runners):
+                has_runners = any(state.node_of_runner(runner_id) == node_id for runner_id in state.runners)
+                if not blockers and not has_runners:
                     return
                 if blockers and all(blocker.is_permanent for blocker in blockers) and not force:
                     raise _drain_blocked_error(node_id, blockers)
-                if (items := list(map(_blocker_item, blockers))) != last_progress:
+                items = [_blocker_item(blocker) for blocker in blockers]
+                if items != last_progress:
                     last_progress = items
                     for item in items:
                         await emit({"type": "progress", "item": item})
@@ -212,15 +216,16 @@ class MembershipHandlers:
 
     def _invitation_item(self) -> rpc.Invitation | None:
         """Describe the open invitation, if any, without its code."""
-        if (
-            self._pairing_listener is None
-            or self._pairing_listener.port is None
-            or (invitation := self._pairing_listener.invitation) is None
-        ):
+        listener = self._pairing_listener
+        if listener is None or listener.port is None:
+            return None
+        invitation = listener.invitation
+        if invitation is None:
             return None
         listening = {endpoint.host for endpoint in self._node.replica.facts.endpoints}
-        hosts = dict.fromkeys((self._advertised_host, *(host for host in list_usable_hosts() if host in listening)))
-        addresses = [join_address(host, self._pairing_listener.port) for host in hosts]
+        hosts = [self._advertised_host]
+        hosts += [host for host in list_usable_hosts() if host in listening]
+        addresses = [join_address(host, listener.port) for host in dict.fromkeys(hosts)]
         return {
             "address": addresses[0],
             "addresses": addresses,
@@ -232,14 +237,13 @@ class MembershipHandlers:
         secret = self._node.secret
         state = self._node.state
         assert secret is not None, "an invitation requires a secret"
-        peer_addresses = (
-            node.facts.addresses[:1] for node_id, node in state.nodes.items() if node_id != self._node.node_id
-        )
+        peers = [node for node_id, node in state.nodes.items() if node_id != self._node.node_id]
+        peer_addresses = [peer.facts.addresses[0] for peer in peers if peer.facts.addresses]
         return ClusterCredentials(
             secret=secret.text,
             cluster_id=state.cluster_id,
             port=split_address(self._node.address)[1],
-            addresses=tuple(address for addresses in peer_addresses for address in addresses)[:_MAX_HANDOVER_ADDRESSES],
+            addresses=tuple(peer_addresses[:_MAX_HANDOVER_ADDRESSES]),
         )
 
 
@@ -268,7 +272,8 @@ class LeadershipHandlers:
             return {"revision": self._node.state.index, "item": {**item, "changed": changed}}
         state = self._node.state
         master = state.master
-        if state.index >= (result.index or 0) and state.successor != node_id:
+        is_command_applied = state.index >= (result.index or 0)
+        if is_command_applied and state.successor != node_id:
             message = f"node {node_id} did not take over within {timeout:g} s; the master is {master}"
             raise WaitTimeoutError(message, Hint(f"exo cluster promote {node_id}", "try again"))
         raise WaitTimeoutError(

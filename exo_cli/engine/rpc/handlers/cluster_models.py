@@ -52,11 +52,11 @@ def merge_downloads(items: list[rpc.NodeModel], downloads: Mapping[str, Download
         if download.kind in _DOWNLOAD_STATUS and name not in complete
     }
     partial_items = {item["model"]: item for item in items if item["model"] in unfinished}
-    other_items = [item for item in items if item["model"] not in unfinished]
-    return [
-        *other_items,
-        *(_download_item(download, partial_items.get(name, {"model": name})) for name, download in unfinished.items()),
-    ]
+    merged = [item for item in items if item["model"] not in unfinished]
+    for name, download in unfinished.items():
+        partial_item = partial_items.get(name, {"model": name})
+        merged.append(_download_item(download, partial_item))
+    return merged
 
 
 def _download_item(download: DownloadProgress, partial_item: rpc.NodeModel) -> rpc.NodeModel:

@@ -30,27 +30,31 @@ class CompletionHandlers:
         if kind == "stored":
             lines = _add_catalog_names(await trio.to_thread.run_sync(self._node.store.local_names))
         elif kind.endswith("model"):
-            lines = await self._list_models(kind.removesuffix("model").removesuffix("-"))
+            capability = kind.removesuffix("model").removesuffix("-")  # The kind is "model" or "CAPABILITY-model".
+            lines = await self._list_models(capability)
         else:
             lines = self._list_resources(kind)
         return {"lines": [*dict.fromkeys(lines)][:_MAX_LINES]}
 
     def _list_resources(self, kind: str) -> list[str]:
+        """List the names and IDs of one kind of resource. Instances and runners can also be named by their model."""
         state = self._node.state
         instances = desired_instances(state)
         models = [shorten_model_name(instance.served_card.model_id) for instance in instances]
         match kind:
             case "instance":
-                ids = [
-                    f"{each.instance_id}\t{each.served_card.model_id} {instance_status(state, each)[0]}"
-                    for each in instances
-                ]
+                ids = []
+                for instance in instances:
+                    status, _ = instance_status(state, instance)
+                    ids.append(f"{instance.instance_id}\t{instance.served_card.model_id} {status}")
             case "runner":
                 runners = runner_items_with_logs(self._node, state)
                 ids = [f"{item['runner_id']}\t{item['model']} {item['status']}" for item in runners]
             case "node" | "cordoned":
                 nodes = [item for item in node_items(self._node) if kind == "node" or item.get("cordon")]
-                return [*(item["name"] for item in nodes), *(f"{item['node_id']}\t{item['name']}" for item in nodes)]
+                names = [item["name"] for item in nodes]
+                ids = [f"{item['node_id']}\t{item['name']}" for item in nodes]
+                return names + ids
             case "task":
                 return [
                     task_id
@@ -64,22 +68,29 @@ class CompletionHandlers:
     async def _list_models(self, capability: str) -> list[str]:
         """List the placed and stored models, and if `capability` is not empty, only those that may have it."""
         state = self._node.state
-        names = await trio.to_thread.run_sync(self._list_stored, capability) | {
+        stored = await trio.to_thread.run_sync(self._list_stored, capability)
+        placed = {
             instance.served_card.model_id
             for instance in desired_instances(state)
             if not capability or capability in instance_capabilities(state, instance)
         }
-        return [*_add_catalog_names(names), *_drop_owners([*map(shorten_model_name, names)])]
+        names = stored | placed
+        short_names = [shorten_model_name(name) for name in names]
+        return _add_catalog_names(names) + _drop_owners(short_names)
 
     def _list_stored(self, capability: str) -> set[str]:
-        """Capabilities are remembered, because reading them all may take longer than a shell waits."""
+        """List the stored models that have `capability`, or whose capabilities are unknown.
+
+        Capabilities are cached, because reading them all may take longer than a shell waits.
+        """
         names = self._node.store.local_names()
         if not capability:
             return names
         for name in names - self._capabilities.keys():
             if copies := [copy for copy in self._node.store.models(name) if copy.is_complete]:
                 self._capabilities[name] = read_capabilities(copies[0].folder)
-        return {name for name in names if capability in self._capabilities.get(name, (capability,))}
+        known = self._capabilities
+        return {name for name in names if name not in known or capability in known[name]}
 
 
 def _add_catalog_names(names: set[str]) -> list[str]:

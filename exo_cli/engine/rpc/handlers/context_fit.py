@@ -19,23 +19,29 @@ async def fit_conversation(
     That room is an eighth of the context or `max_tokens`, whichever is less. If no version leaves it, any room will do.
     """
     room = min(request.sampling.max_tokens or math.inf, max(1, context_tokens // _OUTPUT_FRACTION))
-    # A token has at least one byte.
+    # A token has at least one byte, so the size in bytes is an upper bound that saves counting.
     if not request.images and len(request.model_dump_json().encode()) + _TEMPLATE_TOKENS + room <= context_tokens:
         return request
     cuts = find_cut_points(request.messages, step_bytes=context_tokens)
+    if len(cuts) <= 1:
+        return request
     counts = dict[int, float]()
 
     def shorten(position: int) -> ChatParams:
         return request.model_copy(update={"messages": drop_messages(request.messages, cuts[position])})
 
-    for limit in (context_tokens - room, context_tokens - 1) if len(cuts) > 1 else ():
+    for limit in (context_tokens - room, context_tokens - 1):
+        # Binary search for the first cut after which the prompt is within the limit.
         low = 0
         high = len(cuts)
         while low < high:
             middle = (low + high) // 2 if counts else 0  # Most conversations fit whole.
             if middle not in counts:
                 counts[middle] = await count_tokens(shorten(middle))
-            low, high = (low, middle) if counts[middle] <= limit else (middle + 1, high)
+            if counts[middle] <= limit:
+                high = middle
+            else:
+                low = middle + 1
         if low < len(cuts):
             return shorten(low)
     return request

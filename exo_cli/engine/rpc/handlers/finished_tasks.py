@@ -27,7 +27,8 @@ class FinishedTaskHandlers:
             raise UsageError(f"last must be between 1 and {rpc.MAX_FINISHED_TASKS}", "exo tasks --help")
         ends = dict[str, tuple[TaskStatusUpdated, Record]]()
         tasks = dict[str, GenerationTask]()
-        forgotten_ids = set[str]()
+        forgotten_ids = set[str]()  # Instances that the state no longer knows.
+        # Going backwards, a task's end comes first, then its creation, and then that of its instance.
         async with aclosing(self._read_backwards(state.index)) as records:
             async for record in records:
                 match event := record.event:
@@ -35,7 +36,8 @@ class FinishedTaskHandlers:
                         ends.setdefault(event.task_id, (event, record))
                     case TaskCreated(task=task) if event.task_id in ends and isinstance(task, GenerationTask):
                         tasks[event.task_id] = task
-                        if find_model_and_nodes(state, task.instance_id)[0] is None:
+                        model, _ = find_model_and_nodes(state, task.instance_id)
+                        if model is None:
                             forgotten_ids.add(task.instance_id)
                     case InstanceCreated(instance=instance) if instance.instance_id in forgotten_ids:
                         forgotten_ids.remove(instance.instance_id)
@@ -58,16 +60,19 @@ class FinishedTaskHandlers:
         return response
 
     async def _read_backwards(self, last_index: int) -> AsyncGenerator[Record, None]:
+        """Yield the log's records from `last_index` down, reading them forwards in windows."""
         while last_index >= self._node.event_log.first_index:
             start = max(self._node.event_log.first_index, last_index + 1 - _WINDOW_RECORDS)
+            n_records = last_index + 1 - start
             window = list[Record]()
             try:
-                while start + len(window) <= last_index and (
-                    batch := await self._node.read_records(start + len(window))
-                ):
+                while len(window) < n_records:
+                    batch = await self._node.read_records(start + len(window))
+                    if not batch:
+                        break
                     window += batch
             except NotFoundError:  # The log has rotated meanwhile.
                 return
-            for record in reversed(window[: last_index + 1 - start]):
+            for record in reversed(window[:n_records]):
                 yield record
             last_index = start - 1

@@ -120,6 +120,7 @@ class GenerationHandlers:
     async def _resolve_and_run(
         self, request: GenerationParams, params: rpc.RoutingParams, progress: RequestProgress
     ) -> rpc.ItemResult[rpc.Generation]:
+        """Resolve the model's name, apply its preset, validate the request and run it."""
         if model := params.get("model"):
             model = await resolve_request_target(self._node, model)
             params = {**params, "model": model}
@@ -153,16 +154,17 @@ class _Generation:
         self._model = params.get("model")
         self._client = _client_name(params)
         self._reports_progress = bool(params.get("report_progress"))
-        options = (params.get("placement") or {}).items()
-        known = {*options_of(PlacementOptions), "context_is_minimum"}
-        placement = cast("rpc.PlaceParams", {key: value for key, value in options if key in known})
-        self._auto_place: rpc.PlaceParams | None = (
-            {**placement, "client": self._client} if params.get("place") else None
-        )
+        options = params.get("placement") or {}
+        known_keys = {*options_of(PlacementOptions), "context_is_minimum"}
+        placement = cast("rpc.PlaceParams", {key: value for key, value in options.items() if key in known_keys})
+        self._auto_place: rpc.PlaceParams | None = None
+        if params.get("place"):
+            self._auto_place = {**placement, "client": self._client}
         self._loads_projector = params.get("place") is not False
         self._truncates = bool(cast("rpc.ChatRequest", params).get("truncate"))
         self._deadline = WaitDeadline(params)
-        self._min_context = placement.get("context_tokens") or (preset.context_tokens if preset else None)
+        preset_context = preset.context_tokens if preset else None
+        self._min_context = placement.get("context_tokens") or preset_context
         if self._min_context is not None and not isinstance(cast("object", self._min_context), int):
             raise UsageError("placement.context_tokens must be an integer")
         self._migration: Migration | None = None
@@ -171,7 +173,10 @@ class _Generation:
         self._sequence = itertools.count()
 
     async def run(self) -> rpc.ItemResult[rpc.Generation]:
-        """Stream the response and return its result."""
+        """Stream the response and return its result.
+
+        With `truncate`, a long conversation moves to an instance with a larger context before it loses any messages.
+        """
         started_at = trio.current_time()
         route = await self._route()
         request = self._request
@@ -183,7 +188,8 @@ class _Generation:
             fitted = await fit_conversation(request, route.instance.context_tokens, count_tokens)
             n_dropped = len(request.messages) - len(fitted.messages)
             larger_context = self._router.next_larger_context(route.instance)
-            if not n_dropped or larger_context is None or self._model == route.instance.placement_id:
+            is_pinned = self._model == route.instance.placement_id
+            if not n_dropped or larger_context is None or is_pinned:
                 break
             self._min_context = larger_context
             route = await self._route()
@@ -205,6 +211,7 @@ class _Generation:
         return result["item"]["usage"]["prompt_tokens"]
 
     async def _run_attempts(self, route: Route) -> rpc.ItemResult[rpc.Generation]:
+        """Run the request, and after each recoverable interruption resume it as a new task on a new route."""
         timeout_seconds = self._deadline.seconds if self._deadline.is_total else None
         policy = MigrationPolicy(self._node.state, route.instance, timeout_seconds)
         response = ResponseTracker(self._request, trio.current_time())
@@ -214,7 +221,8 @@ class _Generation:
                 with self._router.track_request(task_id, route):
                     return await self.stream_task(task_id, route, response)
             except ExoError as error:
-                if not response.can_resume or (error.code == "node_stopping" and route.address is None):
+                is_this_node_stopping = error.code == "node_stopping" and route.address is None
+                if not response.can_resume or is_this_node_stopping:
                     raise
                 route = await self._recover(error, policy, response)
             if policy.cause is not None:
@@ -251,32 +259,40 @@ class _Generation:
             error = self._interruption or error  # An attempt that was not admitted must not hide the cause.
         elif error.code != "context_overflow":
             raise error
-        elif response.n_tokens:
+        elif response.n_tokens:  # The context overflowed after some output, so resume in a larger one.
             self._min_context = policy.instance.context_tokens + 1
         else:
             # Only the runner knows the prompt's token count. Retry on an instance with a larger context.
             self._min_context = self._router.next_larger_context(policy.instance)
-            if self._min_context is None or self._model == policy.instance.placement_id:
+            is_pinned = self._model == policy.instance.placement_id
+            if self._min_context is None or is_pinned:
                 raise error
             return await self._route()
         outcome = await self._router.reroute(policy, self._request, self._emit, self._min_context or 1)
         if isinstance(outcome, Route):
             return outcome
         if outcome.is_deleted:
-            raise error if error.code == "instance_deleted" else instance_deleted_error(policy.instance.instance_id)
+            if error.code == "instance_deleted":
+                raise error
+            raise instance_deleted_error(policy.instance.instance_id)
         if outcome.is_unplaced and not response.n_tokens:
             return await self._route()  # Any engine will do, and the model may be placed on demand.
         message = f"{error.message}\nnot resumed: {outcome.reason}"
         raise type(error)(message, *error.hints, code=error.code, details=error.details)
 
     def _omit_unreadable_images(self, request: GenerationParams, instance: Instance) -> GenerationParams:
-        """Replace optional images if the instance reads only text. Required ones get here only after a migration."""
+        """Replace a request's optional images with a note if the instance reads only text.
+
+        Required images raise an error instead. They reach such an instance only after a migration.
+        """
         if not isinstance(request, ChatParams) or not request.images:
             return request
         served = instance_capabilities(self._node.state, instance)
         if request.capability not in served:
             raise missing_capability_error(instance.model_card, instance.engine, served, request.capability)
-        return request if "vision" in served else replace_images(request, lambda _: describe_omission())
+        if "vision" in served:
+            return request
+        return replace_images(request, lambda _: describe_omission())
 
     def _start_turn(self, request: GenerationParams, instance: Instance) -> Turn | None:
         """Look up the conversation of a chat request that uses the prefix cache."""
@@ -287,6 +303,7 @@ class _Generation:
     async def _admit(
         self, task_id: str, route: Route, request: GenerationParams, previous_turn: PreviousTurn | None
     ) -> None:
+        """Start the task on this node, or on the peer at the route's address."""
         requests = self._node.requests
         instance_id = route.instance.instance_id
         if route.address is None:
@@ -317,7 +334,7 @@ class _Generation:
     async def stream_task(
         self, task_id: str, route: Route, response: ResponseTracker
     ) -> rpc.ItemResult[rpc.Generation]:
-        """Run one attempt and return its result."""
+        """Admit one attempt, emit its output and return its result. Abandon the task if it ends unfinished."""
         requests = self._node.requests
         instance = route.instance
         self._progress.start_task(task_id, instance)
@@ -326,7 +343,8 @@ class _Generation:
         is_finished = False
         turn = self._start_turn(request, instance)
         try:
-            await self._admit(task_id, route, request, turn.previous if turn and not response.n_tokens else None)
+            previous_turn = turn.previous if turn and not response.n_tokens else None
+            await self._admit(task_id, route, request, previous_turn)
             started: rpc.GenerationEvent = {
                 "type": "started",
                 "task_id": task_id,
@@ -362,7 +380,9 @@ class _Generation:
 
 
 def _warn_of_omitted_images(item: rpc.Generation, received: GenerationParams, sent: GenerationParams) -> None:
-    if isinstance(received, ChatParams) and isinstance(sent, ChatParams) and received.images and not sent.images:
+    if not isinstance(received, ChatParams) or not isinstance(sent, ChatParams):
+        return
+    if received.images and not sent.images:
         warnings = (item["usage"].get("warning"), "images were omitted, because the instance reads only text")
         item["usage"]["warning"] = "; ".join(filter(None, warnings))
 
@@ -381,12 +401,19 @@ def _client_name(params: rpc.RoutingParams) -> str:
 
 def _derive_client_id(params: rpc.RoutingParams, salt: bytes) -> ClientId:
     """Return digests of the account and the user, from which a peer cannot recover or guess either."""
-    levels = (_client_name(params), params.get("account_id")), params.get("user_id")
-    account, user = (hmac.digest(salt, ascii(level).encode(), "sha256")[:8].hex() for level in levels)
-    return (BACKGROUND_ACCOUNT, account + user) if params.get("background") else (account, user)
+
+    def digest(identity: object) -> str:
+        return hmac.digest(salt, ascii(identity).encode(), "sha256")[:8].hex()
+
+    account = digest((_client_name(params), params.get("account_id")))
+    user = digest(params.get("user_id"))
+    if params.get("background"):
+        return BACKGROUND_ACCOUNT, account + user
+    return account, user
 
 
 def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:
+    """Convert a runner's chunk to the event that the client receives."""
     if isinstance(frame, ImageChunk):
         return cast("rpc.GenerationEvent", {"type": "image", "sequence": sequence, **frame.image.model_dump()})
     if isinstance(frame, ProgressChunk):
@@ -415,11 +442,13 @@ def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:
 
 
 def _logprob_item(logprob: TokenLogprob) -> rpc.Logprob:
-    data = list(logprob.data) or None if "\N{REPLACEMENT CHARACTER}" in logprob.text else list(logprob.text.encode())
+    is_invalid_utf8 = "\N{REPLACEMENT CHARACTER}" in logprob.text
+    data = (list(logprob.data) or None) if is_invalid_utf8 else list(logprob.text.encode())
     return {"token": logprob.text, "token_id": logprob.token, "logprob": logprob.logprob, "bytes": data}
 
 
 def _overflow_hint(state: State, instance: Instance) -> str:
+    """Return the command that places the model with a longer context, or advice if there is none."""
     card = instance.model_card
     if instance.context_tokens >= card.context_length:
         return Hint(
@@ -429,7 +458,8 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     changes = {"context_tokens": context_tokens, "new": False, "min_nodes": 1, "keep_alive_seconds": None}
     if instance.strategy == "pipeline":  # The default, which needs no flag.
         changes["strategy"] = None
-    nearest = suggest_context(state, PlacementRequest.for_command(copy_with(replacement_command(instance), changes)))
+    command = copy_with(replacement_command(instance), changes)
+    nearest = suggest_context(state, PlacementRequest.for_command(command))
     if nearest is None:
         return Hint("exo models fit", "no longer context fits in memory: shorten the prompt or switch models")
     is_partial = not nearest.contexts or nearest.contexts[0].context_tokens < context_tokens
@@ -459,6 +489,7 @@ def _generation_item(frame: Finish, task_id: str, instance: Instance) -> rpc.Gen
 async def _result_or_raise(
     node: RpcContext, frame: Finish, task_id: str, instance: Instance
 ) -> rpc.ItemResult[rpc.Generation]:
+    """Return the result of a task that ended normally. Otherwise raise the error for its code, with a hint."""
     model = instance.served_card.model_id
     instance_id = instance.instance_id
     item = _generation_item(frame, task_id, instance)

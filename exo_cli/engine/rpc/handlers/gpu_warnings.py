@@ -14,11 +14,13 @@ from exo_cli.engine.system.machine.host import read_host_id
 
 def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarning]:
     """Yield a warning for each GPU that an instance could gain from. Install commands fit only this machine."""
-    engine = "mlx" if engine_profile(instance.engine).backends else instance.engine
+    uses_mlx_backend = bool(engine_profile(instance.engine).backends)
+    engine = "mlx" if uses_mlx_backend else instance.engine
     if engine not in ("mlx", "llamacpp"):
         return
     for shard in instance.shards:
-        if (node := state.nodes.get(shard.node_id)) is None or not node.facts.devices:
+        node = state.nodes.get(shard.node_id)
+        if node is None or not node.facts.devices:
             continue
         facts = node.facts
         is_local = facts.host is not None and facts.host.host_id == read_host_id()
@@ -31,7 +33,9 @@ def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarni
         if shard.offload and not shard.devices and instance.processor != "cpu":
             for message, hint in _explain_cpu_shard(state, instance, shard.node_id):
                 yield {"message": prefix + message, "hints": [hint]}
-    if instance.expert_cache and not ((offload := instance.shards[0].offload) and offload.expert_cache_bytes):
+    offload = instance.shards[0].offload
+    has_expert_cache = offload and offload.expert_cache_bytes
+    if instance.expert_cache and not has_expert_cache:
         message = "--expert-cache has no effect: it needs one node whose only card holds some experts, but not all"
         yield {"message": message, "hints": [Hint("exo runners -o wide", "shows where the experts are")]}
 
@@ -45,6 +49,7 @@ def _explain_cpu_shard(state: State, instance: Instance, node_id: str) -> Iterat
         message = f"{model_id} runs on the CPU: {device.device_id} is slower ({speed.gpu_rate(node_id, device).source})"
         yield message, Hint(f"exo bench --tune {quote(model_id)}", "compares them")
     devices = state.nodes[node_id].facts.devices
-    if usable := [device.device_id for device in devices if device.llamacpp_name and device not in unwanted]:
+    usable = [device.device_id for device in devices if device.llamacpp_name and device not in unwanted]
+    if usable:
         message = f"{model_id} runs on the CPU: there is no room on {', '.join(usable)}"
         yield message, Hint("exo top", "shows what is reserved there")

@@ -99,36 +99,43 @@ def _unpinned_cards(command: PlaceInstance) -> dict[str, ModelCard]:
 
 
 def _describe_instance(state: State, instance: Instance, *, has_secret: bool) -> rpc.Instance:
+    """Return an instance's item with its estimated speed, its memory figures and any warnings."""
     item: rpc.Instance = {**instance_item(state, instance), **cast("rpc.Empty", explain_speed(state, instance))}
     if reason := _explain_unsaved_prefixes(state, instance):
         item["prefix_warning"] = f"prefixes of {instance.served_card.model_id} are not saved: {reason}"
     if warnings := list(list_gpu_warnings(state, instance)):
         item["gpu_warnings"] = warnings
     limits = describe_memory_limits(state, instance.model_card.model_id, instance.node_ids)
-    if problems := [*map(describe_condition, list_impairments(state, instance.node_ids)), *limits]:
+    impairments = [describe_condition(condition) for condition in list_impairments(state, instance.node_ids)]
+    if problems := [*impairments, *limits]:
         item["health_warnings"] = problems
-    if mapped_bytes := sum(shard.offload.mapped_bytes for shard in instance.shards if shard.offload):
+    mapped_bytes = sum(shard.offload.mapped_bytes for shard in instance.shards if shard.offload)
+    if mapped_bytes:
         size = format_bytes(mapped_bytes)
         item["mmap_warning"] = f"{size} of experts do not fit in memory; reading them from disk is much slower"
     if offload := instance.shards[0].offload:
         item["max_concurrent_requests"] = offload.n_slots
     if any(shard.offload and shard.devices for shard in instance.shards):
         item["memory"] = cast("list[rpc.NodeFit]", explain_instance(state, instance).json_fields["memory"])
-    return {**item, "encrypted": has_secret and instance.prefers_tls} if len(instance.shards) > 1 else item
+    if len(instance.shards) > 1:
+        item["encrypted"] = has_secret and instance.prefers_tls
+    return item
 
 
 def _explain_unsaved_prefixes(state: State, instance: Instance) -> str | None:
     """Say why `--save-prefixes` has no effect on a chat model, if any of its nodes has the option."""
     hosts = [state.nodes[node_id].facts for node_id in instance.node_ids if node_id in state.nodes]
-    others = [facts.name for facts in hosts if not facts.saves_prefixes]
-    if len(others) == len(hosts) or "completion" not in instance_capabilities(state, instance):
+    without_option = [facts.name for facts in hosts if not facts.saves_prefixes]
+    if len(without_option) == len(hosts) or "completion" not in instance_capabilities(state, instance):
         return None
     if instance.engine == "llamacpp":  # Rank 0 saves the layers of all ranks.
         leader = state.nodes.get(instance.node_ids[0])
-        others = [leader.facts.name] if leader and not leader.facts.saves_prefixes else []
+        without_option = [leader.facts.name] if leader and not leader.facts.saves_prefixes else []
     elif instance.engine != "mlx":
         return "--save-prefixes needs the mlx or llamacpp engine"
-    return f"--save-prefixes is not set on {', '.join(others)}" if others else None
+    if not without_option:
+        return None
+    return f"--save-prefixes is not set on {', '.join(without_option)}"
 
 
 def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance) -> rpc.Instance:
@@ -152,7 +159,9 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
         **_describe_instance(state, instance, has_secret=resolved.request.has_secret),
         "status": "planned",
         "changed": "unchanged" if existing else "created",
-        "matching_instances": [each.instance_id for one in variants for each in matching_instances(state, one.command)],
+        "matching_instances": [
+            match.instance_id for variant in variants for match in matching_instances(state, variant.command)
+        ],
         "shards": [
             {
                 "node_id": shard.node_id,
@@ -167,7 +176,9 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
     }
     if not existing:
         _add_gpu_alternative(state, resolved.request, instance, item)
-    return {**item, "evicted": [other.instance_id for other in evicted]} if evicted else item
+    if evicted:
+        item["evicted"] = [other.instance_id for other in evicted]
+    return item
 
 
 def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> JsonObject:
@@ -214,7 +225,9 @@ def _explain_refusal(state: State, request: PlacementRequest, error: ExoError) -
 
 def _predict_shortfall(state: State, command: PlaceInstance) -> int:
     """Return the bytes by which a forced placement overcommits memory, or 0."""
-    plan = choose_plan_with_evictions(state, command)[1] if command.force else None
+    if not command.force:
+        return 0
+    _, plan = choose_plan_with_evictions(state, command)
     return plan.missing_bytes if isinstance(plan, Plan) else 0
 
 
@@ -230,7 +243,8 @@ class InstanceHandlers:
         self._node = node
 
     def _respond(self, item: _ItemT, result: CommandResult) -> rpc.ItemResult[_ItemT]:
-        item["changed"], item["replicated"] = result.changed, result.replicated
+        item["changed"] = result.changed
+        item["replicated"] = result.replicated
         return {"revision": self._node.state.index, "item": item}
 
     async def submit(self, command: Command, params: rpc.CommandMetadata) -> CommandResult:
@@ -268,7 +282,8 @@ class InstanceHandlers:
         """
         resolved = await PlacementResolver(self._node).resolve(params)
         existing = find_existing_instance(self._node.state, resolved.command)
-        if existing and resolved.name.startswith("/"):
+        is_path = resolved.name.startswith("/")
+        if existing and is_path:
             await trio.to_thread.run_sync(check_same_files, resolved.command.model_card, existing)
         if params.get("dry_run") and params.get("all"):
             return await self._list_candidates(resolved)
@@ -311,9 +326,12 @@ class InstanceHandlers:
         instance = self._get_placed_instance(result)
         item = _describe_instance(node.state, instance, has_secret=node.secret is not None)
         item |= {"changed": result.changed, "replicated": result.replicated}
-        item |= {"preset": preset.name} if preset else {}
+        if preset:
+            item["preset"] = preset.name
         if result.changed != "created":
-            return await self._update_keep_alive(item, command, params) if "keep_alive_seconds" in params else item
+            if "keep_alive_seconds" in params:
+                return await self._update_keep_alive(item, command, params)
+            return item
         if preset:
             await trio.to_thread.run_sync(node.store.presets.record_placement, preset.name, instance.placement_id)
         if storage_warning and instance.shard_on_node(node.node_id):
@@ -338,7 +356,10 @@ class InstanceHandlers:
         return len(self._node.state.nodes) > 1 or self._node.secret is not None
 
     async def _pin_model(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
-        """Add the digests of local models to a command."""
+        """Add the digests of local models to a command.
+
+        While a digest is unavailable, raise if the client retries, and otherwise return the command without digests.
+        """
         try:
             pinned = {key: await self._node.store.pin(card) for key, card in _unpinned_cards(command).items()}
             return command.model_copy(update=pinned)
@@ -346,7 +367,7 @@ class InstanceHandlers:
             if not client_retries:
                 return command
             # Do not make the user wait for the digest of a model that does not fit.
-            plan = (await plan_in_thread(self._node, plan_with_evictions, command))[1]
+            _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
             if isinstance(plan, Rejection):
                 raise rejection_to_error(plan) from None
             raise
@@ -373,13 +394,15 @@ class InstanceHandlers:
                 await self._node.wait_changed(0.5)
 
     def _get_placed_instance(self, result: CommandResult) -> Instance:
+        """Return the instance that a command placed, or raise why this node's state lacks it."""
         state = self._node.state
         instance_id = result.subject or ""
         if (instance := placement_status(state, instance_id).latest_instance) is not None:
             return instance
         if state.index < (result.index or 0):
-            reason = self._node.log_write_error
-            lag_reason = f"this node has not replicated it yet{reason and f': it cannot write its log ({reason})'}"
+            lag_reason = "this node has not replicated it yet"
+            if write_error := self._node.log_write_error:
+                lag_reason += f": it cannot write its log ({write_error})"
             raise UnavailableError(f"instance {instance_id} was placed, but {lag_reason}", "exo status", code="behind")
         raise BadStateError(f"instance {instance_id} was placed but has already been deleted", "exo runners")
 

@@ -57,7 +57,8 @@ class LogFileHandlers:
     async def local_lines(self, params: rpc.LogPageParams, _emit: object) -> rpc.LogPage:
         """Read a local log file and return its new `lines` and the next cursor (`place`)."""
         cursor = _parse_cursor(params.get("place"))
-        path, include_partial = self._log_path(params.get("of") or _NODE_SUBJECT), bool(params.get("whole"))
+        path = self._log_path(params.get("of") or _NODE_SUBJECT)
+        include_partial = bool(params.get("whole"))
         lines, next_cursor = await trio.to_thread.run_sync(
             lambda: read_lines_after(path, cursor, include_partial=include_partial)
         )
@@ -72,11 +73,13 @@ class LogFileHandlers:
     async def _stream_lines(
         self, subject: str, node_id: str, params: rpc.LogParams, emit: rpc.Emit[rpc.LogEvent]
     ) -> rpc.Empty:
+        """Emit the tail of a log. With `follow`, then poll for new lines until its node stays unreachable."""
         count = params.get("lines", 50)
         follow = params.get("follow")
         request: rpc.LogPageParams = {"of": subject, "whole": not follow}
         response = await self._fetch_lines(node_id, request)
-        for line in _extract_lines(response)[-count:] if count > 0 else ():
+        tail = _extract_lines(response)[-count:] if count > 0 else []
+        for line in tail:
             await emit({"type": "line", "text": line})
         unreachable_since: float | None = None
         while follow:
@@ -115,4 +118,6 @@ def _parse_cursor(value: object) -> LogCursor | None:
 def _extract_lines(response: rpc.LogPage) -> list[str]:
     """Return the string entries of `lines` from an untrusted peer response."""
     lines = cast("object", response.get("lines"))
-    return [line for line in lines if isinstance(line, str)] if isinstance(lines, list) else []
+    if not isinstance(lines, list):
+        return []
+    return [line for line in lines if isinstance(line, str)]

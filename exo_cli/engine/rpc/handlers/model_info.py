@@ -43,10 +43,12 @@ class ModelInfoHandlers:
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
         card = instance.model_card if instance else await self._resolve_stored_model(name)
         shard = instance.shards[0] if instance else None
-        served = offered_capabilities(self._node.state, instance) if instance else card.capabilities or TEXT_ONLY
+        served = offered_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)
         layers = shard.layers if shard else None
         is_brief = params.get("brief")
-        capabilities = await self._read_capabilities(card, layers) if "completion" in served and not is_brief else []
+        capabilities: list[str] | None = []  # None if this node cannot read them.
+        if "completion" in served and not is_brief:
+            capabilities = await self._read_capabilities(card, layers)
         if capabilities is None and shard and shard.node_id != self._node.node_id and not params.get("local"):
             capabilities = await self._query_peer(shard.node_id, card)
         item: rpc.ModelInfo = {
@@ -58,7 +60,9 @@ class ModelInfoHandlers:
         }
         if not is_brief:
             item["capabilities"] = list(dict.fromkeys([*(capabilities or ()), *served]))
-        return {"item": {**item, **describe_residency(self._node.state, instance)} if instance else item}
+        if instance:
+            item = {**item, **describe_residency(self._node.state, instance)}
+        return {"item": item}
 
     async def _resolve_stored_model(self, name: str) -> ModelCard:
         name = await resolve_stored_name(self._node, name)
@@ -68,6 +72,7 @@ class ModelInfoHandlers:
         return await self._node.store.resolve(name)
 
     async def _read_capabilities(self, card: ModelCard, layers: range | None) -> list[str] | None:
+        """Inspect a model's files in a subprocess, and cache the result until they change. Return None on failure."""
         if card.source == "scripted":
             return ["completion", "tools", "thinking"]
         if (path := await trio.to_thread.run_sync(self._node.store.find, card, layers)) is None:
@@ -75,19 +80,23 @@ class ModelInfoHandlers:
         with suppress(OSError), trio.move_on_after(PROBE_TIMEOUT_SECONDS):
             modified_ns = await trio.to_thread.run_sync(_last_modified_ns, path)
             async with self._lock:
-                if path not in self._capabilities or self._capabilities[path][0] != modified_ns:
+                cached_ns, capabilities = self._capabilities.get(path, (None, []))
+                if cached_ns != modified_ns:
                     command = [*RUNNER_ARGV, "--inspect", str(path)]
                     process = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
                     if process.returncode:
                         return None
-                    self._capabilities[path] = modified_ns, process.stdout.decode().split()
-                return self._capabilities[path][1]
+                    capabilities = process.stdout.decode().split()
+                    self._capabilities[path] = modified_ns, capabilities
+                return capabilities
         return None
 
     async def _query_peer(self, node_id: str, card: ModelCard) -> list[str] | None:
+        """Ask a peer for a model's capabilities. Return None if it gives no valid answer."""
         with suppress(ExoError):
             request = rpc.model_info(model=card.model_id, local=True)
-            match cast("object", await call_peer(self._node, peer_address(self._node, node_id), request)):
+            response = await call_peer(self._node, peer_address(self._node, node_id), request)
+            match cast("object", response):
                 case {"item": {"capabilities": list(names)}}:
                     return [name for name in names if isinstance(name, str)]
                 case _:
@@ -102,14 +111,19 @@ def describe_residency(state: State, instance: Instance) -> rpc.Residency:
     def count_gpu_bytes(shard: Shard) -> int:
         if shard.devices or shard.offload:
             return sum(reservation.memory_bytes for reservation in shard.devices)
-        return shard.memory_bytes or 0 if shard.node_id in on_gpu else 0
+        if shard.node_id in on_gpu:
+            return shard.memory_bytes or 0
+        return 0
 
     since = idle_since(state, instance)
-    seconds = instance.keep_alive_seconds
+    expires_at = None
+    if since and instance.keep_alive_seconds:
+        seconds = min(instance.keep_alive_seconds, 10**9)  # The cap keeps the date in range.
+        expires_at = format_rfc3339(since + timedelta(seconds=seconds))
     return {
         "reserved_bytes": sum(shard.memory_bytes or 0 for shard in instance.shards),
         "gpu_bytes": sum(map(count_gpu_bytes, instance.shards)),
-        "expires_at": format_rfc3339(since + timedelta(seconds=min(seconds, 10**9))) if since and seconds else None,
+        "expires_at": expires_at,
     }
 
 

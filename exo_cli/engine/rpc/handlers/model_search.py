@@ -48,7 +48,8 @@ class ModelSearchHandlers:
             except ExoError as error:
                 response["note"] = f"only the built-in catalog was searched ({error.message})"
         for name, item in items.items():
-            item["local"] = not local_names.isdisjoint((item["name"], *list_model_ids(item["name"] or name)))
+            aliases = (item["name"], *list_model_ids(item["name"] or name))
+            item["local"] = any(alias in local_names for alias in aliases)
         return {**response, "items": list(items.values())}
 
     async def _search_hub(self, query: str) -> Sequence[Mapping[str, Any]]:
@@ -72,9 +73,11 @@ class ModelSearchHandlers:
         engine = self._node.engine_name(None)
         stored_ids = await self._list_stored() | list_placed_ids(state)
         items = await trio.to_thread.run_sync(_fit_items, state, entries, engine, stored_ids)
-        items = [item for item in items if query or not item["why_not"]]
+        if not query:
+            items = [item for item in items if not item["why_not"]]
         response: rpc.ListResult[rpc.ModelFit] = {"revision": state.index, "items": items}
-        if n_gguf := sum(":" in item["model"] for item in items):
+        n_gguf = sum(":" in item["model"] for item in items)  # A GGUF file's ID is REPOSITORY:TAG.
+        if n_gguf:
             response["note"] = f"GGUF files, with estimated sizes: {n_gguf} of {len(items)} (-o wide names them)"
         return response
 
@@ -88,10 +91,14 @@ class ModelSearchHandlers:
         if purpose is not None:
             return {"revision": state.index, "items": await trio.to_thread.run_sync(recommender.list_choices, purpose)}
         items, note = await trio.to_thread.run_sync(recommender.recommend_all)
-        notes = [note, "these figures assume that the placed models are deleted first" if state.instances else None]
+        notes = [note]
+        if state.instances:
+            notes.append("these figures assume that the placed models are deleted first")
         notes += await trio.to_thread.run_sync(lambda: list(recommender.describe_unused_cards()))
         response: rpc.ListResult[rpc.Recommendation] = {"revision": state.index, "items": items}
-        return {**response, "note": "\n".join(filter(None, notes))} if any(notes) else response
+        if any(notes):
+            response["note"] = "\n".join(filter(None, notes))
+        return response
 
     def _copy_state(self) -> State:
         """Return a state to plan on in a thread, while the node's keeps changing."""
@@ -105,6 +112,7 @@ class ModelSearchHandlers:
 
 
 def _fit_items(state: State, entries: Sequence[CatalogEntry], engine: str, stored_ids: set[str]) -> list[rpc.ModelFit]:
+    """Describe each entry's best plan, those that fit first. If planning fails for all, raise the first error."""
     outcomes = list[Outcome]()
     for entry in entries:
         request = build_entry_request(entry, PlaceInstance(model_card=entry.card, engine=engine), stored_ids)
@@ -116,6 +124,7 @@ def _fit_items(state: State, entries: Sequence[CatalogEntry], engine: str, store
 
 
 def _fit_item(entry: CatalogEntry, outcome: Outcome) -> rpc.ModelFit:
+    """Describe an entry's plan at its default context. `why_not` has the error or the missing memory, if any."""
     item: rpc.ModelFit = {
         "model": entry.repository, "name": entry.name, "total_bytes": entry.card.storage_bytes, "needed_bytes": None,
         "usable_bytes": None, "n_nodes": None, "context_tokens": None, "tokens_per_second": None, "why_not": None,

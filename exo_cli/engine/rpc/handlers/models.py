@@ -79,19 +79,25 @@ class LocalModelHandlers:
         """
         name = params.get("model")
         store = self._node.store
-        name = name and await resolve_stored_name(self._node, await resolve_model_source(self._node, name))
+        if name:
+            source = await resolve_model_source(self._node, name)
+            name = await resolve_stored_name(self._node, source)
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
         cached = await trio.to_thread.run_sync(store.conversions.entries, name)
         if name is None or not (items or cached):
-            items += [self._model_item(model) for model in await trio.to_thread.run_sync(store.models, name)]
+            stored = await trio.to_thread.run_sync(store.models, name)
+            items += map(self._model_item, stored)
         items += map(self._model_item, cached)
         for item in items:
-            if path := item.get("path"):
-                item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, Path(path)))
-                if warning := await trio.to_thread.run_sync(read_format_warning, item["model"], Path(path)):
-                    item |= {"state": "unsupported", "capabilities": [], "warning": warning}
-                elif name and params.get("details"):
-                    await trio.to_thread.run_sync(_add_details, item, Path(path))
+            path = item.get("path")
+            if not path:
+                continue
+            item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, Path(path)))
+            warning = await trio.to_thread.run_sync(read_format_warning, item["model"], Path(path))
+            if warning:
+                item |= {"state": "unsupported", "capabilities": [], "warning": warning}
+            elif name and params.get("details"):
+                await trio.to_thread.run_sync(_add_details, item, Path(path))
         return {"revision": self._node.state.index, "items": items}
 
     async def pull_model(self, params: rpc.ModelParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.Model]:
@@ -188,15 +194,17 @@ class LocalModelHandlers:
         name = await self._require_full_name(params)
         store = self._node.store
         is_preset = await find_preset(self._node, name) is not None
-        if not is_preset and await trio.to_thread.run_sync(store.is_download, name):
-            return await self.remove_model({"model": name}, emit)
-        if not is_preset and not await trio.to_thread.run_sync(store.models, name):
-            raise not_stored_error(name)
+        if not is_preset:
+            if await trio.to_thread.run_sync(store.is_download, name):
+                return await self.remove_model({"model": name}, emit)
+            if not await trio.to_thread.run_sync(store.models, name):
+                raise not_stored_error(name)
         raise UsageError(
             f"cannot delete {name}: it is not an unmodified download by exo", f"exo models rm {quote(name)}"
         )
 
     async def _require_full_name(self, params: rpc.ModelParams) -> str:
+        """Return the name of the preset or model to delete. Raises NotFoundError for an abbreviation."""
         name = normalize_hub_name(params.get("model") or "")
         if preset := await find_preset(self._node, name):
             return preset.name
@@ -216,27 +224,31 @@ class LocalModelHandlers:
         A name deletes all copies, so the path of one among several is refused too.
         """
         store = self._node.store
-        cached = [
-            each for each in await trio.to_thread.run_sync(store.conversions.entries) if each.folder == Path(path)
-        ]
-        [stored] = cached or await trio.to_thread.run_sync(store.models, str(Path(path)))
-        if not (cached or stored.location.is_writable):
+        conversions = await trio.to_thread.run_sync(store.conversions.entries)
+        cached = [conversion for conversion in conversions if conversion.folder == Path(path)]
+        if cached:
+            [conversion] = cached
+            return conversion.name
+        [stored] = await trio.to_thread.run_sync(store.models, str(Path(path)))
+        if not stored.location.is_writable:
             raise NotFoundError(f"exo did not store {path}, and does not delete it", f"ls -l {quote(path)}")
-        folders = store.own_folders(stored.name) if not cached else []
-        if others := [each for each in folders if each.exists() and not stored.folder.is_relative_to(each)]:
+        folders = store.own_folders(stored.name)
+        others = [folder for folder in folders if folder.exists() and not stored.folder.is_relative_to(folder)]
+        if others:
             hint = Hint(f"exo models rm {quote(stored.name)}", "deletes all of its copies")
             raise UsageError(f"{stored.name} is also stored in {others[0]}", hint, code="ambiguous")
         return stored.name
 
     def _instances_using(self, name: str) -> list[str]:
         """Return the IDs of the instances that run a model on this node."""
-        return [
-            instance.instance_id
-            for instance in self._node.state.instance_components()
-            if instance.shard_on_node(self._node.node_id)
-            and resolve_short_name(name)
-            in (resolve_short_name(instance.model_card.model_id), stored_name(instance.model_card))
-        ]
+        instance_ids = []
+        for instance in self._node.state.instance_components():
+            if not instance.shard_on_node(self._node.node_id):
+                continue
+            card = instance.model_card
+            if resolve_short_name(name) in (resolve_short_name(card.model_id), stored_name(card)):
+                instance_ids.append(instance.instance_id)
+        return instance_ids
 
     async def _instances_using_files(self, name: str) -> list[str]:
         """Return the local instances that were placed by the path of `name`, or run from that cached conversion."""
@@ -245,7 +257,7 @@ class LocalModelHandlers:
 
         def uses_files(instance: "Instance") -> bool:
             card = instance.model_card
-            if card.path and any(map(Path(card.path).is_relative_to, node.store.own_folders(name))):
+            if card.path and any(Path(card.path).is_relative_to(folder) for folder in node.store.own_folders(name)):
                 return True
             return instance.engine == "mlx" and name in conversion_names(node.store.find(card))
 
@@ -259,13 +271,19 @@ def _add_details(item: rpc.Model, path: Path) -> None:
     """Add a text model's architecture, size, precision and context length, if its files can be read."""
     try:
         card = card_from_path(path)
-        headers = read_gguf(Path(card.path), card.model_id)[1] if card.source == "gguf" and card.path else []
+        headers = None
+        if card.source == "gguf" and card.path:
+            headers = read_gguf(Path(card.path), card.model_id)[1]
     except ExoError:
         return
     if card.lora or card.supports("image"):
         return
-    file_type = _GGUF_FILE_TYPE.search(Path(card.path or "").name.upper()) if headers else None
-    n_parameters = sum(math.prod(tensor.shape) for header in headers for tensor in header.tensors)
+    file_type = None
+    n_parameters = 0
+    if headers:
+        file_name = Path(card.path or "").name
+        file_type = _GGUF_FILE_TYPE.search(file_name.upper())
+        n_parameters = sum(math.prod(tensor.shape) for header in headers for tensor in header.tensors)
     item["architecture"] = card.family
     item["parameters"] = n_parameters or read_parameter_count(path) or estimate_parameter_count(card)
     item["quantization"] = file_type[0] if file_type else f"{card.bits or 16}-bit"
@@ -282,7 +300,8 @@ def make_progress_callback(emit: rpc.Emit[rpc.ProgressEvent], name: str, status:
     def on_progress(done_bytes: int, total_bytes: int) -> None:
         nonlocal last_percent
         trio.from_thread.check_cancelled()
-        if (percent := 100 * done_bytes // max(1, total_bytes)) > last_percent:
+        percent = 100 * done_bytes // max(1, total_bytes)
+        if percent > last_percent:
             last_percent = percent
             trio.from_thread.run(emit, progress_event(name, status, f"{percent} %", done_bytes, total_bytes))
 
@@ -317,15 +336,19 @@ class _DownloadMeter:
         if self._total == 0 or self._downloaded == self._last_downloaded:
             return None
         self._last_downloaded = self._downloaded
-        if (permille := 1000 * self._downloaded // self._total) != self._last_permille:
+        permille = 1000 * self._downloaded // self._total
+        if permille != self._last_permille:
             self._update_detail(now, permille)
         return progress_event(self._name, "fetching", self._detail, self._downloaded, self._total)
 
     def _update_detail(self, now: float, permille: int) -> None:
-        self._last_permille, self._first_sample = permille, self._first_sample or (now, self._downloaded)
+        self._last_permille = permille
+        if self._first_sample is None:
+            self._first_sample = (now, self._downloaded)
         detail = f"{permille / 10:.1f} % of {format_bytes(self._total)}"
-        seconds = now - self._first_sample[0]
-        received_bytes = self._downloaded - self._first_sample[1]
+        started_at, initial_bytes = self._first_sample
+        seconds = now - started_at
+        received_bytes = self._downloaded - initial_bytes
         if seconds > 0 and received_bytes > 0:
             eta_seconds = (self._total - self._downloaded) * seconds / received_bytes
             detail += f", {format_bytes(received_bytes / seconds)}/s, {_format_eta(eta_seconds)} left"
@@ -339,7 +362,11 @@ def progress_event(name: str, status: str, detail: str, done_bytes: int = 0, tot
 
 
 def _format_eta(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 100 else f"{seconds / 60:.0f} min" if seconds < 6000 else "hours"
+    if seconds < 100:
+        return f"{seconds:.0f} s"
+    if seconds < 6000:
+        return f"{seconds / 60:.0f} min"
+    return "hours"
 
 
 class ModelImportHandlers:
@@ -365,7 +392,9 @@ class ModelImportHandlers:
         if not path.is_absolute():
             raise UsageError("path must be absolute", "exo models import --help")
         card = await self._node.store.resolve(str(path))
-        name = _default_name(card.model_id) if (requested_name := params.get("model")) is None else requested_name
+        name = params.get("model")
+        if name is None:
+            name = _default_name(card.model_id)
         target = await self._choose_folder(name, card.storage_bytes, emit)
         on_progress = make_progress_callback(emit, name, "copying")
         source = Path(card.path or path)
@@ -388,17 +417,20 @@ class ModelImportHandlers:
         # Validate before starting a large download.
         card = await self._node.store.resolve(source_name)
         if card.loaded_bytes or (card.bits or 16) < 16:
+            precision = f" to {card.bits} bits" if card.bits else ""
             raise UsageError(
-                f"{source_name} is already quantized{f' to {card.bits} bits' if card.bits else ''}",
+                f"{source_name} is already quantized{precision}",
                 Hint("exo models search", "find a 16-bit model"),
             )
         if not card.supports("completion"):
             raise UsageError(f"cannot quantize {source_name}: it does not generate text", "exo models search")
         if card.own_code:
             raise UsageError(f"cannot quantize {source_name}: it requires remote code", "exo models search")
-        requested_name = params.get("name")
-        name = f"{_default_name(card.model_id)}-{bits or 4}bit" if requested_name is None else requested_name
-        needed_bytes = card.storage_bytes * (bits or 6) // 16
+        name = params.get("name")
+        if name is None:
+            name = f"{_default_name(card.model_id)}-{bits or 4}bit"
+        estimated_bits = bits or 6  # Mixed widths lie between 4 and 8.
+        needed_bytes = card.storage_bytes * estimated_bits // 16
         target = await self._choose_folder(name, needed_bytes, emit)
         if is_hub_model(card):
             await self._local_models.download(source_name, emit)
@@ -475,10 +507,12 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
 
     paths = find_paths()
     store = ModelStore(paths.models, conversions=paths.converted)
-    host = StandaloneHost(store, _standalone_state(paths, store) if _needs_facts(request, store) else State())
+    state = _standalone_state(paths, store) if _needs_facts(request, store) else State()
+    host = StandaloneHost(store, state)
     try:
         with waiting_for(describe_wait(request.method)):
-            result = trio.run(model_methods(host)[request.method.name], request.params, emit)
+            handler = model_methods(host)[request.method.name]
+            result = trio.run(handler, request.params, emit)
         return cast("ResultT", result | {"revision": None})
     except BaseExceptionGroup as group:
         if group.subgroup(KeyboardInterrupt):
@@ -489,9 +523,14 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
 def _needs_facts(request: rpc.Request[Any, Any], store: ModelStore) -> bool:
     """Return whether the result depends on the hardware, which selects the format of a catalog model."""
     name = str(request.params.get("model") or request.params.get("from"))
-    if len(model_ids := list_model_ids(resolve_tagged_name(name) or name)) == 1:
+    model_ids = list_model_ids(resolve_tagged_name(name) or name)
+    has_one_format = len(model_ids) == 1
+    if has_one_format:
         return request.method in (rpc.fit_models, rpc.recommend_models)
-    return request.method in (rpc.pull_model, rpc.add_preset) or all(map(store.models, model_ids))
+    if request.method in (rpc.pull_model, rpc.add_preset):
+        return True
+    # Other methods choose only among the stored formats.
+    return all(store.models(model_id) for model_id in model_ids)
 
 
 @waiting_for("the hardware to be probed")

@@ -8,18 +8,21 @@ from exo_cli.engine.core.state import State
 
 
 def select_shared_context(state: State, request: PlacementRequest, min_tokens: int) -> int:
-    """Return the context for a request that need not have one: its own or the default, if that has `min_tokens`.
+    """Return the context length for an instance that needs at least `min_tokens`.
 
-    Otherwise, go as far toward the next power of two as fits on the same GPUs, so that a growing conversation seldom
-    loads it again.
+    The request's own context, or else the default, is used if it is long enough. Otherwise `min_tokens` is raised as
+    far toward the next power of two as fits on the same GPUs, so that a growing conversation seldom reloads the model.
     """
     max_tokens = request.command.model_card.context_length
     min_tokens = min(min_tokens, max_tokens)
     plan = plan_request(state, request)
-    if plan and (default_tokens := default_context_plan(plan).context_tokens) >= min_tokens:
-        return default_tokens
+    if plan:
+        default_tokens = default_context_plan(plan).context_tokens
+        if default_tokens >= min_tokens:
+            return default_tokens
     shortest = plan_request(state, request.amend(context_tokens=min_tokens))
-    headroom = min(1 << (min_tokens - 1).bit_length(), max_tokens) - min_tokens
+    next_power_of_two = 1 << (min_tokens - 1).bit_length()
+    headroom = min(next_power_of_two, max_tokens) - min_tokens
     while shortest and headroom > 0:
         plan = plan_request(state, request.amend(context_tokens=min_tokens + headroom))
         if plan and is_nearly_as_good(plan, shortest):

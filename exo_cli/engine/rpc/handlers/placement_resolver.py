@@ -103,7 +103,8 @@ def build_place_command(
     fields = {key: option.default for key, option in _OPTIONS.items()} | {"keep_alive_seconds": keep_alive_seconds}
     fields |= {key: params[key] for key in _PARAM_FLAGS if params.get(key) is not None}
     fields["keep_alive_seconds"] = fields["keep_alive_seconds"] or None
-    if isinstance(node_names := fields.get("nodes"), list):
+    node_names = fields.get("nodes")
+    if isinstance(node_names, list):
         fields["nodes"] = [_resolve_node_id(str(name), nodes, fields) for name in cast("list[object]", node_names)]
     context = fields.get("context_tokens")
     if isinstance(context, int) and context > card.context_length:
@@ -116,18 +117,19 @@ def build_place_command(
         return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine} | _UNRESOLVED)
     except ValidationError as error:
         problem = error.errors()[0]
-        option = _PARAM_FLAGS.get(str(problem["loc"][0]), str(problem["loc"][0]))
-        raise UsageError(
-            f"{option}: {problem['msg'].removeprefix('Value error, ')} (got {problem['input']!a:.60})",
-            "exo place --help",
-        ) from None
+        field = str(problem["loc"][0])
+        option = _PARAM_FLAGS.get(field, field)
+        reason = problem["msg"].removeprefix("Value error, ")
+        raise UsageError(f"{option}: {reason} (got {problem['input']!a:.60})", "exo place --help") from None
 
 
 def check_same_files(card: ModelCard, existing: Instance) -> None:
     """Raise ConflictError if an instance runs another local path whose last component gave it the same name."""
     placed = existing.served_card if card.lora else existing.model_card
+    if not card.path or not placed.path or card.origin != placed.origin:
+        return
     with suppress(OSError):
-        if card.path and placed.path and card.origin == placed.origin and not Path(card.path).samefile(placed.path):
+        if not Path(card.path).samefile(placed.path):
             raise ConflictError(
                 f"a model named {card.model_id} is already placed from {placed.path}",
                 f"exo delete {existing.instance_id}",
@@ -136,6 +138,7 @@ def check_same_files(card: ModelCard, existing: Instance) -> None:
 
 
 def _resolve_node_id(name: str, nodes: list[rpc.Node], fields: dict[str, object]) -> str:
+    """Return the ID of a named node. An error blames the saved plan, or else the option that gave the name."""
     try:
         return resolve_node(name, nodes)["node_id"]
     except ExoError as error:
@@ -184,13 +187,14 @@ def _choose_variant(state: State, request: PlacementRequest, params: rpc.PlacePa
 
 
 def _find_better_format(state: State, resolved: ResolvedPlacement) -> str | None:
-    """Return another format that fits, if the real files of the chosen one do not, unlike the catalog's estimate."""
+    """Return another format that fits if the chosen one does not, because its files exceed the catalog's estimate."""
     request = resolved.request
     if len(request.formats) == 1 or find_existing_instance(state, resolved.command):
         return None
     if can_wait(resolved.params):
         state = without_other_models(state, [resolved.command.model_card.model_id])
-    if plan_request(state, replace(request, formats=request.formats[:1])):
+    chosen_only = replace(request, formats=request.formats[:1])
+    if plan_request(state, chosen_only):
         return None
     plan = plan_request(state, request)
     return plan.problem.card.model_id if plan else None
@@ -202,7 +206,7 @@ def _describe_conversion(state: State, resolved: ResolvedPlacement) -> str | Non
     model = resolved.request.formats[0]
     if command.engine != "mlx" or not model.headers:
         return None
-    plan = choose_plan_with_evictions(state, command)[1]
+    _, plan = choose_plan_with_evictions(state, command)
     is_native = isinstance(plan, Plan) and reads_gguf_natively(plan)
     return describe_conversion_loss(model.card.model_id, model.headers, native=is_native)
 
@@ -221,7 +225,8 @@ class PlacementResolver:
             params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
         resolved = await self._resolve_model(name, params)
         lists_all = bool(params.get("all"))
-        if node_ids := await plan_in_thread(self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all):
+        node_ids = await plan_in_thread(self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all)
+        if node_ids:
             # Clients written for 0.1.0 may wait only 15 seconds for the response.
             timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
             unmeasured = await SpeedHandlers(self._node).measure_nodes(node_ids, timeout_seconds)
@@ -247,7 +252,9 @@ class PlacementResolver:
             except (AuthError, NotFoundError, UnavailableError) as error:
                 if error.code == "hashing":
                     raise
-                return resolved._replace(request=replace(resolved.request, formats=resolved.request.formats[:1]))
+                # The other format cannot be obtained, so it is no candidate.
+                chosen_only = replace(resolved.request, formats=resolved.request.formats[:1])
+                return resolved._replace(request=chosen_only)
         if resolved.command.model_card.projector_bytes and resolved.command.engine == "mlx":
             limit = "images need the llamacpp engine, so the first image will load the model again there"
             note = f"{note}; {limit}" if note else limit
@@ -256,6 +263,10 @@ class PlacementResolver:
         return resolved
 
     async def _resolve_files(self, name: str, params: rpc.PlaceParams, *, typed_name: str) -> ResolvedPlacement:
+        """Read the model, adapter and draft of one format, choose an engine, and check that it can load them.
+
+        `typed_name` is the name before a format was chosen.
+        """
         engine = self._node.engine_name(params.get("engine"))
         resolve_card = partial(self._resolve_card, engine=engine, context_tokens=params.get("context_tokens"))
         name, card, adapter = await resolve_adapter(self._node, name, params.get("adapter"), resolve_card)
@@ -267,10 +278,11 @@ class PlacementResolver:
         keep_alive_seconds = self._find_default_keep_alive((adapter or card).model_id, params)
         command = build_place_command(params, card, engine, await self._known_nodes(params), keep_alive_seconds)
         draft = await self._resolve_draft(params.get("draft"), engine, card)
+        draft_format = await self._read_format(draft, engine) if isinstance(draft, ModelCard) else None
         request = PlacementRequest(
             command.model_copy(update={"draft": draft, "adapter": adapter}),
             [model],
-            await self._read_format(draft, engine) if isinstance(draft, ModelCard) else None,
+            draft_format,
             has_secret=self._node.secret is not None,
             capability=params.get("capability"),
         )
@@ -281,10 +293,11 @@ class PlacementResolver:
         if not model.headers:  # The check may have measured the model.
             model = replace(model, card=command.model_card)
         request = await add_related_formats(self._node, typed_name, replace(request, formats=[model]))
-        return ResolvedPlacement(name, request, command, params, {"warning": warning["warning"]} if warning else {})
+        notes: rpc.PlacementNotes = {"warning": warning["warning"]} if warning else {}
+        return ResolvedPlacement(name, request, command, params, notes)
 
     def _find_default_keep_alive(self, model_id: str, params: rpc.PlaceParams) -> int | None:
-        """Return the node's default, or for a model that is placed again on demand the one that it had."""
+        """Return the node's default keep-alive. A model that is placed again on demand keeps its previous one."""
         deletion = self._node.state.latest_tombstone(model_id) if params.get("again") else None
         if deletion is None or deletion.reason is DeleteReason.REQUESTED:
             return self._node.options.keep_alive_seconds
@@ -298,12 +311,13 @@ class PlacementResolver:
         """
         if command.engine != "mlx" or find_existing_instance(self._node.state, command):
             return command
-        rejection = (await plan_in_thread(self._node, plan_with_evictions, command))[1]
+        _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
         # The measured sizes may fit where the estimates do not.
-        if isinstance(rejection, Rejection) and not needs_split_check(command.model_card.family):
+        if isinstance(plan, Rejection) and not needs_split_check(command.model_card.family):
             return command
         try:
-            command = command.model_copy(update={"model_card": await self._node.store.check_model(command.model_card)})
+            checked_card = await self._node.store.check_model(command.model_card)
+            command = command.model_copy(update={"model_card": checked_card})
             if isinstance(command.draft, ModelCard):
                 await self._node.store.check_model(command.draft)
         except UnavailableError:
@@ -338,11 +352,13 @@ class PlacementResolver:
         if name is None or name in DRAFT_KEYWORDS:
             return cast("Draft | None", name)
         name = await resolve_model_name(self._node, name)
-        if (entry := await find_entry(self._node, name)) and entry.gguf:
+        entry = await find_entry(self._node, name)
+        if entry and entry.gguf:
             if target is None:
                 return None
             has_llamacpp = any(runs_on("llamacpp", node.facts) for node in self._node.state.nodes.values())
-            name = entry.gguf if target.source == "gguf" and engine != "mlx" and has_llamacpp else name
+            if target.source == "gguf" and engine != "mlx" and has_llamacpp:
+                name = entry.gguf
         return await self._resolve_card(name, engine)
 
     async def _known_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
@@ -352,21 +368,27 @@ class PlacementResolver:
         requested = params.get("nodes")
         if not isinstance(requested, list) or params.get("planned_at") is not None:
             return items
-        missing = {str(name) for name in cast("list[object]", requested)} - {item["name"] for item in items}
-        names = await self._node.discovery.known_peers.lost_peers() if missing - state.nodes.keys() else {}
+        requested_names = {str(name) for name in cast("list[object]", requested)}
+        missing = requested_names - {item["name"] for item in items}
+        names_by_id = dict[str, str]()
+        if missing - state.nodes.keys():
+            names_by_id = await self._node.discovery.known_peers.lost_peers()
         for pending in state.pending_placements.values():
-            names |= zip(pending.instance.node_ids, pending.node_names, strict=False)
-        pinned = {
-            node_id for placed in desired_instances(state) if placed.placement for node_id in placed.placement.nodes
-        }
-        return items + [
-            {"node_id": node_id, "name": name}
-            for node_id, name in names.items()
-            if node_id in pinned and node_id not in state.nodes and missing & {node_id, name}
-        ]
+            names_by_id |= zip(pending.instance.node_ids, pending.node_names, strict=False)
+        pinned_ids = set[str]()
+        for instance in desired_instances(state):
+            if instance.placement:
+                pinned_ids.update(instance.placement.nodes)
+        for node_id, name in names_by_id.items():
+            is_requested = node_id in missing or name in missing
+            if is_requested and node_id in pinned_ids and node_id not in state.nodes:
+                items.append({"node_id": node_id, "name": name})
+        return items
 
     async def _resolve_card(self, name: str, engine: str, context_tokens: int | None = None) -> ModelCard:
-        if (stand_in := engine_profile(engine).stand_in_card) is not None:
+        """Return a model's card, or the engine's stand-in. A card without a revision gets this node as its origin."""
+        stand_in = engine_profile(engine).stand_in_card
+        if stand_in is not None:
             if error := validate_model_name(name):
                 raise UsageError(error, "exo place smollm2")
             context_length = max(stand_in.context_length, min(context_tokens or 0, _MAX_STAND_IN_CONTEXT))

@@ -54,18 +54,26 @@ class PresetHandlers:
                 source, _ = await resolve_catalog_name(self._node, source)
             card = await store.resolve(source)
         # Store the name the cluster uses, so that the preset means the same model on another machine.
-        model = parent.model if parent else source if source == card.model_id else card.path or card.model_id
+        if parent:
+            model = parent.model
+        elif source == card.model_id:
+            model = source
+        else:
+            model = card.path or card.model_id
         try:
             requested = Preset.model_validate({"name": name, "model": model, **settings})
         except ValidationError as error:
             field = error.errors()[0]["loc"][0]
             raise UsageError(format_validation_error(error), _HELP, details={"field": field}) from None
-        preset = await self._check_options(_merge_with_parent(requested, parent) if parent else requested, card)
+        if parent:
+            requested = _merge_with_parent(requested, parent)
+        preset = await self._check_options(requested, card)
         await trio.to_thread.run_sync(store.presets.save, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}
 
     async def _check_name(self, name: str, params: rpc.PresetParams) -> None:
+        """Raise if a name is invalid, belongs to a model, or belongs to a preset that is not to be replaced."""
         if name_error := validate_preset_name(name):
             raise UsageError(name_error, _HELP)
         if existing := await find_preset(self._node, name):
@@ -83,7 +91,8 @@ class PresetHandlers:
     async def _check_options(self, preset: Preset, card: ModelCard) -> Preset:
         """Check the placement options against the model, and return the preset with its adapter's full name."""
         store = self._node.store
-        if (context := preset.context_tokens or 1) > card.context_length:
+        context = preset.context_tokens or 1
+        if context > card.context_length:
             message = f"--context: {preset.model} supports at most {card.context_length} tokens, got {context}"
             raise UsageError(message, _HELP, details={"field": "context_tokens"})
         if card.source != "gguf" and not card.lora:  # These get their layout at placement.
@@ -110,7 +119,8 @@ def _blame_field(field: str) -> Iterator[None]:
 
 def _preset_settings(params: Mapping[str, object]) -> JsonObject:
     settings = {key: params[key] for key in _SETTINGS if params.get(key) is not None}
-    if isinstance(system := settings.get("system"), str):
+    system = settings.get("system")
+    if isinstance(system, str):
         settings["system"] = system.strip()  # As --system-file does, which can then read it back unchanged.
     return settings
 
@@ -172,6 +182,7 @@ async def warning_field(node: ModelHost, card: ModelCard) -> rpc.Warned:
 
 def stored_model_item(stored: "StoredModel") -> rpc.Model:
     """Describe a local model copy."""
+    modified_at = stored.modified_at
     item: rpc.Model = {
         "model": stored.name,
         "state": "complete" if stored.is_complete else "partial",
@@ -182,6 +193,6 @@ def stored_model_item(stored: "StoredModel") -> rpc.Model:
         "commit": stored.commit,
         "missing": list(stored.missing),
         "path": str(stored.folder),
-        "modified_at": format_rfc3339(modified_at) if (modified_at := stored.modified_at) else None,
+        "modified_at": format_rfc3339(modified_at) if modified_at else None,
     }
     return {**item, "warning": stored.warning} if stored.warning else item

@@ -24,5 +24,6 @@ def build_projector_params(text_only: Instance, min_context_tokens: int | None) 
 def evicts_only_own_model(state: State, command: PlaceInstance) -> bool:
     """Return whether a command would evict instances of its own model, now or once they are idle, and no others."""
     command = command.model_copy(update={"evict": True})
-    evicted = choose_plan_with_evictions(state, command)[0] or find_blocking_instances(state, command, ())
+    evicted_now, _ = choose_plan_with_evictions(state, command)
+    evicted = evicted_now or find_blocking_instances(state, command, ())
     return {instance.served_card.model_id for instance in evicted} == {command.model_card.model_id}

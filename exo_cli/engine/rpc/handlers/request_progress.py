@@ -28,14 +28,16 @@ class RequestProgress:
         self._has_output = self._has_new_frame = False
 
     async def emit(self, event: rpc.GenerationEvent) -> None:
-        kind = event["type"]
-        if kind == "waiting":
+        """Send an event to the client. One that the client shows postpones the next `waiting` notice."""
+        event_type = event["type"]
+        if event_type == "waiting":
             self._status = event["text"]
             self._task_id = None
             self._instance = self._find_instance(event.get("instance_id", "")) or self._instance
         # Clients show no prefill in the middle of a response.
-        if kind not in _INVISIBLE_EVENTS and not (kind == "prefill" and self._has_output):
-            self._has_output |= kind not in {"waiting", "prefill"}
+        is_hidden_prefill = event_type == "prefill" and self._has_output
+        if event_type not in _INVISIBLE_EVENTS and not is_hidden_prefill:
+            self._has_output |= event_type not in {"waiting", "prefill"}
             self._has_new_frame = False
             self.notifier.reset()
         await self.notifier.send(event)
@@ -56,6 +58,7 @@ class RequestProgress:
         return state.instances.get(instance_id) or next((i for i in pending if i.instance_id == instance_id), None)
 
     def _build_notice(self, seconds: float) -> rpc.GenerationEvent:
+        """Return a `waiting` event. Raise instead if a stalled request depends on this node, and it is disabled."""
         if not self._has_new_frame and not self._is_supervised():
             require_enabled(self._node)
         instances = [self._instance] if self._instance else []

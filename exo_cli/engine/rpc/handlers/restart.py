@@ -23,13 +23,14 @@ class RestartHandlers:
         """Begin to restart `node_id` (ID or name; default: this node) with the same options."""
         node = self._node
         query = params.get("node_id")
-        if query is None or (item := resolve_node(query, node_items(node)))["node_id"] == node.node_id:
+        node_id = node.node_id if query is None else resolve_node(query, node_items(node))["node_id"]
+        if node_id == node.node_id:
             return await self._restart_with(node.given_options)
         seconds = rpc.RESTART_CHECK_SECONDS + PEER_TIMEOUT_SECONDS
         try:
-            return await call_peer(node, peer_address(node, item["node_id"]), rpc.restart_node(), seconds)
+            return await call_peer(node, peer_address(node, node_id), rpc.restart_node(), seconds)
         except UnavailableError as error:
-            message = f"cannot reach node {item['node_id']}: {error.message}"
+            message = f"cannot reach node {node_id}: {error.message}"
             raise UnavailableError(message, Hint("exo node restart", "on that machine")) from None
 
     async def reconfigure(self, params: rpc.ReconfigureParams, _emit: object) -> rpc.Restarting:

@@ -27,11 +27,11 @@ class RolloutHandlers:
         self._resolver = PlacementResolver(node)
 
     async def plan(self, params: rpc.RolloutParams, _emit: object) -> rpc.ListResult[rpc.RolloutStep]:
-        """Return a step for each of `create`, with those of `delete` that cannot wait until it is ready.
+        """Return one step per placement in `create`, naming the instances in `delete` that must be deleted first.
 
         Raises:
             ConflictError: the precondition does not hold.
-            InfeasibleError: one does not fit; `position` in the details is its index in `create`.
+            InfeasibleError: a placement does not fit; `position` in the details is its index in `create`.
         """
         requests = await self._resolve_requests(cast("list[rpc.PlaceParams]", params.get("create", [])))
         state = self._node.state.copy()
@@ -39,7 +39,7 @@ class RolloutHandlers:
         if rejection := check_precondition(state, precondition):
             raise rejection_to_error(rejection)
         requested = {placement_id_of(state, instance_id): instance_id for instance_id in params.get("delete", [])}
-        obsolete = [instance for key in requested for instance in placement_instances(state, key)]
+        obsolete = [instance for placement_id in requested for instance in placement_instances(state, placement_id)]
         # Hundreds of replicas take seconds, which must not delay heartbeats.
         steps = await trio.to_thread.run_sync(plan_rollout, state, requests, obsolete)
         if isinstance(steps, RolloutFailure):
@@ -49,7 +49,10 @@ class RolloutHandlers:
         if any(step.evicted for step in steps):
             await self._check_disks(steps)
         # The rescheduler would give the freed memory to an obsolete placement that is pending.
-        pending = [instance_id for key, instance_id in requested.items() if key in state.pending_placements]
+        # Those are therefore deleted with the first eviction.
+        pending = [
+            instance_id for placement_id, instance_id in requested.items() if placement_id in state.pending_placements
+        ]
         items = list[rpc.RolloutStep]()
         for step in steps:
             evicted = list(dict.fromkeys(requested[instance.placement_id] for instance in step.evicted))
@@ -60,12 +63,14 @@ class RolloutHandlers:
         return {"revision": state.index, "items": items}
 
     async def _resolve_requests(self, requests: Sequence[rpc.PlaceParams]) -> list[PlacementRequest]:
-        """Resolve each distinct request once. Forcing it makes the load check run although memory is short for now."""
+        """Resolve the requests, each distinct one only once."""
         keys = [json.dumps(request, sort_keys=True) for request in requests]
         resolved = dict[str, PlacementRequest]()
         for key, request in dict(zip(keys, requests, strict=True)).items():
+            # Force it, so that the load check runs although memory is short for now.
             forced: rpc.PlaceParams = {**request, "force": True}
-            resolved[key] = (await self._resolver.resolve(forced)).request.amend(force=False)
+            placement = await self._resolver.resolve(forced)
+            resolved[key] = placement.request.amend(force=False)
         return [resolved[key] for key in keys]
 
     async def _check_disks(self, steps: Sequence[RolloutStep]) -> None:
@@ -78,9 +83,10 @@ class RolloutHandlers:
             problem = steps[position].plan.problem
             card = problem.card
             facts = problem.state.nodes[shard.node_id].facts
-            own = (each for each in copies if (each.get("node_id"), each["model"]) == (shard.node_id, card.model_id))
-            stored_bytes = max((each.get("on_disk_bytes") or 0 for each in own), default=0)
-            missing_bytes = card.storage_bytes * len(shard.layers) // card.n_layers - stored_bytes
+            own = (copy for copy in copies if copy.get("node_id") == shard.node_id and copy["model"] == card.model_id)
+            stored_bytes = max((copy.get("on_disk_bytes") or 0 for copy in own), default=0)
+            shard_bytes = card.storage_bytes * len(shard.layers) // card.n_layers
+            missing_bytes = shard_bytes - stored_bytes
             if missing_bytes > (facts.free_disk_bytes or 0):
                 raise InfeasibleError(
                     f"{facts.name} must download {format_bytes(missing_bytes)} of {card.model_id}, "

@@ -110,7 +110,8 @@ class RequestRouter:
             requirements = _Requirements(request.capability, preset.served_model, context_tokens)
         await_route = partial(self._await_route, request, emit, preset, deadline)
         options: rpc.PlaceParams | None = None if auto_place is None else {**auto_place, "evict": True}
-        if not (loads_projector and isinstance(request, ChatParams) and request.images):
+        has_images = isinstance(request, ChatParams) and request.images
+        if not (loads_projector and has_images):
             return await await_route(model, requirements, options)
         text_only = _find_unused_projector(self._node.state, requirements)
         if text_only is None:
@@ -137,6 +138,10 @@ class RequestRouter:
         requirements: _Requirements,
         auto_place: rpc.PlaceParams | None,
     ) -> Route:
+        """Return the route to a ready instance that meets the requirements.
+
+        Until there is one, wait for a starting instance, else for a pending placement, else place the model on demand.
+        """
         last_message = awaited_id = placement_id = ""
         capability = requirements.capability
         while True:
@@ -144,7 +149,8 @@ class RequestRouter:
             instances, pending = _find_candidates(state, requirements)
             ready = [instance for instance in instances if is_serving(state, instance)]
             if model is None:
-                _require_single_model([*(ready or instances), *(item.instance for item in pending)], capability)
+                pending_instances = [item.instance for item in pending]
+                _require_single_model((ready or instances) + pending_instances, capability)
             if ready:
                 return self._choose(ready, request)
             require_enabled(self._node)
@@ -156,7 +162,8 @@ class RequestRouter:
             if starting:
                 awaited_id = starting[0].instance_id
                 placement_id = starting[0].placement_id
-                text = f"waiting for {awaited_id}: {instance_status(state, starting[0])[1]}"
+                _, progress = instance_status(state, starting[0])
+                text = f"waiting for {awaited_id}: {progress}"
             elif pending:
                 awaited = _require_expected(state, pending)
                 awaited_id = awaited.instance.instance_id
@@ -171,7 +178,7 @@ class RequestRouter:
                     self._require_capability(awaited_id, capability)
                     requirements = _match_placement(requirements, placement, auto_place, preset)
                     continue
-                text = placement
+                text = placement  # Nothing was placed yet, and this is the reason.
             if text != last_message:
                 last_message = text
                 await emit({"type": "waiting", "text": text, "instance_id": awaited_id})
@@ -228,7 +235,8 @@ class RequestRouter:
         Raises `routing_error` if automatic placement is off or would not help.
         """
         is_missing = routing_error.code in {"no_instance", "no_image_engine"}
-        if not (is_missing or "required_engine" in routing_error.details) or model is None or options is None:
+        would_help = is_missing or "required_engine" in routing_error.details
+        if not would_help or model is None or options is None:
             raise routing_error
         params: rpc.PlaceParams = {
             **options,
@@ -238,12 +246,15 @@ class RequestRouter:
             "capability": capability,
         }
         try:
-            if params.pop("context_is_minimum", False) and (min_tokens := params.pop("context_tokens", None)):
-                request = PlacementRequest.for_command((await PlacementResolver(self._node).resolve(params)).command)
+            is_minimum = params.pop("context_is_minimum", False)
+            min_tokens = params.pop("context_tokens", None) if is_minimum else None
+            if min_tokens:
+                resolved = await PlacementResolver(self._node).resolve(params)
+                request = PlacementRequest.for_command(resolved.command)
                 params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, request, min_tokens)
             if not params.get("evict"):
-                command = (await PlacementResolver(self._node).resolve(params)).command
-                params["evict"] = await plan_in_thread(self._node, evicts_only_own_model, command)
+                resolved = await PlacementResolver(self._node).resolve(params)
+                params["evict"] = await plan_in_thread(self._node, evicts_only_own_model, resolved.command)
             return (await self._commands.place(params, None))["item"]
         except UnavailableError as error:
             if error.code != "hashing":
@@ -262,29 +273,39 @@ class RequestRouter:
         """Raise UsageError if an instance was placed on a node that cannot serve the request."""
         state = self._node.state
         instance = state.instances.get(instance_id)
-        if instance and capability not in (served := instance_capabilities(state, instance)):
+        if instance is None:
+            return
+        served = instance_capabilities(state, instance)
+        if capability not in served:
             raise missing_capability_error(instance.model_card, instance.engine, served, capability)
 
     def _no_instance_error(self, model: str | None, instances: list[Instance], capability: Capability) -> ExoError:
+        """Return why no instance can serve a request. `instances` are the matching ones, which have all failed."""
+        if instances:
+            return self._not_ready_error(instances[0])
         state = self._node.state
         name = model or EXAMPLE_MODELS[capability]
-        if not instances:
-            if (error := no_master_error(self._node)) is not None:
-                return error
-            if capability in {"image", "image_edit"}:
-                return self._no_image_instance_error(model, capability)
-            for placed in state.instances.values():
-                could_see = placed.model_card.supports("vision") or placed.model_card.projector_bytes
-                is_candidate = serves_model(placed, model) if model else capability == "vision" and could_see
-                if is_candidate and capability not in (served := instance_capabilities(state, placed)):
-                    return missing_capability_error(placed.model_card, placed.engine, served, capability)
-            purpose = f" for {CAPABILITY_LABELS[capability]}" if state.instances or capability != "completion" else ""
-            message = f"no instance of {model!a}" if model else f"no model is placed{purpose}"
-            is_ollama_tag = ":" in name and "/" not in name
-            hint = f"exo models search {shlex.join(name.split(':'))}" if is_ollama_tag else f"exo place {quote(name)}"
-            return NotFoundError(message, hint, code="no_instance")
-        item = instance_item(self._node.state, instances[0])
-        hints = list_failure_hints(self._node.state, instances[0], is_retried=item["status"] != "failed")
+        if (error := no_master_error(self._node)) is not None:
+            return error
+        if capability in {"image", "image_edit"}:
+            return self._no_image_instance_error(model, capability)
+        for placed in state.instances.values():
+            could_see = placed.model_card.supports("vision") or placed.model_card.projector_bytes
+            is_candidate = serves_model(placed, model) if model else (capability == "vision" and could_see)
+            if not is_candidate:
+                continue
+            served = instance_capabilities(state, placed)
+            if capability not in served:
+                return missing_capability_error(placed.model_card, placed.engine, served, capability)
+        purpose = f" for {CAPABILITY_LABELS[capability]}" if state.instances or capability != "completion" else ""
+        message = f"no instance of {model!a}" if model else f"no model is placed{purpose}"
+        is_ollama_tag = ":" in name and "/" not in name
+        hint = f"exo models search {shlex.join(name.split(':'))}" if is_ollama_tag else f"exo place {quote(name)}"
+        return NotFoundError(message, hint, code="no_instance")
+
+    def _not_ready_error(self, instance: Instance) -> BadStateError:
+        item = instance_item(self._node.state, instance)
+        hints = list_failure_hints(self._node.state, instance, is_retried=item["status"] != "failed")
         return BadStateError(
             f"no ready instance of {item['model']}: {item['instance_id']} {item['progress']}",
             *(hints or [f"exo runners restart {item['instance_id']}"]),
@@ -307,6 +328,7 @@ class RequestRouter:
         return {key for key in node.state.nodes if key != node.node_id and node.replica.membership.is_suspect(key, now)}
 
     def _choose(self, ready: Sequence[Instance], request: GenerationParams) -> Route:
+        """Narrow the replicas by each preference that leaves at least one, then let the routing table choose."""
         node = self._node
         state = self._node.state
         suspects = self._suspects()
@@ -324,7 +346,8 @@ class RequestRouter:
     def route_to(self, instance: Instance, routing: Routing | None = None) -> Route:
         """Return the route to an instance. Raises UnavailableError if its rank 0 has no known address."""
         node_id = instance.shards[0].node_id
-        return Route(instance, None if node_id == self._node.node_id else peer_address(self._node, node_id), routing)
+        address = None if node_id == self._node.node_id else peer_address(self._node, node_id)
+        return Route(instance, address, routing)
 
 
 def _find_candidates(state: State, requirements: _Requirements) -> tuple[list[Instance], list[PendingPlacement]]:
@@ -349,7 +372,8 @@ def _find_unused_projector(state: State, requirements: _Requirements) -> Instanc
     placed = (instance for instance in desired_instances(state) if serves_model(instance, requirements.model))
     text_only = [instance for instance in placed if has_unused_projector(state, instance)]
     if text_only and requirements.model is None:
-        _require_single_model([*text_only, *_find_candidates(state, requirements)[0]], requirements.capability)
+        candidates, _ = _find_candidates(state, requirements)
+        _require_single_model(text_only + candidates, requirements.capability)
     return next(iter(text_only), None)
 
 

@@ -108,7 +108,8 @@ class SecretRotationHandlers:
             await trio.sleep(_RESPONSE_FLUSH_SECONDS)
         lost = await node.discovery.known_peers.lost_peers()  # lost nodes drop out of the node list after ten seconds
         unreachable = [peer for peer in peers if peer not in alive]
-        return alive, unreachable + [{"node_id": node_id, "name": name} for node_id, name in lost.items()]
+        unreachable += [{"node_id": node_id, "name": name} for node_id, name in lost.items()]
+        return alive, unreachable
 
     def _check_preconditions(self, alive: list[rpc.Node], unreachable: list[rpc.Node]) -> None:
         """Raise ConflictError or UnavailableError if a rotation cannot start safely."""
@@ -135,7 +136,8 @@ class SecretRotationHandlers:
         prepare_params: rpc.SecretParams = {**abort_params, "secret": secret.text}
         # Probe first: an unreachable peer may have committed an interrupted rotation, whose staged secret must not be
         # overwritten.
-        if not (errors := await self._broadcast(peers, rpc.node())):
+        errors = await self._broadcast(peers, rpc.node())
+        if not errors:
             await self.prepare(prepare_params, None)
             is_prepared = False
             try:
@@ -147,9 +149,8 @@ class SecretRotationHandlers:
                         await self.prepare(abort_params, None)
                         await self._broadcast(peers, rpc.prepare_secret(**abort_params))
         if errors:
-            reason = "".join(
-                f"\n  {_format_node(peer)}: {errors[key]}" for peer in peers if (key := peer["node_id"]) in errors
-            )
+            failed = [peer for peer in peers if peer["node_id"] in errors]
+            reason = "".join(f"\n  {_format_node(peer)}: {errors[peer['node_id']]}" for peer in failed)
             raise UnavailableError(
                 f"the secret was not rotated because some nodes did not accept the new one{reason}", "exo node list"
             )
@@ -185,17 +186,16 @@ class SecretRotationHandlers:
         coordinator = params.get("by") or ""
         secret = params.get("secret")
         file = self._node.paths.next_secret
-        if coordinator != self._lease_holder[0] and self._is_lease_held:
+        holder_id, _ = self._lease_holder
+        if coordinator != holder_id and self._is_lease_held:
             raise ConflictError("another node is already rotating the cluster secret", "exo cluster show")
         if secret is None:
             file.unlink(missing_ok=True)
             self._prepared_at = float("-inf")
         else:
             write_secret(file, parse_secret(secret))
-            self._lease_holder, self._prepared_at = (
-                (coordinator, self._live_incarnation(coordinator)),
-                trio.current_time(),
-            )
+            self._lease_holder = (coordinator, self._live_incarnation(coordinator))
+            self._prepared_at = trio.current_time()
         return {}
 
     @property

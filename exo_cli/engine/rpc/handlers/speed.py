@@ -27,7 +27,8 @@ def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bo
     if command.engine not in {"mlx", "llamacpp"} or not unmeasured:
         return []
     if lists_all:
-        return unmeasured if command.engine == "mlx" or len(state.nodes) > 1 else []
+        speed_matters = command.engine == "mlx" or len(state.nodes) > 1
+        return unmeasured if speed_matters else []
     if command.layers or find_existing_instance(state, command):
         return []
     if command.strategy == AUTO_STRATEGY:
@@ -38,7 +39,7 @@ def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bo
 
 
 def _list_split_nodes(state: State, command: PlaceInstance) -> tuple[str, ...]:
-    plan = plan_with_evictions(state, command)[1]
+    _, plan = plan_with_evictions(state, command)
     return plan.node_ids if isinstance(plan, Plan) and len(plan.shards) > 1 else ()
 
 
@@ -83,7 +84,9 @@ class SpeedHandlers:
         # A running request would halve the result, which is then cached.
         state = self._node.state
         local = (instance for instance in state.instances.values() if self._node.node_id in instance.node_ids)
-        return not any(is_in_use(state, instance, ()) for instance in local) and self._node.start_speed_probe()
+        if any(is_in_use(state, instance, ()) for instance in local):
+            return False
+        return self._node.start_speed_probe()
 
     def _is_unmeasured(self, node_id: str) -> bool:
         node = self._node.state.nodes.get(node_id)

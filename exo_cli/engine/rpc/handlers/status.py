@@ -46,7 +46,8 @@ class EventLogHandlers:
         """Emit `begun` with the starting index, then a `record` event for each later committed record."""
         newest = self._node.state.index
         oldest = self._node.event_log.first_index - 1
-        after = params.get("after", oldest if params.get("whole") else newest)
+        default_after = oldest if params.get("whole") else newest
+        after = params.get("after", default_after)
         if after is None or after < -1:
             raise UsageError("after must be a record index or -1")
         await emit({"type": "begun", "after": after})
@@ -84,13 +85,11 @@ def runner_items_with_logs(node: RpcContext, state: State | None = None) -> list
     state = state or node.state
     items = [*runner_items(state), *pending_runner_items(state), *paused_runner_items(state)]
     add_process_findings(items, conditions)
-    return [
-        {
-            **item,
-            "log_path": str(log_path(directory, item["runner_id"])) if item["node_id"] == node.node_id else None,
-        }
-        for item in items
-    ]
+
+    def find_log(item: rpc.Runner) -> str | None:
+        return str(log_path(directory, item["runner_id"])) if item["node_id"] == node.node_id else None
+
+    return [{**item, "log_path": find_log(item)} for item in items]
 
 
 def _explain_pending(state: State, query: str) -> list[rpc.Reason]:
@@ -99,7 +98,8 @@ def _explain_pending(state: State, query: str) -> list[rpc.Reason]:
     for placement_id, pending in state.pending_placements.items():
         lost = pending.instance
         names = (placement_id, lost.instance_id, lost.served_card.model_id, *lost.node_ids, *pending.node_names)
-        if any(name.startswith((query, *list_model_ids(query))) for name in names):
+        prefixes = (query, *list_model_ids(query))
+        if any(name.startswith(prefixes) for name in names):
             why = f"{lost.served_card.model_id} waits for rescheduling: {describe_pending(state, pending)}"
             rules: list[rpc.Rule] = [{"rule": "reschedule", "acts": False, "why": why}]
             items.append(
@@ -138,7 +138,8 @@ class StatusHandlers:
         for item in items:
             memory = self._node.runner_memory.get(item["runner_id"])
             item["memory"] = cast("rpc.Memory", memory.model_dump(exclude={"type"})) if memory else None
-            if item.get("process") != "untracked" and (pid := self._node.runner_pids.get(item["runner_id"])):
+            pid = self._node.runner_pids.get(item["runner_id"])
+            if pid and item.get("process") != "untracked":
                 item["pid"] = pid
         revision = self._node.state.index
         answered = {self._node.node_id}
@@ -153,7 +154,8 @@ class StatusHandlers:
 
     async def _add_remote_processes(self, items: list[rpc.Runner]) -> set[str]:
         """Add the `pid` and `memory` of other nodes' runners, and return the IDs of the nodes that answered."""
-        if not (hosts := {item["node_id"] for item in items} - {self._node.node_id}):
+        hosts = {item["node_id"] for item in items} - {self._node.node_id}
+        if not hosts:
             return set()
         peers = [node for node in node_items(self._node) if node["node_id"] in hosts and node["state"] == "alive"]
         by_node: dict[str, list[rpc.Runner]] = {}
@@ -162,7 +164,8 @@ class StatusHandlers:
         for item in items:
             for remote in by_node.get(item["node_id"] or "", ()):
                 if remote["runner_id"] == item["runner_id"] and "pid" in remote:
-                    item["memory"], item["pid"] = remote.get("memory"), remote["pid"]
+                    item["memory"] = remote.get("memory")
+                    item["pid"] = remote["pid"]
         return set(by_node)
 
     async def instances(self, params: rpc.ModelParams, _emit: object) -> rpc.InstanceList:
@@ -182,9 +185,13 @@ class StatusHandlers:
                 item.update(cast("rpc.Instance", describe_residency(state, instance)))
         if target:
             preset = next((preset for preset in presets if preset.name == target), None)
-            requirements = (preset.served_model, preset.context_tokens) if preset else (target, None)
-            matches = [each for each in desired_instances(state) if serves_model(each, *requirements)]
-            response["matches"] = [each.instance_id for each in matches]
+            model = preset.served_model if preset else target
+            min_context = preset.context_tokens if preset else None
+            response["matches"] = [
+                instance.instance_id
+                for instance in desired_instances(state)
+                if serves_model(instance, model, min_context)
+            ]
         return response
 
     async def explain(self, params: rpc.WhyParams, _emit: object) -> rpc.ListResult[rpc.Reason]:
@@ -192,12 +199,14 @@ class StatusHandlers:
         query = await resolve_model_name(self._node, params.get("id") or "")
         state = self._node.state
         now = self._node.now().at
-        paths = {each.served_card.path: each.served_card.model_id for each in desired_instances(state)}
-        hosts = {member.facts.name.lower(): member.facts.name for member in state.nodes.values()}
-        query = paths.get(query) or hosts.get(query.lower(), query)
-        rows = explain_matching_runners(state, query, now) or [
-            row for model_id in list_model_ids(query) for row in explain_matching_runners(state, model_id, now)
-        ]
+        cards = [instance.served_card for instance in desired_instances(state)]
+        model_by_path = {card.path: card.model_id for card in cards}
+        host_by_lowercase = {member.facts.name.lower(): member.facts.name for member in state.nodes.values()}
+        query = model_by_path.get(query) or host_by_lowercase.get(query.lower(), query)
+        rows = explain_matching_runners(state, query, now)
+        if not rows:  # It may be a catalog name, which stands for one or two model IDs.
+            for model_id in list_model_ids(query):
+                rows += explain_matching_runners(state, model_id, now)
         items = rows + _explain_pending(state, query)
         if query and not items:
             raise NotFoundError(f"no placement matches {query!a}", "exo runners")

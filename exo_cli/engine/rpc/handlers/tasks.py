@@ -76,6 +76,7 @@ class TaskHandlers:
             "age_seconds": round(now - stream.started_at, 1),
             "client": task.client,
         }
-        if stream.first_token_at is None and (prefill := stream.prefill) is not None:
-            item["prompt_tokens"], item["prefilled_tokens"] = prefill.prompt_tokens, prefill.prefilled_tokens
+        if stream.first_token_at is None and stream.prefill is not None:
+            item["prompt_tokens"] = stream.prefill.prompt_tokens
+            item["prefilled_tokens"] = stream.prefill.prefilled_tokens
         return item

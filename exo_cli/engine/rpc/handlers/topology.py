@@ -23,11 +23,12 @@ class TopologyHandlers:
         """List the links, after a new measurement if `measure` is set. `silent` names the nodes that did not finish."""
         node = self._node
         silent = list[str]()
-        # One node at a time, so that they do not compete for a shared medium.
-        for node_id, member in list(node.state.nodes.items()) if params.get("measure") else ():
-            await emit({"type": "measuring", "name": member.facts.name})
-            if not await self._measure_from(node_id):
-                silent.append(member.facts.name)
+        if params.get("measure"):
+            # One node at a time, so that they do not compete for a shared medium.
+            for node_id, member in list(node.state.nodes.items()):
+                await emit({"type": "measuring", "name": member.facts.name})
+                if not await self._measure_from(node_id):
+                    silent.append(member.facts.name)
         return {"revision": node.state.index, "items": link_items(node.state), "silent": silent}
 
     async def measure_links(self, _params: rpc.Empty, _emit: object) -> rpc.Revision:
@@ -38,6 +39,7 @@ class TopologyHandlers:
         return {"revision": None}
 
     async def _measure_from(self, node_id: str) -> bool:
+        """Have a node measure its links, and return whether the results reached the local state in time."""
         node = self._node
         seconds = MEASURE_SECONDS + PEER_TIMEOUT_SECONDS
         with suppress(ExoError), trio.move_on_after(seconds):
@@ -45,7 +47,8 @@ class TopologyHandlers:
                 reply = await self.measure_links({}, None)
             else:
                 reply = await call_peer(node, peer_address(node, node_id), rpc.measure_links(), seconds)
-            if isinstance(revision := reply.get("revision"), int):
+            revision = reply.get("revision")
+            if isinstance(revision, int):
                 while node.state.index < revision:
                     await node.wait_changed(0.2)
                 return True

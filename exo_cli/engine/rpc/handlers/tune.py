@@ -91,6 +91,7 @@ class _TuningSession:
         return min(max(_PROMPT_TOKENS, largest, instance.batch_tokens or 0), instance.context_tokens // 2)
 
     async def run(self) -> list[rpc.TuningTrial]:
+        """Tune each option in turn, load and save the best options, and return a row for each trial."""
         original = TunableOptions.of(self._original)
         leader = await self._measure(original, "original")
         for key in TUNED_KEYS:
@@ -99,7 +100,8 @@ class _TuningSession:
         leader.row["is_chosen"] = True
         instance = await self._load(best, is_trial=False)
         if best != original:
-            await self._save({key: value for key, value in best if value != getattr(original, key)})
+            changes = {key: value for key, value in best if value != getattr(original, key)}
+            await self._save(changes)
         return [{**row, "instance_id": instance.instance_id} for row in self._rows]
 
     async def _tune_option(self, key: str, leader: _Trial) -> _Trial:
@@ -108,16 +110,20 @@ class _TuningSession:
         challengers = list[tuple[Profile, TunableOptions]]()
         for value in list_trial_values(self._node.state, self._best, key):
             options = copy_with(best, {key: value})
-            if (trial := await self._try(options, leader.profile)) and trial.profile.has_better_median(leader.profile):
+            trial = await self._try(options, leader.profile)
+            if trial and trial.profile.has_better_median(leader.profile):
                 challengers.append((trial.profile, options))
         if not challengers:
             return leader
         profile, options = min(challengers, key=lambda challenger: challenger[0].median_seconds)
+        # The fastest challenger and the leader then play best of three.
         wins = [profile.is_clearly_faster(leader.profile)]
         while wins.count(False) < _N_WINS:
             # Other load may have slowed the leader's earlier runs.
-            leader = leader._replace(profile=(await self._measure(best, "repeated")).profile)
-            if (trial := await self._try(options, leader.profile)) is None:
+            repeated = await self._measure(best, "repeated")
+            leader = leader._replace(profile=repeated.profile)
+            trial = await self._try(options, leader.profile)
+            if trial is None:
                 break
             wins.append(trial.profile.is_clearly_faster(leader.profile))
             if wins.count(True) == _N_WINS:
@@ -132,7 +138,8 @@ class _TuningSession:
         except _InterruptedError:
             raise
         except ExoError as error:
-            self._add_row(options, "failed")["error"] = error.message
+            row = self._add_row(options, "failed")
+            row["error"] = error.message
             return None
         if profile.is_clearly_faster(rival):
             row["result"] = "faster"
@@ -141,12 +148,15 @@ class _TuningSession:
         return _Trial(profile, row)
 
     async def _measure(self, options: TunableOptions, result: str) -> _Trial:
+        """Load the instance with `options`, time it, and add a row labelled `result`. The first is the baseline."""
+
         async def emit_progress(event: rpc.ProgressEvent) -> None:
             await self._emit({"type": "progress", "text": f"{options.format() or 'defaults'}: {event.get('text')}"})
 
         self._require_idle(is_shared=await has_requests(self._node, self._find_instance()))
         await emit_progress({"type": "progress", "text": "loading"})
-        instance = await self._load(options, is_trial=options != TunableOptions.of(self._original))
+        is_trial = options != TunableOptions.of(self._original)
+        instance = await self._load(options, is_trial=is_trial)
         session = BenchmarkSession(self._node, self._generation, instance, self._workload, emit_progress)
         profile = await session.measure_profile()
         self._require_idle(is_shared=session.was_shared)
@@ -210,10 +220,12 @@ class _TuningSession:
         raise BadStateError("the model did not load in time", "exo runners", code="not_ready")
 
     async def _save(self, changes: dict[str, object]) -> None:
+        """Merge the changed options into the saved tuning for this model, engine and set of nodes."""
         instance = self._original
         tuning = Tuning(model_id=instance.model_card.model_id, engine=instance.engine, node_ids=instance.node_ids)
-        earlier = next((each for each in self._node.state.tunings if each.has_same_subject(tuning)), tuning)
-        await self._submit(SaveTuning(tuning=copy_with(tuning, {"options": copy_with(earlier.options, changes)})))
+        earlier = next((saved for saved in self._node.state.tunings if saved.has_same_subject(tuning)), tuning)
+        options = copy_with(earlier.options, changes)
+        await self._submit(SaveTuning(tuning=copy_with(tuning, {"options": options})))
 
     async def restore(self) -> None:
         """Give the instance its original options, if it still exists. Raises ExoError if they no longer fit."""

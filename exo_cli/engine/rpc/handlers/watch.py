@@ -86,14 +86,17 @@ def _is_instance_running(item: rpc.Instance, state: State) -> bool:
 
 
 def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -> ExoError | None:
+    """Return an error if an instance was deleted, has failed, or is blocked by a firewall, unless it is pending."""
     instance = state.instances.get(instance_id)
     if item is not None and item.get("pending_reason"):
         return None
     if instance is None:
         return instance_deleted_error(instance_id)
     item = instance_item(state, instance)
+    if item["status"] == "ready":
+        return None
     if item["status"] != "failed":
-        return _blocked_ring_error(state, instance) if item["status"] != "ready" else None
+        return _blocked_ring_error(state, instance)
     return BadStateError(
         f"instance {instance_id} failed: {item['error']}",
         list_failure_hints(state, instance)[0],
@@ -106,7 +109,8 @@ def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -
 def _blocked_ring_error(state: State, instance: Instance) -> ExoError | None:
     """Return an error if a firewall keeps the ranks from connecting and the instance has nowhere else to go."""
     move = ReconcilePlacement(placement_id=instance.placement_id, allow_download=True)
-    if (edge := find_blocked_hop(state, instance)) is None or decide_reconcile(state, move, "dry-run"):
+    edge = find_blocked_hop(state, instance)
+    if edge is None or decide_reconcile(state, move, "dry-run"):
         return None
     return BadStateError(
         f"instance {instance.instance_id} cannot start: {describe_blocked_port(state, edge)}",
@@ -241,9 +245,10 @@ WAIT_CONDITIONS = ("ready", "running", "created", "deleted")
 
 def _is_model_reference(kind: str, target: str) -> bool:
     """Return whether `target` is a model path or org/name, rather than a misspelled kind such as instances/ID."""
-    return target.startswith("/") or not (
-        validate_model_name(target) or get_close_matches(kind, (*RESOURCE_KINDS, "model"))
-    )
+    if target.startswith("/"):
+        return True
+    name_error = validate_model_name(target)
+    return not name_error and not get_close_matches(kind, (*RESOURCE_KINDS, "model"))
 
 
 class WaitTarget:
@@ -263,15 +268,17 @@ class WaitTarget:
         Raises:
             UsageError: the target or condition is malformed.
         """
-        kind, slash, name = target.partition("/") if "/" in target else ("", "", target)
-        if slash and kind not in RESOURCE_KINDS and _is_model_reference(kind, target):
+        has_kind = "/" in target
+        kind, name = target.split("/", 1) if has_kind else ("", target)
+        if has_kind and kind not in RESOURCE_KINDS and _is_model_reference(kind, target):
             kind = "instance"
             name = target
-        if (slash and kind not in RESOURCE_KINDS) or not name:
+        if (has_kind and kind not in RESOURCE_KINDS) or not name:
             valid_forms = ", ".join(f"{prefix}/ID" for prefix in RESOURCE_KINDS)
             raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
         path, equals, self._expected_value = condition.partition("=")
-        if condition not in WAIT_CONDITIONS and not (equals and path.strip(".")):
+        is_comparison = equals and path.strip(".")
+        if condition not in WAIT_CONDITIONS and not is_comparison:
             raise UsageError(
                 f"invalid condition {condition!a}: expected {', '.join(WAIT_CONDITIONS)} or PATH=VALUE",
                 "exo wait --help",
@@ -282,7 +289,7 @@ class WaitTarget:
         self._node = node
         self._target = target
         self._name = name
-        self._kinds = (kind,) if slash else tuple(RESOURCE_KINDS)
+        self._kinds = (kind,) if has_kind else tuple(RESOURCE_KINDS)
         self._id = name if existed else None
 
     def evaluate(self, state: State, *, must_exist: bool) -> None:
@@ -297,30 +304,45 @@ class WaitTarget:
         item = self._find_item(state)
         if item is not None:
             self.item = item
-        elif self._id is not None:
-            key = RESOURCE_KINDS[self._kinds[0]].keys[0]
+        elif self._id is not None:  # It existed earlier.
+            id_key = self._kind.keys[0]
             status = "deleting" if self._node.has_runner_process(self._id) else "deleted"
-            self.item = {key: self._id, **self.item, "status": status, "progress": None}
+            self.item = {id_key: self._id, **self.item, "status": status, "progress": None}
         elif must_exist:
-            raise NotFoundError(f"{self._target!a} not found", RESOURCE_KINDS[self._kinds[0]].hint)
+            raise NotFoundError(f"{self._target!a} not found", self._kind.hint)
         self.is_done = self._is_satisfied(item, state)
         if not self.is_done and self._id is not None and self.condition not in {"created", "deleted"}:
-            self.error = RESOURCE_KINDS[self._kinds[0]].terminal_error(self._id, item, state)
+            self.error = self._kind.terminal_error(self._id, item, state)
+
+    @property
+    def _kind(self) -> ResourceKind[Any]:
+        """The target's kind, or the first candidate while that is unknown."""
+        return RESOURCE_KINDS[self._kinds[0]]
+
+    def _bind(self, kind_name: str, resource_id: str) -> None:
+        self._kinds = (kind_name,)
+        self._id = resource_id
+
+    def _follow_placement(self, state: State) -> None:
+        """Bind to the placement's latest instance, unless the client waits for the end of one that was drained."""
+        reference = self._id or self._name
+        latest = placement_status(state, reference).latest_instance
+        if latest is None:
+            return
+        is_replaced = latest.instance_id != reference
+        awaits_drained = is_replaced and self.condition == "deleted" and self._is_moved(state)
+        self._bind("instance", reference if awaits_drained else latest.instance_id)
 
     def _find_item(self, state: State) -> JsonObject | None:
         """Look up the target's item, binding the target to its ID on the first match."""
-        if "instance" in self._kinds and (latest := placement_status(state, self._id or self._name).latest_instance):
-            # Follow the placement, unless the client waits for the end of an instance that was drained.
-            is_replaced = latest.instance_id != (self._id or self._name)
-            if not (is_replaced and self.condition == "deleted" and self._is_moved(state)):
-                self._kinds, self._id = ("instance",), latest.instance_id
-            else:
-                self._kinds, self._id = ("instance",), self._id or self._name
+        if "instance" in self._kinds:
+            self._follow_placement(state)
         for name in self._kinds:
             kind = RESOURCE_KINDS[name]
+            id_key = kind.keys[0]
             items = kind.items(self._node, state)
             if self._id is not None:
-                return next((item for item in items if item[kind.keys[0]] == self._id), None)
+                return next((item for item in items if item[id_key] == self._id), None)
             item: Any
             try:
                 if name == "instance":
@@ -331,10 +353,10 @@ class WaitTarget:
                     item = resolve_item(self._name, items, kind.keys, name, kind.hint)
             except NotFoundError:
                 continue
-            self._kinds, self._id = (name,), item[kind.keys[0]]
+            self._bind(name, item[id_key])
             return cast("JsonObject", item)
         if "instance" in self._kinds and self._name in state.past_instances:
-            self._kinds, self._id = ("instance",), self._name
+            self._bind("instance", self._name)
         return None
 
     def _is_moved(self, state: State) -> bool:
@@ -348,12 +370,13 @@ class WaitTarget:
             case "deleted":
                 return item is None and not self._node.has_runner_process(self._id or self._name)
             case "ready":
-                return item is not None and RESOURCE_KINDS[self._kinds[0]].is_ready(item, state)
+                return item is not None and self._kind.is_ready(item, state)
             case "running":
-                return item is not None and RESOURCE_KINDS[self._kinds[0]].is_running(item, state)
-            case _:
+                return item is not None and self._kind.is_running(item, state)
+            case _:  # PATH=VALUE
                 actual = get_json_path(item, self._path)
-                return self._expected_value == (actual if isinstance(actual, str) else json.dumps(actual))
+                actual_text = actual if isinstance(actual, str) else json.dumps(actual)
+                return actual_text == self._expected_value
 
     def awaited_instance(self, state: State) -> Instance | None:
         """Return the instance that an unsatisfied target is or belongs to."""
@@ -374,7 +397,7 @@ class WaitTarget:
     def hint(self) -> str:
         """The command that shows what is blocking the target."""
         is_placed = self._id is not None and self._kinds[0] in {"instance", "runner"}
-        return "exo runners why" if is_placed else RESOURCE_KINDS[self._kinds[0]].hint
+        return "exo runners why" if is_placed else self._kind.hint
 
     @property
     def status_line(self) -> str:
@@ -382,7 +405,8 @@ class WaitTarget:
         item = self.progress_item
         if self._id is None:
             return f"{item['target']} does not exist"
-        return f"{item['target']} is {item['status']}" + (f": {item['progress']}" if item.get("progress") else "")
+        detail = f": {item['progress']}" if item.get("progress") else ""
+        return f"{item['target']} is {item['status']}{detail}"
 
 
 _POLL_SECONDS = 1.0
@@ -429,7 +453,8 @@ class WatchHandlers:
         """Poll the task list once per second. Tasks that start and end between polls are missed."""
         last_items: object = None
         while True:
-            items = [add_aliases("Task", item) for item in (await self._list_tasks({}, emit))["items"]]
+            listing = await self._list_tasks({}, emit)
+            items = [add_aliases("Task", item) for item in listing["items"]]
             if items != last_items:
                 last_items = items
                 await emit(_changed_event(self._node.state, items, gap=False))
@@ -475,6 +500,7 @@ class WatchHandlers:
         deadline: WaitDeadline,
         emit: rpc.Emit[rpc.ProgressEvent],
     ) -> rpc.WaitResult:
+        """Evaluate the targets after each record and emit their changes, until they are met or the deadline passes."""
         last_events: list[rpc.ProgressEvent | None] = [None] * len(targets)
         while True:
             for target in targets:
@@ -489,15 +515,16 @@ class WatchHandlers:
                 if event != last_events[position]:
                     last_events[position] = event
                     await emit(event)
-            if not await cursor.advance():
-                deadline.observe(
-                    cursor.state, filter(None, (target.awaited_instance(cursor.state) for target in targets))
-                )
-                remaining_seconds = deadline.expires_at - trio.current_time()
-                if remaining_seconds <= 0:
-                    seconds = params.get("of_seconds", deadline.seconds)
-                    raise _timeout_error(targets, seconds, is_total=deadline.is_total)
-                await self._node.wait_changed(min(remaining_seconds, _POLL_SECONDS))
+            if await cursor.advance():
+                continue
+            # The cursor has caught up, so check the deadline and wait for the next record.
+            awaited = (target.awaited_instance(cursor.state) for target in targets)
+            deadline.observe(cursor.state, filter(None, awaited))
+            remaining_seconds = deadline.expires_at - trio.current_time()
+            if remaining_seconds <= 0:
+                seconds = params.get("of_seconds", deadline.seconds)
+                raise _timeout_error(targets, seconds, is_total=deadline.is_total)
+            await self._node.wait_changed(min(remaining_seconds, _POLL_SECONDS))
 
     async def _parse_targets(self, params: rpc.WaitParams) -> list[WaitTarget]:
         condition = params.get("for") or "ready"
@@ -526,9 +553,11 @@ def _satisfied_targets(targets: list[WaitTarget], *, is_any: bool) -> list[WaitT
     """Return the satisfied targets if they complete the wait, else []. Raise the first error if it cannot succeed."""
     satisfied = [target for target in targets if target.is_done]
     errors = [target.error for target in targets if target.error is not None]
-    if errors and (not is_any or len(errors) == len(targets)):
+    can_succeed = is_any and len(errors) < len(targets)
+    if errors and not can_succeed:
         raise errors[0]
-    return satisfied if is_any or len(satisfied) == len(targets) else []
+    is_complete = is_any or len(satisfied) == len(targets)
+    return satisfied if is_complete else []
 
 
 def _timeout_error(targets: list[WaitTarget], timeout_seconds: float, *, is_total: bool) -> ExoError:

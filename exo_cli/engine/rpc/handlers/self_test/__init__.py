@@ -65,6 +65,7 @@ class SelfTestHandlers:
     async def _test_mlx(
         self, nodes: Mapping[str, rpc.SelfTestNode], emit: rpc.Emit[rpc.ProgressEvent]
     ) -> list[rpc.SelfTestTrial]:
+        """Generate the test models, run the MLX trials, and delete the copies that peers received."""
         with tempfile.TemporaryDirectory(prefix=MODEL_PREFIX) as folder:
             await emit({"type": "progress", "text": "generating the models and their reference"})
             environment = await trio.to_thread.run_sync(blas_environment, self._node.paths.blas, 1)
@@ -84,17 +85,22 @@ class SelfTestHandlers:
     ) -> list[rpc.SelfTestTrial]:
         """Have a node run its llama.cpp trials, and add their outcome to its `item`."""
         state = self._node.state.copy()
-        facts = state.nodes[node_id].facts if node_id in state.nodes else None
-        if facts is None or facts.version != __version__ or node_id in state.cordons or not runs_on("llamacpp", facts):
+        if node_id not in state.nodes or node_id in state.cordons:
+            return []
+        facts = state.nodes[node_id].facts
+        if facts.version != __version__ or not runs_on("llamacpp", facts):
             return []
         await emit({"type": "progress", "text": f"{item['node']}: comparing llama.cpp's devices"})
         try:
             trials = await self._request_llamacpp_trials(node_id)
         except ExoError as error:
-            item["status"], item["detail"] = "failed", f"cannot test llama.cpp: {redact_message(error.message, state)}"
+            item["status"] = "failed"
+            item["detail"] = f"cannot test llama.cpp: {redact_message(error.message, state)}"
             return []
         for trial in trials:
-            trial["nodes"], trial["detail"] = [item["node"]], trial["detail"] and redact_message(trial["detail"], state)
+            trial["nodes"] = [item["node"]]
+            if trial["detail"]:
+                trial["detail"] = redact_message(trial["detail"], state)
         item["status"] = combine_statuses({item["status"], *(trial["status"] for trial in trials)})
         gpus = [f"{device.device_id} {device.name}" for device in facts.devices if device.llamacpp_name]
         item["device"] = ", ".join(filter(None, (item.get("device"), *gpus)))
@@ -121,6 +127,7 @@ class SelfTestHandlers:
         return {**baseline, "shares_models": self._node.options.share}
 
     def _check_ready(self) -> None:
+        """Raise if there is no master, another self-test is running, or this node has no engine."""
         node = self._node
         if error := no_master_error(node):
             raise error
@@ -141,18 +148,21 @@ class SelfTestHandlers:
     async def _run_trials(
         self, items: Mapping[str, rpc.SelfTestNode], trials: TrialRunner, emit: rpc.Emit[rpc.ProgressEvent]
     ) -> None:
+        """Run each model on each node, then split the models across pairs of the nodes that passed."""
         node = self._node
         passed = list[str]()
         for node_id, item in items.items():
-            if item["detail"]:
+            if item["detail"]:  # It says why the node cannot take part.
                 continue
             await emit({"type": "progress", "text": f"{item['node']}: timing mlx-lm"})
             try:
                 baseline = await self._measure_baseline(node_id)
             except ExoError as error:
-                item["detail"], speeds = f"cannot time mlx-lm: {redact_message(error.message, node.state)}", {}
+                item["detail"] = f"cannot time mlx-lm: {redact_message(error.message, node.state)}"
+                speeds = {}
             else:
-                item["device"], item["libraries"] = baseline["device"], baseline["libraries"]
+                item["device"] = baseline["device"]
+                item["libraries"] = baseline["libraries"]
                 speeds = baseline["tokens_per_second"]
                 if node_id != node.node_id and not baseline.get("shares_models"):
                     item["detail"] = "it cannot receive the models (--no-share); run the self-test there"
@@ -187,8 +197,9 @@ async def run_llamacpp_trials(names: Mapping[str, str], environment: Mapping[str
 def describe_nodes(node: RpcContext) -> dict[str, rpc.SelfTestNode]:
     """List this node, the other members and the refused nodes. `detail` says why one cannot take part."""
     items = dict[str, rpc.SelfTestNode]()
-    for node_id, member in sorted(node.state.nodes.items(), key=lambda entry: entry[0] != node.node_id):
-        facts = member.facts
+    this_node_first = sorted(node.state.nodes, key=lambda node_id: node_id != node.node_id)
+    for node_id in this_node_first:
+        facts = node.state.nodes[node_id].facts
         resources = format_count(facts.cores, "core"), format_bytes(facts.memory_bytes)
         items[node_id] = {
             "node": label_node(node_id),
@@ -213,7 +224,8 @@ def _explain_exclusion(node: RpcContext, node_id: str) -> str | None:
         return "it has no MLX backend; run exo doctor there"
     if node_id in node.state.cordons:
         return "it is cordoned"
-    if (own := node.state.nodes.get(node.node_id)) and not runs_on("mlx", own.facts):
+    this_node = node.state.nodes.get(node.node_id)
+    if this_node and not runs_on("mlx", this_node.facts):
         return f"{label_node(node.node_id)} has no MLX to compute the reference; run the self-test there"
     if node_id != node.node_id and not node.options.share:
         return f"{label_node(node.node_id)} cannot send it the models (--no-share); run the self-test there"
@@ -222,10 +234,13 @@ def _explain_exclusion(node: RpcContext, node_id: str) -> str | None:
 
 def _blame_lost_node(node: rpc.SelfTestNode, trials: Sequence[rpc.SelfTestTrial]) -> None:
     """Fail a node that has left the cluster, instead of the trials that it could not finish."""
-    node["status"], node["detail"] = "failed", "it left the cluster during the test"
+    node["status"] = "failed"
+    node["detail"] = "it left the cluster during the test"
     for trial in trials:
-        if node["node"] in trial["nodes"] and trial["status"] != "ok" and "tokens_per_second" not in trial:
-            trial["status"], trial["detail"] = "skipped", f"{node['node']} left the cluster"
+        is_unfinished = trial["status"] != "ok" and "tokens_per_second" not in trial
+        if node["node"] in trial["nodes"] and is_unfinished:
+            trial["status"] = "skipped"
+            trial["detail"] = f"{node['node']} left the cluster"
 
 
 async def _run_job(*arguments: str, environment: Mapping[str, str], seconds: float = _JOB_SECONDS) -> Any:
@@ -242,5 +257,6 @@ async def _run_job(*arguments: str, environment: Mapping[str, str], seconds: flo
         )
         if not process.returncode:
             return json.loads(process.stdout.splitlines()[-1])
-        reason = process.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit {process.returncode}"
+        last_error_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        reason = last_error_line or f"exit {process.returncode}"
     raise FailedError(f"the self-test's process failed: {reason[:500]}", "exo doctor")

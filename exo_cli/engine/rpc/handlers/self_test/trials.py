@@ -61,7 +61,8 @@ def select_limit(nodes: Sequence[NodeFacts], strategy: str | None) -> float:
     """Return the error that rounding explains. Tensor ranks use 16-bit activations unless all have the CPU kernels."""
     cpus = [node for node in nodes if not has_gpu(node)]
     has_kernels = all(node.fast_kernels and not has_gpu(node) for node in nodes)
-    if emulates_gpu() or (strategy == "tensor" and cpus and not has_kernels):
+    has_16_bit_cpu_rank = strategy == "tensor" and cpus and not has_kernels
+    if emulates_gpu() or has_16_bit_cpu_rank:
         return _CPU_16_BIT_LIMIT
     return _CPU_LIMIT if len(cpus) == len(nodes) else _GPU_LIMIT
 
@@ -121,8 +122,10 @@ class TrialRunner:
         try:
             command = await self._build_command(node_ids, model, strategy, transport)
             async with self._place(command) as instance:
-                if strategy:
-                    trial["transport"] = instance.effective_transport if self._node.secret else transport or "tcp"
+                if strategy and self._node.secret:
+                    trial["transport"] = instance.effective_transport
+                elif strategy:
+                    trial["transport"] = transport or "tcp"
                 await self._measure(instance, trial)
         except ExoError as error:
             if isinstance(error, WaitTimeoutError):
@@ -216,10 +219,13 @@ class TrialRunner:
                 trial["draft_tokens"] = usage.get("draft_tokens", 0)
                 trial["accepted_draft_tokens"] = usage.get("accepted_draft_tokens", 0)
         runs = [await self._generate(instance, [build_speed_request()]) for _ in range(2)]
-        trial["tokens_per_second"] = max(
-            (usage["tokens"] - 1) / (usage["seconds"] - (usage["first_token_seconds"] or 0)) for [(_, usage)] in runs
-        )
-        trial["status"], trial["detail"] = ("failed", f"wrong logits: {', '.join(wrong)}") if wrong else ("ok", None)
+        rates = []
+        for [(_, usage)] in runs:
+            decode_seconds = usage["seconds"] - (usage["first_token_seconds"] or 0)
+            rates.append((usage["tokens"] - 1) / decode_seconds)
+        trial["tokens_per_second"] = max(rates)
+        trial["status"] = "failed" if wrong else "ok"
+        trial["detail"] = f"wrong logits: {', '.join(wrong)}" if wrong else None
 
     async def _generate(
         self, instance: Instance, requests: Sequence[ChatParams]
