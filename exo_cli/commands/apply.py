@@ -56,7 +56,8 @@ def apply(
     endpoint: EndpointOption = None,
 ) -> None:
     """Apply a placement file to the cluster."""
-    host, specs = Host.of(ctx), load_model_specs(file)
+    host = Host.of(ctx)
+    specs = load_model_specs(file)
     with host.connect() as client:
         applier = ChangeApplier(host, client, timeout, wait=wait)
 
@@ -70,10 +71,10 @@ def apply(
 
 
 class ChangeApplier:
-    """Executes planned changes: creations and updates, then the deletions that no creation had to wait for."""
+    """Executes planned changes: first creations and updates, then the deletions that were not needed to free memory."""
 
     def __init__(self, host: Host, client: Client, timeout: float | None, *, wait: bool) -> None:
-        """`timeout` limits all waits together, from the first plan on. Without it, each ends when progress stops."""
+        """`timeout` limits all waits together, from the first plan on. Without it, a wait ends when progress stops."""
         self._host = host
         self._client = client
         self._timeout = timeout
@@ -82,7 +83,7 @@ class ChangeApplier:
         self._reported: dict[str | None, InstanceChange] = {}
 
     def run(self, plan: ChangeSet) -> list[InstanceChange]:
-        """Apply a plan, and return the changes of this and all earlier ones. The first failure skips the rest."""
+        """Apply a plan, and return the changes made by it and by earlier plans. The first failure skips the rest."""
         if self._deadline is None and self._timeout is not None:
             self._deadline = time.monotonic() + self._timeout
         self._plan = plan
@@ -104,14 +105,18 @@ class ChangeApplier:
         return self._list_reported()
 
     def _list_reported(self) -> list[InstanceChange]:
-        """Return what earlier plans changed in instances that the last one does not list, and then its own."""
+        """Return the changes of earlier plans to instances that the last plan omits, then the last plan's changes."""
         planned_ids = [change.instance_id for change in self._plan.changes]
         earlier = [
-            each for key, each in self._reported.items() if key not in planned_ids and each.action != "unchanged"
+            change
+            for instance_id, change in self._reported.items()
+            if instance_id not in planned_ids and change.action != "unchanged"
         ]
-        return [*earlier, *(self._reported[key] for key in planned_ids)]
+        latest = [self._reported[instance_id] for instance_id in planned_ids]
+        return earlier + latest
 
     def _place_or_free_memory(self, change: InstanceChange) -> rpc.Instance:
+        """Place an instance. If it does not fit, delete old instances to make room and try once more."""
         if change.delete_first:
             self._free_memory(change)
         try:
@@ -122,7 +127,10 @@ class ChangeApplier:
         return self._place(change)
 
     def _free_memory(self, change: InstanceChange) -> bool:
-        """Delete what a creation needs, once the earlier ones work and the rest still fit. Return whether it did."""
+        """Delete the instances whose memory `change` needs, and return whether there were any.
+
+        First wait until the earlier creations are ready, and check that the remaining ones still fit.
+        """
         self._wait_until_ready(self._starting_ids)
         self._starting_ids = []
         schedule_deletions(self._client, [*self._desired, *self._pending_deletes], self._plan.precondition)
@@ -130,7 +138,9 @@ class ChangeApplier:
         return bool(change.delete_first)
 
     def _wait_until_ready(self, instance_ids: list[str]) -> None:
-        for instance_id in instance_ids if self._wait else ():
+        if not self._wait:
+            return
+        for instance_id in instance_ids:
             self._host.wait_until_ready(self._client, {"instance_id": instance_id}, self._remaining_seconds())
 
     def _place(self, change: InstanceChange) -> rpc.Instance:
@@ -141,6 +151,7 @@ class ChangeApplier:
         return item
 
     def _delete(self, deletes: list[InstanceChange]) -> None:
+        """Submit the deletions, then wait for them and report them."""
         self._pending_deletes = [change for change in self._pending_deletes if change not in deletes]
         submitted = list[InstanceChange]()
         try:
@@ -170,6 +181,7 @@ class ChangeApplier:
         return None if self._deadline is None else max(0.001, self._deadline - time.monotonic())
 
     def _report_change(self, change: InstanceChange) -> None:
+        """Record and print a change. Skip an unchanged instance that an earlier plan has reported."""
         if change.action == "unchanged" and change.instance_id in self._reported:
             return
         self._reported[change.instance_id] = change

@@ -157,12 +157,16 @@ def bench(
         reply = host.follow(stream, partial(_show_progress, host))
     items = reply["items"]
     kind = BENCHMARK
-    if host.truncates_lines and not any("draft" in item or item.get("draft_tokens") for item in items):
-        kind = replace(kind, columns=tuple(each for each in kind.columns if each.header not in {"DRAFT", "ACCEPTED"}))
+    if host.truncates_lines:
+        has_drafts = any("draft" in item or item.get("draft_tokens") for item in items)
+        if not has_drafts:
+            columns = tuple(column for column in kind.columns if column.header not in {"DRAFT", "ACCEPTED"})
+            kind = replace(kind, columns=columns)
     host.show_list(kind, reply)
     if host.format in TABLE_FORMATS and not host.fields and len(items[0]["ranks"]) > 1:
         _show_ranks(host, items)
-    for warning in dict.fromkeys(warning for item in items for warning in item["warnings"]):
+    warnings = [warning for item in items for warning in item["warnings"]]
+    for warning in dict.fromkeys(warnings):
         host.console.info(f"warning: {warning}")
 
 
@@ -171,6 +175,7 @@ def _show_progress(host: Host, event: rpc.ProgressEvent) -> None:
 
 
 def _tune(host: Host, params: rpc.BenchParams, timeout: float | None) -> None:
+    """Run the tuning trials, print them, and say which options the model keeps."""
     with host.connect() as client:
         stream = client.stream(rpc.tune(**params, **host.command_metadata()), deadline_seconds=timeout)
         reply = host.follow(stream, partial(_show_progress, host))
@@ -194,12 +199,14 @@ def _parse_concurrency(text: str) -> list[int]:
 
 
 def _show_ranks(host: Host, items: list[rpc.Benchmark]) -> None:
+    """Print each rank's compute and wait time in each test."""
     rows = tuple(
         (item["test"], str(item["concurrency"]), item.get("draft", "-"), *_format_rank(rank))
         for item in items
         for rank in item["ranks"]
     )
-    table = Table(("TEST", "STREAMS", "DRAFT", "RANK", "NODE", "COMPUTE", "WAIT", "BUSY"), rows, elastic=frozenset({4}))
+    headers = ("TEST", "STREAMS", "DRAFT", "RANK", "NODE", "COMPUTE", "WAIT", "BUSY")
+    table = Table(headers, rows, elastic=frozenset({headers.index("NODE")}))
     host.console.data("")
     host.console.table(table, headers=host.headers, plain=not host.truncates_lines)
     if any(rank["wait_seconds"] is None for item in items for rank in item["ranks"]):

@@ -71,9 +71,10 @@ def issue_invitation(host: Host, client: Client) -> None:
     """Create a join code and print the command to run on the joining machine."""
     reply = client.call(rpc.invite())
     item = reply["item"]
+    addresses = item.get("addresses") or [item["address"]]
+    hosts = ",".join(address.removesuffix(f":{PAIRING_PORT}") for address in addresses)
     # Quote the address: zsh treats [fd00::1] as a glob.
-    hosts = (address.removesuffix(f":{PAIRING_PORT}") for address in item.get("addresses") or [item["address"]])
-    command = f"exo cluster join {quote(item['code'] + '@' + ','.join(hosts))}"
+    command = f"exo cluster join {quote(item['code'] + '@' + hosts)}"
     if not host.allows_summary:
         host.show_item(INVITATION, {**reply, "item": {**item, "command": command}})
         return
@@ -96,11 +97,8 @@ def promote(
     """
     host = Host.of(ctx)
     with host.connect() as client:
-        reply = host.follow(
-            client.stream(
-                rpc.promote(node_id=node.removeprefix("node/"), timeout_seconds=timeout, **host.command_metadata())
-            )
-        )
+        request = rpc.promote(node_id=node.removeprefix("node/"), timeout_seconds=timeout, **host.command_metadata())
+        reply = host.follow(client.stream(request))
     if not host.allows_summary:
         host.show_item(views.NODE, reply)
     else:
@@ -142,7 +140,9 @@ def init(
             host.console.info("this machine already belongs to a cluster")
             if client is None:
                 start_local_node(host, _add_remembered_options(host, listen=listen, strict=strict))
-        issue_invitation(host, client or stack.enter_context(Client(local_endpoint())))
+        if client is None:
+            client = stack.enter_context(Client(local_endpoint()))
+        issue_invitation(host, client)
 
 
 def _create_cluster(host: Host, options: JsonObject) -> None:
@@ -165,14 +165,22 @@ def _check_listen_option(listen: str | None) -> None:
 
 
 def _add_remembered_options(host: Host, *omitted: str, **options: object) -> JsonObject:
-    """Add the remembered options, except `omitted`, to those that are set, and report both. Raises ExoError."""
+    """Merge the `options` that are set over the remembered ones, except `omitted`. Raises ExoError.
+
+    Report which remembered options are used and which are dropped.
+    """
     changes = {name: value for name, value in options.items() if value}
     remembered = read_options(host.paths)
-    # Without a secret a node listens on loopback, where no other machine could reach the new cluster.
-    stale = {*omitted} if host.paths.secret.exists() else {*omitted, "listen"}
-    if dropped := {name: remembered.pop(name) for name in (stale & remembered.keys()) - changes.keys()}:
+    stale = set(omitted)
+    if not host.paths.secret.exists():
+        # Without a secret a node listens on loopback, where no other machine could reach the new cluster.
+        stale.add("listen")
+    dropped_names = (stale & remembered.keys()) - changes.keys()
+    dropped = {name: remembered[name] for name in dropped_names}
+    if dropped:
         host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
-    if kept := {name: value for name, value in remembered.items() if name not in changes}:
+    kept = {name: value for name, value in remembered.items() if name not in changes and name not in dropped}
+    if kept:
         host.console.info(f"using remembered options: {sanitize(format_options(kept))}")
     return kept | changes
 
@@ -200,7 +208,10 @@ def _check_node_secret(client: Client, secret: Secret | None) -> None:
 
 def _check_listen_address(client: Client, listen: str | None) -> None:
     """Raise ConflictError if the running node listens on an address other than `listen`."""
-    if listen is not None and listen != (current := client.call(rpc.node())["item"]["listen"]):
+    if listen is None:
+        return
+    current = client.call(rpc.node())["item"]["listen"]
+    if listen != current:
         raise ConflictError(
             f"the local node is already listening on {current}",
             f"exo node stop && exo cluster init --listen {quote(listen)}",
@@ -229,8 +240,9 @@ def leave(
             return
         if not yes:
             question = "This stops all instances on this machine. Leave the cluster?"
-            action, hint = "this machine will leave its cluster", "exo cluster leave --yes"
-            confirm.require_confirmation(host.console, question, subject=action, hint=hint)
+            confirm.require_confirmation(
+                host.console, question, subject="this machine will leave its cluster", hint="exo cluster leave --yes"
+            )
         if client is not None:
             with client:
                 _stop_and_deregister(host, client)
@@ -247,7 +259,9 @@ def _forget_cluster_options(host: Host) -> None:
     """Drop the remembered options with which a node cannot start, or run models, once it has no cluster."""
     try:
         options = read_options(host.paths)
-        if dropped := {name: options.pop(name) for name in sorted(options.keys() & {"listen", "advertise", "client"})}:
+        cluster_option_names = sorted(options.keys() & {"listen", "advertise", "client"})
+        dropped = {name: options.pop(name) for name in cluster_option_names}
+        if dropped:
             write_options(host.paths, options)
             host.console.info(f"forgot the remembered options {sanitize(format_options(dropped))}")
     except (ExoError, OSError) as error:
@@ -263,7 +277,8 @@ def _stop_and_deregister(host: Host, client: Client) -> None:
         _transfer_leadership(host, client, node_id)
     stop_node(client, STOP_TIMEOUT_SECONDS, host.console.progress)
     peer_addresses = [node["addresses"][0] for node in nodes if node["node_id"] != node_id and node["addresses"]]
-    if peer_addresses and not any(_notify_departure(host, address, node_id) for address in peer_addresses):
+    was_notified = any(_notify_departure(host, address, node_id) for address in peer_addresses)
+    if peer_addresses and not was_notified:
         host.console.info("could not notify any peer; they will detect the departure within 10 seconds")
     host.console.end_progress()
 
@@ -280,12 +295,14 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
         peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
         voters = [node for node in nodes if node["voter"]]
         if any(node["master"] for node in peers):
-            if 2 * sum(node in peers for node in voters) > len(voters):
+            n_remaining_voters = sum(node in peers for node in voters)
+            if 2 * n_remaining_voters > len(voters):
                 return
             host.console.progress("waiting for the remaining nodes to form a quorum")
             time.sleep(0.1)
             continue
-        if not (candidates := [node["node_id"] for node in peers if node["node_id"] not in failed_ids]):
+        candidates = [node["node_id"] for node in peers if node["node_id"] not in failed_ids]
+        if not candidates:
             return
         try:
             host.follow(
@@ -296,6 +313,7 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
 
 
 def _notify_departure(host: Host, address: str, node_id: str | None) -> bool:
+    """Ask the peer at `address` to remove a node from the cluster, and return whether the node is gone."""
     host.console.progress(f"notifying the node at {address}")
     try:
         with Client(Endpoint(address, "the cluster")) as client:
@@ -344,6 +362,7 @@ def rotate(
 
 
 def _request_rotation(host: Host, client: Client, *, yes: bool) -> rpc.ItemResult[rpc.Rotation]:
+    """Rotate the secret. If that would exclude unreachable nodes, ask on a terminal and then try again."""
     try:
         return client.call(rpc.rotate(yes=yes), deadline_seconds=ROTATE_TIMEOUT_SECONDS)
     except ConflictError as error:
@@ -385,14 +404,17 @@ def join(
     process list. HOST may be a comma-separated list of the member's addresses, which are tried in order.
     """
     host = Host.of(ctx)
-    if (invitation is None) == (secret_file is None) or (secret_file is None) != (not peer):
+    uses_code = invitation is not None and secret_file is None and not peer
+    uses_secret_file = invitation is None and secret_file is not None and peer
+    if not (uses_code or uses_secret_file):
         raise UsageError("specify either CODE@HOST, or --secret-file with --peer", _JOIN_EXAMPLE)
     from exo_cli.engine.net.addresses import check_can_listen
 
     with lock_membership(host, "join"):
         _check_listen_option(listen)
         if secret_file is None:
-            code, addresses = parse_invitation(_read_first_line() if invitation == "-" else invitation or "")
+            text = _read_first_line() if invitation == "-" else invitation
+            code, addresses = parse_invitation(text or "")
             _check_can_join(host.paths)
             options = _build_join_options(host, listen, client=client)
             if listen is not None:
@@ -426,7 +448,9 @@ def parse_invitation(text: str) -> tuple[JoinCode, list[tuple[str, int]]]:
     """Parse CODE@HOST[:PORT][,...] into the code and pairing addresses. A UsageError does not reveal the code."""
     code, _, addresses = text.strip().rpartition("@")
     try:
-        return parse_join_code(code), list(dict.fromkeys(map(_parse_pairing_address, addresses.split(","))))
+        join_code = parse_join_code(code)
+        pairing_addresses = [_parse_pairing_address(address) for address in addresses.split(",")]
+        return join_code, list(dict.fromkeys(pairing_addresses))
     except ValueError as error:
         raise UsageError(f"invalid CODE@HOST: {error}", _JOIN_EXAMPLE) from None
 
@@ -450,16 +474,18 @@ def _check_can_join(paths: Paths) -> None:
 
 
 def _count_logged_peers(log: Path) -> int:
+    """Return how many other nodes the cluster has, according to the last segment of the local event log."""
     from exo_cli.engine.log.reader import ScannedLine, list_segments, scan_log
     from exo_cli.engine.node.bootstrap import StateBuilder
 
-    if not log.is_dir() or not (segments := list_segments(log)):
+    segments = list_segments(log) if log.is_dir() else []
+    if not segments:
         return 0
-    fold = StateBuilder()
+    builder = StateBuilder()
     for entry in scan_log(segments[-1]):
         if isinstance(entry, ScannedLine):
-            fold.visit(entry.line)
-    return max(0, len(fold.state.nodes) - 1)
+            builder.visit(entry.line)
+    return max(0, len(builder.state.nodes) - 1)
 
 
 def _redeem_join_code(code: JoinCode, addresses: list[tuple[str, int]]) -> tuple[Secret, tuple[str, ...]]:
@@ -468,7 +494,9 @@ def _redeem_join_code(code: JoinCode, addresses: list[tuple[str, int]]) -> tuple
     from exo_cli.engine.net.addresses import join_address
 
     host, grant = redeem_at_any(addresses, code)
-    return parse_secret(grant.secret), tuple(dict.fromkeys((join_address(host, grant.port), *grant.addresses)))
+    inviter = join_address(host, grant.port)
+    peers = tuple(dict.fromkeys((inviter, *grant.addresses)))
+    return parse_secret(grant.secret), peers
 
 
 def _load_secret_file(file: Path, peers: tuple[str, ...]) -> Secret:
@@ -482,6 +510,7 @@ def _load_secret_file(file: Path, peers: tuple[str, ...]) -> Secret:
 
 
 def _start_joining_node(host: Host, options: JsonObject) -> None:
+    """Start the local node. Delete the secret on Ctrl-C; on an error, keep it and say how to start the node."""
     try:
         start_local_node(host, options)
     except KeyboardInterrupt:
@@ -489,8 +518,8 @@ def _start_joining_node(host: Host, options: JsonObject) -> None:
         raise
     except ExoError as error:
         # `exo chat` may have started a node meanwhile. The code is spent, so keep the secret for a later start.
-        first = "exo node stop && " if error.exit_code is ExitCode.CONFLICT else ""
-        error.hints = (f"{first}exo node start --detach {format_options(options)}", *error.hints)
+        stop_command = "exo node stop && " if error.exit_code is ExitCode.CONFLICT else ""
+        error.hints = (f"{stop_command}exo node start --detach {format_options(options)}", *error.hints)
         raise
     host.interrupt_message = "interrupted; the node is still joining in the background (exo node show)"
 
@@ -563,7 +592,9 @@ def _format_bandwidth(link: rpc.Link) -> str:
 
 
 def _format_selection(link: rpc.Link) -> str:
-    return ("preferred" if link.get("preferred") else "yes") if link.get("selected") else "-"
+    if not link.get("selected"):
+        return "-"
+    return "preferred" if link.get("preferred") else "yes"
 
 
 LINK = views.Kind(
@@ -606,7 +637,8 @@ def topology(
     host.show_list(LINK, reply, "no links: the cluster has one node")
     for condition in conditions:
         host.console.info(sanitize(f"{condition['what']}; {condition.get('advice')}"))
-    for name in dict.fromkeys(link["sink_name"] for link in reply["items"] if link["state"] == "blocked"):
+    blocked_nodes = [link["sink_name"] for link in reply["items"] if link["state"] == "blocked"]
+    for name in dict.fromkeys(blocked_nodes):
         host.console.info(
             f"split models need TCP {RING_PORTS[0]}-{RING_PORTS[-1]}: check the firewall on {sanitize(name)}"
         )
@@ -622,6 +654,7 @@ app.command()(leave)
 
 
 def _summary_rows(item: rpc.Cluster) -> Iterator[tuple[str, str]]:
+    """Yield the label and value of each row of `exo cluster show`."""
     yield "cluster", views.format_cell(item.get("cluster_id"))
     yield "fingerprint", views.format_cell(item.get("fingerprint"))
     yield "master", views.format_cell(item.get("master"))

@@ -76,7 +76,8 @@ def install(
     _, install_path, line = SHELL_SCRIPTS[shell]
     data_home = os.environ.get("XDG_DATA_HOME", "")
     # The XDG specification says to ignore relative paths.
-    path = (Path(data_home) if data_home.startswith("/") else Path.home() / ".local/share") / install_path
+    data_dir = Path(data_home) if data_home.startswith("/") else Path.home() / ".local/share"
+    path = data_dir / install_path
     text = _read_script(shell)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)

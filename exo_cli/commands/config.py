@@ -43,20 +43,30 @@ def update_config_file(file: Path, key: str, values: Sequence[str]) -> None:
     real_path = Path(os.path.realpath(file))  # config files are often symlinks
     table = read_config(real_path)
     original = real_path.read_bytes() if real_path.exists() else b""
-    items = [json.loads(value) if re.fullmatch(r"true|false|0|[1-9][0-9]{0,17}", value) else value for value in values]
-    value = items if len(items) > 1 else next(iter(items), None)
+    value = _to_toml_value(values)
     try:
         text = edit_toml(decode_text(original), key, value)
         # tomlkit can misplace a key among dotted keys and split tables.
         edited = tomllib.loads(text)
-        if {*iter_keys(edited), key} != {*iter_keys(table), key} or lookup_key(edited, key) != value:
+        has_same_other_keys = {*iter_keys(edited), key} == {*iter_keys(table), key}
+        if not has_same_other_keys or lookup_key(edited, key) != value:
             raise ValueError("unsupported layout")
     except ValueError as error:
         raise BadDataError(f"cannot update {file}: {error}; edit it by hand", f"cat {quote_path(file)}") from None
     ensure_dir(real_path.parent)
     encoding = detect_encoding(original)
+    if "\r\n" in original.decode(encoding):
+        text = text.replace("\n", "\r\n")
     with open_atomic(real_path, replace=True) as stream:
-        stream.write((text.replace("\n", "\r\n") if "\r\n" in original.decode(encoding) else text).encode(encoding))
+        stream.write(text.encode(encoding))
+
+
+def _to_toml_value(values: Sequence[str]) -> object:
+    """Return None, one value or a list, with booleans and whole numbers converted from their text."""
+    items = [json.loads(value) if re.fullmatch(r"true|false|0|[1-9][0-9]{0,17}", value) else value for value in values]
+    if not items:
+        return None
+    return items[0] if len(items) == 1 else items
 
 
 def edit_toml(text: str, key: str, value: object) -> str:
@@ -64,13 +74,15 @@ def edit_toml(text: str, key: str, value: object) -> str:
     import tomlkit
 
     *sections, name = key.split(".")
-    table: Any = (document := tomlkit.parse(text))
+    document = tomlkit.parse(text)
+    table: Any = document
     for section in sections:
         if section not in table:
             if value is None:
                 return text
             table[section] = {}
-        if not isinstance(table := table[section], dict):
+        table = table[section]
+        if not isinstance(table, dict):
             raise ValueError(f"{section} is not a table")
     if value is None:
         table.pop(name, None)
@@ -105,8 +117,10 @@ def get(ctx: typer.Context, key: KeyArgument) -> None:
     _lookup_option_kind(ctx, key)
     if (setting := get_settings(ctx).find(key)) is None:
         raise NotFoundError(f"{key} is not set", f"exo config set {quote(key)} VALUE")
-    for value in map(_to_json_value, setting.value if isinstance(setting.value, list) else [setting.value]):
-        Host.of(ctx).console.data(sanitize(value if isinstance(value, str) else format_json(value)))
+    values = setting.value if isinstance(setting.value, list) else [setting.value]
+    for value in map(_to_json_value, values):
+        text = value if isinstance(value, str) else format_json(value)
+        Host.of(ctx).console.data(sanitize(text))
 
 
 @app.command("set")
@@ -151,7 +165,8 @@ def explain(
     option_kinds = dict(iter_config_options(TABLE))
     if key is not None:
         _lookup_option_kind(ctx, key)
-    values = {name: settings.find(name) for name in ([key] if key else option_kinds)}
+    keys = [key] if key else list(option_kinds)
+    values = {name: settings.find(name) for name in keys}
     default = SettingValue(None, "default")
     items = [_setting_item(name, value or default) for name, value in values.items() if value or key]
     host.show_list(SETTING, {"items": items}, "nothing is set")
@@ -178,16 +193,20 @@ def _to_json_value(value: object) -> object:
 def _validate_values(ctx: typer.Context, key: str, values: list[str]) -> list[str]:
     """Check the values against the option's type or choices, and return them. Raises UsageError."""
     kind = _lookup_option_kind(ctx, key)
+    pattern = _VALUE_PATTERNS.get(kind) if isinstance(kind, str) else None
     for value in values:
         try:
             value.encode()
         except UnicodeEncodeError:
             raise UsageError(f"{value!a} is not UTF-8 text", f"exo config explain {quote(key)}") from None
-        if isinstance(kind, str) and (pattern := _VALUE_PATTERNS.get(kind)) and not pattern.fullmatch(value):
+        if pattern and not pattern.fullmatch(value):
             raise UsageError(f"{key} must be a {kind}, not {value!a}", f"exo config explain {quote(key)}")
-    choices = ("true", "false") if kind is None else kind
-    for value in values if isinstance(choices, tuple) else ():
-        if value not in choices and f"{value.partition('=')[0]}=" not in choices:
+    choices = ("true", "false") if kind is None else kind  # A flag has no value kind.
+    if not isinstance(choices, tuple):
+        return values
+    for value in values:
+        prefix = value.partition("=")[0] + "="  # The choice `value=` accepts any `value=PATH`.
+        if value not in choices and prefix not in choices:
             raise UsageError(
                 f"{key} must be one of {', '.join(choices)}, not {value!a}", f"exo config set {quote(key)} {choices[0]}"
             )
@@ -202,12 +221,9 @@ def _is_plugin_key(host: Host, key: str) -> bool:
 def _lookup_option_kind(ctx: typer.Context, key: str) -> str | tuple[str, ...] | None:
     """Return an option's value kind from the completion table. Raises UsageError if the key is unknown."""
     option_kinds = dict(iter_config_options(TABLE))
-    if key not in option_kinds and _is_plugin_key(Host.of(ctx), key):
-        return ""
-    if key not in option_kinds:
-        similar = get_close_matches(key, option_kinds, n=2)
-        raise UsageError(
-            f"unknown option {key!a}",
-            *([f"exo config explain {quote(name)}" for name in similar] or ["exo config --help"]),
-        )
-    return option_kinds[key]
+    if key in option_kinds:
+        return option_kinds[key]
+    if _is_plugin_key(Host.of(ctx), key):
+        return ""  # any text
+    hints = [f"exo config explain {quote(name)}" for name in get_close_matches(key, option_kinds, n=2)]
+    raise UsageError(f"unknown option {key!a}", *(hints or ["exo config --help"]))

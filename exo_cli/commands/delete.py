@@ -88,9 +88,9 @@ def delete(
     host = Host.of(ctx)
     selectors = _parse_selectors(instances or [], delete_all=every)
     with host.connect() as client:
-        targets = [
-            Deletion(selector) for selector in (_confirm_delete_all(host, client, yes=yes) if every else selectors)
-        ]
+        if every:
+            selectors = _confirm_delete_all(host, client, yes=yes)
+        targets = [Deletion(selector) for selector in selectors]
         # Submit all deletions first so that they run concurrently under one deadline.
         for target in targets:
             target.submit(host, client, missing_ok=ignore_not_found or every)
@@ -112,21 +112,25 @@ def _print_deleted(host: Host, target: Deletion) -> None:
 
 
 def _confirm_delete_all(host: Host, client: Client, *, yes: bool) -> list[str]:
+    """Return the IDs of all instances, after asking for confirmation unless `yes` is set."""
     items = client.call(rpc.instances())["items"]
     if not items:
         host.console.info("no instances")
     elif not yes:
         names = ", ".join(f"{item['instance_id']} ({views.format_cell(item.get('model'))})" for item in items)
-        action, hint = "all instances will be deleted", "exo delete --all --yes"
         question = f"This deletes {names} and cancels their requests. Continue?"
-        confirm.require_confirmation(host.console, question, subject=action, hint=hint)
+        confirm.require_confirmation(
+            host.console, question, subject="all instances will be deleted", hint="exo delete --all --yes"
+        )
     return [item["instance_id"] for item in items]
 
 
 def _parse_selectors(args: list[str], *, delete_all: bool) -> list[str]:
-    if delete_all == bool(args):
-        message = "INSTANCE cannot be used with --all" if delete_all else "missing argument 'INSTANCE'"
-        raise UsageError(message, "exo delete --help")
+    """Return the distinct instance selectors in the arguments, reading stdin for `-`. Raises UsageError."""
+    if delete_all and args:
+        raise UsageError("INSTANCE cannot be used with --all", "exo delete --help")
+    if not delete_all and not args:
+        raise UsageError("missing argument 'INSTANCE'", "exo delete --help")
     selectors: list[str] = []
     for arg in dict.fromkeys(args):  # stdin can be read only once
         selectors += read_text(arg, "").split() if arg == "-" else [arg]

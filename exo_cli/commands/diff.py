@@ -25,7 +25,8 @@ def diff(
     endpoint: EndpointOption = None,
 ) -> None:
     """Show what exo apply would change. Exits with 10 if there are differences, or 9 if they do not fit."""
-    host, specs = Host.of(ctx), load_model_specs(file)
+    host = Host.of(ctx)
+    specs = load_model_specs(file)
     with host.connect() as client:
         plan = retry_while_stale(lambda: plan_changes(client, specs, prune=prune, warn=host.console.info))
     changes = [change for change in plan.changes if change.action != "unchanged"]

@@ -117,8 +117,13 @@ def network(
     from exo_cli.engine.system.home.cluster_files import read_secret
 
     host = Host.of(ctx)
-    own_links, failed_links = ([], []) if peer else _inspect_links(host)
-    addresses = [_parse_peer_address(address) for address in peer] if peer else known_node_addresses(host)
+    if peer:
+        own_links: list[str] = []
+        failed_links: list[PortProbe] = []
+        addresses = [_parse_peer_address(address) for address in peer]
+    else:
+        own_links, failed_links = _inspect_links(host)
+        addresses = known_node_addresses(host)
     addresses = _valid_addresses([*addresses, *own_links])
     items = [
         *probe_peers(host, addresses, with_ring=True),
@@ -146,8 +151,11 @@ def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) ->
 
     def probe(address: str) -> list["PortProbe"]:
         items = probe_node_ports(address, secret)
-        ring = probe_ring_port(address, secret) if with_ring and items[-1]["status"] == OK else None
-        return [*items, *filter(None, (ring, probe_packets(address) if with_ring else None))]
+        if not with_ring:
+            return items
+        ring = probe_ring_port(address, secret) if items[-1]["status"] == OK else None
+        packets = probe_packets(address)
+        return items + [item for item in (ring, packets) if item]
 
     with ThreadPoolExecutor(MAX_CONCURRENT_PROBES) as pool:
         return [item for results in pool.map(probe, addresses) for item in results]
@@ -161,7 +169,8 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
     try:
         with host.connect() as client:
             conditions = confirm_link_conditions(host, client)
-            node_id, links = client.hello.get("node_id"), host.follow(client.stream(rpc.topology()))["items"]
+            node_id = client.hello.get("node_id")
+            links = host.follow(client.stream(rpc.topology()))["items"]
     except ExoError:
         return [], []
     dialed = list[str]()
@@ -171,7 +180,8 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
         is_ring = link["state"] == "blocked"
         sink = link["sink_name"]
         if link["source"] == node_id:
-            dialed += [] if link["state"] in {"unreachable", "unmeasured"} else [link["address"]]
+            if link["state"] not in {"unreachable", "unmeasured"}:
+                dialed.append(link["address"])
         elif (link["source"], link["sink"]) in explained:
             continue
         elif link["state"] in _FAILED_LINK_STATUS and _valid_addresses([link["address"]]):
@@ -220,7 +230,8 @@ def known_node_addresses(host: Host) -> list[str]:
             members = [address for node in client.call(rpc.nodes())["items"] for address in node["addresses"][:1]]
     except ExoError:
         return _valid_addresses(read_peers(peers_file(host.paths)).addresses.values())
-    discovered = beacon["peers"] if (beacon := local_node.get("beacon")) else []
+    beacon = local_node.get("beacon")
+    discovered = beacon["peers"] if beacon else []
     return _valid_addresses(
         [local_node["listen"], *members, *local_node["peer_errors"], *local_node["uncontacted_seeds"], *discovered]
     )
@@ -279,9 +290,8 @@ _HEAD_BYTES = 4096
 def check_executables(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     """Check that the first `exo` on PATH is exo-cli, and report any others with that name."""
     directories = dict.fromkeys(Path(entry) for entry in environment.get("PATH", "").split(os.pathsep) if entry)
-    executables = [
-        file for directory in directories if os.access(file := directory / "exo", os.X_OK) and file.is_file()
-    ]
+    candidates = [directory / "exo" for directory in directories]
+    executables = [file for file in candidates if os.access(file, os.X_OK) and file.is_file()]
     current = Path(sys.executable).with_name("exo")
     if not executables:
         yield CheckResult(
@@ -294,10 +304,16 @@ def check_executables(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     for index, file in enumerate(executables):
         is_exo_cli = _is_exo_cli(file)
         is_current = file.resolve() == current.resolve()  # uv and pipx put a symlink on PATH.
-        description = f"exo-cli {__version__}" if is_current else "another exo-cli" if is_exo_cli else "another program"
-        if index == 0:
-            status, remedy = (OK, None) if is_exo_cli else (FAILED, f"alias exo={quote(str(current))}")
-            yield CheckResult("program", status, f"exo is {file}, {description}", remedy)
+        if is_current:
+            description = f"exo-cli {__version__}"
+        elif is_exo_cli:
+            description = "another exo-cli"
+        else:
+            description = "another program"
+        if index == 0 and is_exo_cli:
+            yield CheckResult("program", OK, f"exo is {file}, {description}")
+        elif index == 0:
+            yield CheckResult("program", FAILED, f"exo is {file}, {description}", f"alias exo={quote(str(current))}")
         elif file.resolve() != executables[0].resolve():
             yield CheckResult("program", WARNING, f"{file}, {description}, comes later on PATH", "type -a exo")
 
@@ -305,10 +321,12 @@ def check_executables(environment: Mapping[str, str]) -> Iterator[CheckResult]:
 def check_manual() -> Iterator[CheckResult]:
     """Say how to reach the manual pages if `man` does not find them, as after an isolated installation."""
     directory = Path(sysconfig.get_path("data"), "share/man")
-    if (man := shutil.which("man")) is None or not (directory / "man1/exo.1").is_file():
+    man = shutil.which("man")
+    if man is None or not (directory / "man1/exo.1").is_file():
         return
     with suppress(OSError, subprocess.TimeoutExpired):
-        if subprocess.run([man, "-w", "exo"], capture_output=True, timeout=5, check=False).returncode:
+        lookup = subprocess.run([man, "-w", "exo"], capture_output=True, timeout=5, check=False)
+        if lookup.returncode != 0:
             detail = "exo help shows the manual pages, but man does not find them"
             yield CheckResult("manual", OK, detail, f'export MANPATH={quote(str(directory))}:"$MANPATH"')
 
@@ -338,20 +356,24 @@ def check_disk(host: Host) -> Iterator[CheckResult]:
 
     locations = model_locations(host.paths.models, os.environ)
     usable = list_download_locations(locations)
-    for root in (location.root for location in locations if location.is_writable and location not in usable):
+    unusable_roots = [location.root for location in locations if location.is_writable and location not in usable]
+    for root in unusable_roots:
         detail = f"{root} in EXO_MODELS_DIRS is missing or read-only, so downloads go to {usable[0].root}"
         yield CheckResult("disk", WARNING, detail, f"ls -ld {quote(str(root))}")
     for name, directory in (("models", usable[0].root), ("log", host.paths.log)):
         existing = next(path for path in (directory, *directory.parents) if path.exists())
         free = free_disk_bytes(directory)
-        status = FAILED if free < CRITICAL_BYTES else WARNING if free < LOW_BYTES else OK
-        if os.access(existing, os.W_OK | os.X_OK):
-            remedy = None if status == OK else "exo models" if name == "models" else f"df -h {quote(str(existing))}"
-            yield CheckResult("disk", status, f"{format_bytes(free)} free for the {name} in {directory}", remedy)
-        else:
+        detail = f"{format_bytes(free)} free for the {name} in {directory}"
+        if not os.access(existing, os.W_OK | os.X_OK):
             yield CheckResult(
                 "disk", FAILED, f"cannot write the {name} to {existing}", f"ls -ld {quote(str(existing))}"
             )
+        elif free >= LOW_BYTES:
+            yield CheckResult("disk", OK, detail)
+        else:
+            status = FAILED if free < CRITICAL_BYTES else WARNING
+            remedy = "exo models" if name == "models" else f"df -h {quote(str(existing))}"
+            yield CheckResult("disk", status, detail, remedy)
 
 
 def check_models(host: Host) -> Iterator[CheckResult]:
@@ -360,7 +382,8 @@ def check_models(host: Host) -> Iterator[CheckResult]:
     from exo_cli.engine.store.inventory import scan_models
     from exo_cli.engine.store.locations import model_locations
 
-    for model in scan_models([place for place in model_locations(host.paths.models, os.environ) if place.is_writable]):
+    writable = [location for location in model_locations(host.paths.models, os.environ) if location.is_writable]
+    for model in scan_models(writable):
         if model.warning:
             yield CheckResult(
                 "models", WARNING, f"{model.name} {model.warning}", "exo models import FILE.gguf NEW_NAME"
@@ -378,8 +401,10 @@ def check_ports(*, node_running: bool) -> Iterator[CheckResult]:
     if not node_running:
         first = find_free_base_port()
         yield CheckResult("ports", OK, f"a node would use ports {first} to {first + PORTS_PER_NODE - 1}")
+    # Leave out the last base ports, whose consecutive ports would run past the range.
+    base_ports = tuple(RING_PORTS)[: 1 - PORTS_PER_NODE]
     try:
-        find_free_base_port(candidates=tuple(RING_PORTS)[: 1 - PORTS_PER_NODE])
+        find_free_base_port(candidates=base_ports)
     except ConflictError:
         detail = f"ports {RING_PORTS[0]} to {RING_PORTS[-1]} are in use; sharded models need free ports in this range"
         yield CheckResult("ports", FAILED, detail, "exo runners")
@@ -445,6 +470,7 @@ def write_report(host: Host, file: str, results: Sequence[CheckResult]) -> None:
 
 
 def _build_report(host: Host, results: Sequence[CheckResult]) -> JsonObject:
+    """Build the support report: versions, and the redacted check results, cluster state and node log."""
     from exo_cli.engine.core.replay.redaction import Redactor
     from exo_cli.engine.core.state import load
     from exo_cli.engine.system.hardware import install_fingerprint
@@ -452,6 +478,10 @@ def _build_report(host: Host, results: Sequence[CheckResult]) -> JsonObject:
     redaction = Redactor()
     state = _load_state(host)
     redacted_state = None if state is None else redaction.redact_state(load(state)).dump()
+    findings = []
+    for result in results:
+        fields = add_aliases("Finding", asdict(result))
+        findings.append({key: value and redaction.redact_text(value) for key, value in fields.items()})
     return {
         "kind": "Report",
         "schema": 1,
@@ -459,13 +489,7 @@ def _build_report(host: Host, results: Sequence[CheckResult]) -> JsonObject:
         "python": sys.version.split()[0],
         "platform": platform.platform(),
         "installed": install_fingerprint().split(),
-        "findings": [
-            {
-                key: value and redaction.redact_text(value)
-                for key, value in add_aliases("Finding", asdict(result)).items()
-            }
-            for result in results
-        ],
+        "findings": findings,
         "state": redacted_state,
         "log": [redaction.redact_text(line) for line in _tail_node_log(host)],
     }
@@ -490,7 +514,8 @@ def _tail_node_log(host: Host) -> list[str]:
     from exo_cli.engine.system.filesystem.log_files import read_lines_after
 
     try:
-        return read_lines_after(host.paths.output(), None, include_partial=True)[0][-REPORT_LOG_LINES:]
+        lines, _ = read_lines_after(host.paths.output(), None, include_partial=True)
+        return lines[-REPORT_LOG_LINES:]
     except OSError as error:
         return [f"cannot read the node log: {error.strerror}"]
 
@@ -517,7 +542,8 @@ def check_node(client: Client) -> Iterator[CheckResult]:
 def check_local_network(client: Client) -> Iterator[CheckResult]:
     """Detect that macOS blocks the node's LAN traffic. This command is usually exempt, so its own probes succeed."""
     report = client.call(rpc.node())["item"].get("isolation_warning") or ""
-    if not (blocked := [part.partition(": ")[0] for part in report.split("; ") if PRIVACY_NOTE in part]):
+    blocked = [part.partition(": ")[0] for part in report.split("; ") if PRIVACY_NOTE in part]
+    if not blocked:
         return
     from exo_cli.engine.client.port_probe import diagnose_address
 
@@ -554,7 +580,8 @@ def check_cluster_health(client: Client) -> Iterator[CheckResult]:
             yield CheckResult("network", WARNING, f"{link['id']} {link['what']}", "exo cluster topology --measure")
     problems = summary.get("faults") or ()
     for problem in problems:
-        status = FAILED if problem.get("fatal") or "kind" in problem else WARNING
+        is_condition = "kind" in problem
+        status = FAILED if problem.get("fatal") or is_condition else WARNING
         remedy = Hint(problem.get("remedy", "exo runners why"), problem.get("advice", ""))
         yield CheckResult("cluster", status, views.format_fault(problem), remedy)
     if not problems:
@@ -562,7 +589,7 @@ def check_cluster_health(client: Client) -> Iterator[CheckResult]:
 
 
 def check_fallbacks(client: Client) -> Iterator[CheckResult]:
-    """Report what each runner of the cluster does without."""
+    """Warn about each fallback that a runner of the cluster uses."""
     for runner in client.call(rpc.runners())["items"]:
         for fallback in runner.get("fallbacks", ()):
             yield CheckResult("runners", WARNING, views.format_fallback(fallback), fallback["remedy"])
@@ -574,7 +601,8 @@ def check_peers(host: Host) -> Iterator[CheckResult]:
 
     known = read_peers(peers_file(host.paths))
     clients = {known.addresses.get(node_id) for node_id in known.clients}
-    if not (addresses := [address for address in known_node_addresses(host) if address not in clients]):
+    addresses = [address for address in known_node_addresses(host) if address not in clients]
+    if not addresses:
         return
     failures = [item for item in probe_peers(host, addresses) if item["status"] != OK]
     for peer, status in dict.fromkeys((item["peer"], item["status"]) for item in failures):
@@ -645,15 +673,19 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
     from exo_cli.engine.system.hardware import probe_backends
     from exo_cli.engine.system.machine.thunderbolt import detect_rdma
 
-    if "rdma_devices" not in (local := client.call(rpc.node())["item"]):
+    local = client.call(rpc.node())["item"]
+    if "rdma_devices" not in local:
         return
     status = detect_rdma(has_jaccl=JACCL_BACKEND in probe_backends(host.paths.cache).names)
-    yield from (CheckResult("rdma", WARNING if status.ports else FAILED, *problem) for problem in status.problems)
+    severity = WARNING if status.ports else FAILED
+    for problem in status.problems:
+        yield CheckResult("rdma", severity, *problem)
     if not status.ports:
         return
     members = client.call(rpc.state())["item"]["nodes"]
     nodes = {key: NodeFacts.model_validate(node["facts"]) for key, node in members.items() if "rdma" in node["facts"]}
-    if nodes.keys() <= {local["node_id"]}:
+    other_node_ids = nodes.keys() - {local["node_id"]}
+    if not other_node_ids:
         yield CheckResult(
             "rdma", WARNING, "no other node offers RDMA", Hint("exo node restart --rdma", "on the other Macs")
         )
@@ -665,6 +697,7 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
 
 
 def _run_all_checks(host: Host) -> Iterator[CheckResult]:
+    """Yield the results of the checks of this machine, of its node if that responds, and of the network."""
     from exo_cli.cmdutil.hardware_checks import check_hardware, check_wsl_network
 
     yield from run_check("program", partial(check_executables, os.environ))

@@ -80,7 +80,8 @@ def embed(
             "truncate": truncate,
             "client": PRODUCT,
         }
-        for batch, result in _embed_lines(host, lines, params, place, _TASKS_PER_REPLICA * max(1, len(instances))):
+        n_tasks = _TASKS_PER_REPLICA * max(1, len(instances))
+        for batch, result in _embed_lines(host, lines, params, place, n_tasks):
             n_truncated += len(result["truncated"])
             host.console.text("".join(_format_rows(batch, result)))
     if n_truncated:
@@ -88,7 +89,7 @@ def embed(
 
 
 def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line]:
-    """Start reading, so that a missing file or empty input is reported before a node starts."""
+    """Return the numbered texts. Read the first now, to report missing or empty input before a node starts."""
     from exo_cli.config.input_files import iter_lines
 
     if texts == ["-"] and file is None:
@@ -101,7 +102,9 @@ def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line
     if texts:
         return enumerate(map(replace_invalid_utf8, texts), 1)
     lines = iter_lines("-" if file is None else file, "--file" if file else "", _MAX_LINE_BYTES)
-    if (file is None and host.console.stdin_is_tty) or (first := next(lines, None)) is None:
+    is_interactive = file is None and host.console.stdin_is_tty
+    first = None if is_interactive else next(lines, None)
+    if first is None:
         raise UsageError("no input: pass an argument or pipe lines to stdin", 'exo embed "Hello world"')
     return chain([first], lines)
 
@@ -134,15 +137,15 @@ def _embed_lines(
     def run_task(batch: list[Line], *, is_first: bool = False) -> Iterator[tuple[list[Line], rpc.Generation]]:
         nonlocal quiet_since
         with host.connect() as client:
-            stream = client.stream(
-                rpc.embed(**params | {"inputs": [text for _, text in batch], "place": place and is_first})
-            )
+            inputs = [text for _, text in batch]
+            stream = client.stream(rpc.embed(**params | {"inputs": inputs, "place": place and is_first}))
             reply = host.follow(stream, show_progress if is_first else show_delay)
         quiet_since = time.monotonic()
         yield batch, reply["item"]
 
     # Only the first task places the model, so that deleting the instance ends the command.
     yield from run_task([next(lines)], is_first=True)
+    # The inner prefetcher runs each task on its own thread, and the outer one limits how many are started.
     tasks = (_Prefetcher(run_task(batch), 1) for batch in _batch_lines(lines))
     for task in _Prefetcher(tasks, n_tasks - 2):  # One more is being awaited, and one is being queued.
         yield from task
@@ -152,9 +155,9 @@ def _batch_lines(lines: Iterable[Line]) -> Iterator[list[Line]]:
     """Group the lines that have arrived, without waiting for a slow producer to fill a batch."""
     source = _Prefetcher(lines, MAX_TASK_INPUTS)
     for first in source:
-        ready = dict([first, *source.take_ready(MAX_TASK_INPUTS - 1)])
-        remaining = iter(ready.items())
-        for group in split_inputs(ready.values()):
+        arrived = [first, *source.take_ready(MAX_TASK_INPUTS - 1)]
+        remaining = iter(arrived)
+        for group in split_inputs([text for _, text in arrived]):
             yield list(islice(remaining, len(group)))
 
 
@@ -178,12 +181,15 @@ class _Prefetcher(Generic[T]):
         return [item for _ in range(min(limit, self._queue.qsize())) for item in self._take()]
 
     def _take(self) -> list[T]:
-        if isinstance(item := self._queue.get(), Exception):
+        """Wait for the next item and return it in a list, which is empty if the iterator has ended or failed."""
+        item = self._queue.get()
+        if isinstance(item, Exception):
             self._end = item
             return []
         return [item]
 
     def _fill(self, items: Iterable[T], _stdin: object) -> None:
+        """Queue every item, then the iterator's exception or StopIteration to mark the end."""
         try:
             for item in items:
                 self._queue.put(item)
@@ -194,6 +200,7 @@ class _Prefetcher(Generic[T]):
 
 
 def _format_rows(batch: list[Line], result: rpc.Generation) -> Iterator[str]:
+    """Yield a JSON line for each text of a batch, with its embedding."""
     for index, ((number, text), data) in enumerate(zip(batch, result["vectors"], strict=True)):
         fields = format_json({"line": number, "text": text, "truncated": index in result["truncated"]})
         # Nine digits identify a float32; the json module would print 17.

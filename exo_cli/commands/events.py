@@ -56,8 +56,11 @@ def events(
     start = None if after is None else parse_position(after, "--after")
     if isinstance(start, int) and start < -1:
         raise UsageError(f"--after: {start} is not a log index or -1", "exo events --after 10m")
-    index, since = (None, start) if isinstance(start, datetime) else (start, None)
-    request = rpc.events(follow=follow, after=index, whole=index is None and (since is not None or not follow))
+    since = start if isinstance(start, datetime) else None
+    index = None if isinstance(start, datetime) else start
+    # Read from the oldest record, unless an index is given or only new events are wanted.
+    reads_whole_log = index is None and (since is not None or not follow)
+    request = rpc.events(follow=follow, after=index, whole=reads_whole_log)
     n_failed = 0
     with host.connect() as client:
         for message in ReconnectingClient(client, host.console.info, reconnect_timeout).stream(request):
@@ -70,8 +73,8 @@ def events(
                 continue
             if argv is None:
                 host.console.json_line(message["record"])
-            else:
-                n_failed += not _run_event_hook(host, argv, message["record"])
+            elif not _run_event_hook(host, argv, message["record"]):
+                n_failed += 1
     if n_failed:
         raise FailedError(
             f"{argv[0] if argv else ''} failed for {format_count(n_failed, 'event')}", "exo events --help"

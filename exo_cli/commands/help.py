@@ -39,7 +39,8 @@ def show_help(
         host.console.data(f"{ctx.find_root().get_help()}\n\nTopics:\n  {'  '.join(topics)}")
         return
     name = "-".join(about).removeprefix("exo-")
-    if name in ALIASES and all(plugin.name != name for plugin in host.plugins()):
+    is_alias = name in ALIASES and all(plugin.name != name for plugin in host.plugins())  # A plugin shadows an alias.
+    if is_alias:
         name = ALIASES[name].replace(" ", "-")
     if (page := pages.get(name)) is None:
         similar = [f"exo help {candidate}" for candidate in get_close_matches(name, pages, n=2)]

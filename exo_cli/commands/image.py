@@ -156,6 +156,7 @@ def _check_destination(host: Host, out: str | None, count: int) -> None:
 
 
 def _read_prompt(host: Host, prompt: str | None, edit: str | None) -> str:
+    """Return the prompt argument, or the text on stdin if the argument is `-` or missing. Raises UsageError."""
     if prompt == edit == "-":
         raise UsageError("only one argument or option can read stdin (-)", "exo image --help")
     if prompt == "-" or (prompt is None and edit != "-" and not host.console.stdin_is_tty):
@@ -166,11 +167,14 @@ def _read_prompt(host: Host, prompt: str | None, edit: str | None) -> str:
 
 
 def _read_source(file: str) -> str:
+    """Read the image to edit and return it in base64. Raises BadDataError if it is no image or too large."""
     from exo_cli.engine.core.images import MAX_IMAGE_CHARS
 
-    max_bytes = MAX_IMAGE_CHARS // 4 * 3
+    max_bytes = MAX_IMAGE_CHARS // 4 * 3  # Base64 encodes 3 bytes as 4 characters.
     data = read_input_bytes(file, "--edit", max_bytes + 1)
-    if not data.startswith((b"\x89PNG", b"\xff\xd8\xff")) and data[8:12] != b"WEBP":
+    is_png_or_jpeg = data.startswith((b"\x89PNG", b"\xff\xd8\xff"))
+    is_webp = data[8:12] == b"WEBP"
+    if not (is_png_or_jpeg or is_webp):
         raise BadDataError(f"--edit: {file} is not a PNG, JPEG or WebP image", f"file {quote_path(file)}")
     if len(data) > max_bytes:
         raise BadDataError(f"--edit: {file} is larger than {format_bytes(max_bytes)}", f"ls -lh {quote_path(file)}")

@@ -115,7 +115,11 @@ def add(
     if file is not None and modelfile is not None:
         raise UsageError("--file cannot be used with --modelfile", "exo models add --help")
     parsed = Modelfile("") if modelfile is None else load_modelfile(modelfile, host.console.info)
-    params = dict(parsed.params) if file is None else _parse_preset_document(load_json(file, "--file", _EXPORT_HINT))
+    if file is None:
+        params = dict(parsed.params)
+    else:
+        document = load_json(file, "--file", _EXPORT_HINT)
+        params = _parse_preset_document(document)
     overrides = {
         "name": name,
         "from": source and normalize_model_name(source),
@@ -240,7 +244,7 @@ def list_models(
 
 
 def _select_models(items: Sequence[_CopyT], order: str | None, prefix: str | None) -> list[_CopyT]:
-    """Sort the models whose full or short name starts with `prefix`, in any case."""
+    """Return the models whose full or short name starts with `prefix`, ignoring case, sorted by `order`."""
 
     def has_prefix(model: str) -> bool:
         names = model, model.rpartition("/")[2], shorten_model_name(model)
@@ -267,11 +271,13 @@ def _hide_cached(host: Host, items: list[_CopyT], *, cache: bool) -> list[_CopyT
 
 
 def _print_models(host: Host, order: str | None, prefix: str | None = None, *, cache: bool = False) -> None:
+    """List the stored models with their warnings. On a terminal, also say how much space hidden conversions take."""
     reply = call_model_rpc(host, rpc.models())
     items = _select_models(reply["items"], order, prefix)
     reply["items"] = _hide_cached(host, items, cache=cache)
     host.show_list(views.MODEL, reply, "no models")
-    if host.console.on_terminal and len(reply["items"]) < len(items):
+    has_hidden_items = len(reply["items"]) < len(items)
+    if host.console.on_terminal and has_hidden_items:
         size = format_bytes(sum(item.get("on_disk_bytes") or 0 for item in items if _is_cached(item)))
         host.console.info(f"cached conversions of GGUF files take {size}: exo models list --cache")
     for item in reply["items"]:
@@ -337,7 +343,10 @@ def pull(
 def _for_each_model(
     ctx: typer.Context, names: Sequence[str], action: Callable[[str], rpc.ItemResult[rpc.Model]], field: str = ""
 ) -> None:
-    """Act on each model, even after one fails, and print each result or its `field`. JSON for several is one list."""
+    """Run `action` on each model, even after one fails, and print each result or its `field`.
+
+    With several models, JSON output is one list.
+    """
     host = Host.of(ctx)
     errors = list[ExoError]()
     results: rpc.ListResult[rpc.Model] = {"revision": None, "items": []}
@@ -347,7 +356,7 @@ def _for_each_model(
             reply = action(name)
         except ExoError as error:
             if suggestions := cast("list[str]", error.details.get("suggestions")):
-                error.hints = tuple(f"exo models {ctx.info_name} {quote(each)}" for each in suggestions)
+                error.hints = tuple(f"exo models {ctx.info_name} {quote(suggestion)}" for suggestion in suggestions)
             if len(names) == 1:
                 raise
             errors.append(error)
@@ -390,8 +399,11 @@ def search(
     """
     host = Host.of(ctx)
     query = " ".join(words or ())
-    is_staged = query and host.console.on_terminal and host.format is Format.TABLE  # The catalog need not wait.
-    shown = call_model_rpc(host, rpc.search_models(words=query, catalog_only=True))["items"] if is_staged else []
+    # On a terminal, show the catalog's matches without waiting for Hugging Face.
+    shows_catalog_first = query and host.console.on_terminal and host.format is Format.TABLE
+    shown = []
+    if shows_catalog_first:
+        shown = call_model_rpc(host, rpc.search_models(words=query, catalog_only=True))["items"]
     if shown:
         host.show_list(views.MODEL_SEARCH_RESULT, {"items": shown})
         host.console.data("")
@@ -432,16 +444,18 @@ def fit(
     if recommended and (list_all or words):
         raise UsageError("--recommended cannot be combined with --all or keywords", "exo models fit --recommended")
     is_summary = host.console.on_terminal and host.format is Format.TABLE and not host.fields
-    if (recommended or (is_summary and not list_all and not words)) and _print_recommendations(
-        host, as_summary=is_summary, is_required=recommended
-    ):
-        return
+    wants_list = list_all or bool(words)
+    if recommended or (is_summary and not wants_list):
+        was_printed = _print_recommendations(host, as_summary=is_summary, is_required=recommended)
+        if was_printed:
+            return
     _print_fits(host, words or (), as_summary=is_summary and bool(words) and not list_all)
-    if host.format is Format.PLAIN and not (list_all or words):
+    if host.format is Format.PLAIN and not wants_list:
         host.console.info("for recommendations: exo models fit --recommended")
 
 
 def _print_fits(host: Host, words: Sequence[str], *, as_summary: bool) -> None:
+    """List the catalog models that fit, or those that match `words`. A summary shows only the best matches."""
     reply = call_model_rpc(host, rpc.fit_models(words=" ".join(words)))
     if words and not reply["items"]:
         _report_no_match(host, words)
@@ -465,8 +479,9 @@ def _report_no_match(host: Host, words: Sequence[str]) -> None:
 def _print_best_matches(host: Host, words: Sequence[str], items: list[rpc.ModelFit]) -> None:
     """Print the recommendation if the keyword is a purpose, and then as many matches as fit on a screen."""
     if purpose := recommendations.find_purpose(words):
-        for choice in call_model_rpc(host, rpc.recommend_models(purpose=purpose))["items"][:1]:
-            for line in (*recommendations.format_recommendation(choice), ""):
+        choices = call_model_rpc(host, rpc.recommend_models(purpose=purpose))["items"]
+        if choices:
+            for line in (*recommendations.format_recommendation(choices[0]), ""):
                 host.console.prose(line)
     shown = recommendations.select_best_fits(items)
     host.show_list(views.MODEL_FIT, {"items": shown})
@@ -576,6 +591,7 @@ def rm(ctx: typer.Context, model: ModelsArgument, output: OutputOption = None, e
 
 
 def _remove_model(host: Host, model: str) -> rpc.ItemResult[rpc.Model]:
+    """Delete a model. If the node answers with the model's full name instead, ask whether to delete that."""
     try:
         reply = call_model_rpc(host, rpc.remove_model(model=model))
     except NotFoundError as error:

@@ -39,7 +39,9 @@ def build_place_params(
     flags = _drop_conflicts(model, plan, flags, implicit)
     if flags["every"] and not flags["dry_run"]:
         raise UsageError("--all requires --dry-run", "exo place MODEL --dry-run --all")
-    params: JsonObject = {"dry_run": flags["dry_run"], **({"all": True} if flags["every"] else {})}
+    params: JsonObject = {"dry_run": flags["dry_run"]}
+    if flags["every"]:
+        params["all"] = True
     if plan:
         return load_plan(plan) | params
     if not model:
@@ -49,9 +51,10 @@ def build_place_params(
 
 def _drop_conflicts(model: str | None, plan: str | None, flags: JsonObject, implicit: Collection[str]) -> JsonObject:
     """Unset the implicit values that `--plan` or `--layers` overrides. Raises UsageError for a typed one."""
-    given = {"model": "MODEL"} if model else {}
+    given = {"model": "MODEL"} if model else {}  # the flag of each option that is set
     given |= {key: option.flag_for(flags[key]) for key, option in _OPTIONS.items() if option.is_set(flags[key])}
-    given |= {"every": "--all"} if flags["every"] else {}
+    if flags["every"]:
+        given["every"] = "--all"
     if plan:
         winner = "--plan"
         conflicts = list(given)
@@ -144,12 +147,14 @@ def _show_plans(host: Host, reply: rpc.Placement) -> None:
     """Print a dry run: one plan's memory per node, or every candidate plan. JSON output has the full details."""
     if (items := reply.get("items")) is not None:
         _print_warnings(host, cast("rpc.Instance", reply))
-        if host.format in TABLE_FORMATS and host.console.on_terminal and not host.fields:
+        is_default_table = host.format in TABLE_FORMATS and not host.fields
+        if is_default_table and host.console.on_terminal:
             reply = {**reply, "items": [{**entry, "why_not": _give_verdict(entry)} for entry in items]}
-        elif host.format in TABLE_FORMATS and not host.fields:
+        elif is_default_table:
             reply = {**reply, "items": _select_script_rows(items)}
         host.show_list(views.PLACEMENT_OPTION, reply)
-        if not any(entry.get("why_not") is None for entry in items):
+        is_feasible = any(entry.get("why_not") is None for entry in items)
+        if not is_feasible:
             raise typer.Exit(ExitCode.INFEASIBLE)
         return
     item = reply["item"]
@@ -176,6 +181,7 @@ def _select_script_rows(options: Sequence[rpc.PlanOption]) -> list[rpc.PlanOptio
 
 
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
+    """Report a placement and wait for it. Text output prints the ID at once; JSON output comes after the wait."""
     item = reply["item"]
     if host.format not in MACHINE_FORMATS:
         host.show_field(views.INSTANCE, reply, "instance_id")
@@ -209,6 +215,7 @@ def _print_pools(host: Host, item: rpc.Instance) -> None:
 
 
 def _print_warnings(host: Host, item: rpc.Instance) -> None:
+    """Print the notices of a placement to stderr: evictions, encryption and warnings."""
     for instance_id in item.get("evicted") or ():
         host.console.info(f"evicting idle instance {instance_id}")
     if (is_encrypted := item.get("encrypted")) is not None:
@@ -217,7 +224,8 @@ def _print_warnings(host: Host, item: rpc.Instance) -> None:
         host.console.info(views.format_force_warning(item))
     if names := item.get("unmeasured_nodes"):
         host.console.info(f"warning: cannot measure the speed of {views.format_cell(names)} (busy, or see its log)")
-    for warning in filter(None, (item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning"))):
+    warnings = item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning")
+    for warning in filter(None, warnings):
         host.console.info(f"warning: {views.format_cell(warning)}")
     for line in views.format_hardware_warnings(item):
         host.console.info(line)

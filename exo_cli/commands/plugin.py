@@ -71,8 +71,10 @@ def doctor(
     if name is not None and not plugins:
         raise _unknown_plugin_error(name)
     probes = [_probe_import(plugin) if plugin.source == "entry point" else {} for plugin in plugins]
-    for line in "".join(probe.get("trace", "") for probe in probes).splitlines() if name else ():
-        host.console.info(line)
+    if name:
+        tracebacks = "".join(probe.get("trace", "") for probe in probes)
+        for line in tracebacks.splitlines():
+            host.console.info(line)
     items = list(map(_health_item, plugins, probes))
     host.show_list(PLUGIN_HEALTH, {"items": items}, "no plugins")
     if failed := [item["name"] for item in items if item["error"]]:
@@ -90,9 +92,8 @@ def execute(
     If several plugins share the name, runs the first shadowed one.
     """
     host = Host.of(ctx)
-    matches = sorted(
-        (plugin for plugin in host.plugins() if plugin.name == name), key=lambda plugin: plugin.status == "active"
-    )
+    matches = [plugin for plugin in host.plugins() if plugin.name == name]
+    matches.sort(key=lambda plugin: plugin.status == "active")  # shadowed ones first
     if not matches:
         raise _unknown_plugin_error(name)
     raise typer.Exit(matches[0].run(host, words or []))
@@ -117,7 +118,12 @@ def _plugin_item(plugin: PluginInfo) -> Plugin:
 def _health_item(plugin: PluginInfo, probe: JsonObject) -> Plugin:
     milliseconds = probe.get("import_ms")
     error = probe.get("error")
-    status = "not checked" if milliseconds is None else "slow to import" if milliseconds > SLOW_IMPORT_MS else "ok"
+    if milliseconds is None:
+        status = "not checked"
+    elif milliseconds > SLOW_IMPORT_MS:
+        status = "slow to import"
+    else:
+        status = "ok"
     return {
         **_plugin_item(plugin),
         "import_ms": milliseconds,
@@ -129,6 +135,7 @@ def _health_item(plugin: PluginInfo, probe: JsonObject) -> Plugin:
 
 @waiting_for("a plugin to load")
 def _probe_import(plugin: PluginInfo) -> JsonObject:
+    """Import a plugin in a subprocess, and return its `import_ms`, `error` and `trace`, or only an `error`."""
     try:
         process = subprocess.run(
             [sys.executable, "-P", "-m", "exo_cli.plugins.loader", plugin.name, plugin.target],

@@ -57,13 +57,16 @@ def list_runners(
 
 
 def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None:
+    """List or watch the runners, and warn about their fallbacks."""
     if watching:
         watch_resource(host, views.RUNNER, "runners", reconnect_seconds)
     reply = host.call(rpc.runners())
     if host.format in TABLE_FORMATS and not host.fields:
-        for item in reply["items"]:  # Also through a pipe, where other tables keep the IDs.
-            item["node_id"] = item.get("node_id") and host.console.names.substitute(item["node_id"] or "")
-            item["error"] = item.get("error") and host.console.names.substitute(item["error"] or "")
+        for item in reply["items"]:  # Show host names even in a pipe, where other tables keep the IDs.
+            node_id = item.get("node_id")
+            error = item.get("error")
+            item["node_id"] = node_id and host.console.names.substitute(node_id)
+            item["error"] = error and host.console.names.substitute(error)
     host.show_list(views.RUNNER, reply, "no runners")
     if host.format not in MACHINE_FORMATS:
         _print_fallbacks(host, [fallback for item in reply["items"] for fallback in item.get("fallbacks", ())])

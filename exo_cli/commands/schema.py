@@ -24,10 +24,13 @@ def schema(
 ) -> None:
     """Print the JSON Schema of an output document, or list the document kinds."""
     host = Host.of(ctx)
-    names = {name: standard_kind(name) for name in schemas.list_kinds()}
-    kinds = {alias.lower(): name for released, name in names.items() for alias in (name, released)}
+    standard_names = {released: standard_kind(released) for released in schemas.list_kinds()}
+    kinds = dict[str, str]()  # the standard name, by either name in lowercase
+    for released, standard in standard_names.items():
+        kinds[standard.lower()] = standard
+        kinds[released.lower()] = standard
     if kind is None:
-        for candidate in sorted(names.values()):
+        for candidate in sorted(standard_names.values()):
             host.console.data(candidate)
     elif (name := kinds.get(kind.lower())) is not None:
         host.console.text(schemas.read_schema(name))

@@ -56,13 +56,15 @@ def _poll_until_healthy(host: Host, timeout_seconds: float) -> rpc.ItemResult[rp
         if reply["item"].get("health") == "ok" or remaining_seconds <= 0:
             return reply
         for fault in reply["item"].get("faults") or ():
-            if (key := (fault["id"], fault.get("kind"))) not in announced:
+            key = (fault["id"], fault.get("kind"))
+            if key not in announced:
                 announced.add(key)
                 host.console.info(f"waiting: {views.format_fault(fault)}")
         time.sleep(min(POLL_SECONDS, remaining_seconds))
 
 
 def _label_summary(item: rpc.Status) -> rpc.Status:
+    """Return the status for a terminal, with short model names and readable reasons for dropped messages."""
     downloads: list[rpc.Download] = [
         {**download, "model": shorten_model_name(str(download.get("model")))}
         for download in item.get("downloads") or ()
@@ -71,13 +73,16 @@ def _label_summary(item: rpc.Status) -> rpc.Status:
 
 
 def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
+    """Yield the label and value of each row of `exo status`."""
     yield "health", views.format_cell(item.get("health"))
     yield "cluster", views.format_cell(item.get("cluster_id"))
     yield "master", f"{views.format_cell(item.get('master'))}, term {format_term(item['term'])}"
     if item.get("strict"):
         yield "strict", "requires a quorum of voters"
-    if (server := item.get("server")) and "url" in server:
-        yield "server", views.format_cell(server["url"]) + (", requires an API key" if "api_key_file" in server else "")
+    server = item.get("server")
+    if server and "url" in server:
+        key_note = ", requires an API key" if "api_key_file" in server else ""
+        yield "server", views.format_cell(server["url"]) + key_note
     yield "nodes", _format_state_counts(item.get("nodes"), item.get("node_states"))
     yield "instances", _format_state_counts(item.get("instances"), item.get("instance_states"))
     for instance in item.get("shortened_contexts") or ():
@@ -94,7 +99,8 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     if dropped := item.get("dropped"):
         yield "dropped", ", ".join(f"{count} {views.format_cell(reason)}" for reason, count in dropped.items())
     for problem, line in zip(item.get("faults") or (), _format_problems(item), strict=True):
-        yield "starting" if problem.get("starting") else "fault", line
+        label = "starting" if problem.get("starting") else "fault"
+        yield label, line
     for link in item.get("broken_links") or ():
         if link.get("fallback"):
             yield "link", f"{views.format_cell(link.get('id'))} {views.format_cell(link.get('what'))}"

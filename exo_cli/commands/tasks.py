@@ -69,6 +69,7 @@ def list_tasks(
 
 
 def _print_tasks(host: Host, watching: bool, reconnect_seconds: float, *, finished: bool, last: int | None) -> None:
+    """List the finished requests if `finished` or `last` is set. Otherwise list or watch the running ones."""
     if finished or last:
         if watching:
             raise UsageError(

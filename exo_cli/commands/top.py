@@ -67,17 +67,17 @@ class SnapshotPoller:
         self._wakeup.set()
 
     def _poll_loop(self) -> None:
+        """Refresh the overview or the requested page until stopped, reconnecting if the node is unavailable."""
         client: Client | None = None
         while not self._stopped:
             try:
                 client = client or Client(self._endpoint)
                 request = self._page_request
-                snapshot = (
-                    fetch_snapshot(client)
-                    if request is None
-                    else replace(self.snapshot, page=fetch_detail_page(client, *request), error="")
-                )
-                if request == self._page_request:
+                if request is None:
+                    snapshot = fetch_snapshot(client)
+                else:
+                    snapshot = replace(self.snapshot, page=fetch_detail_page(client, *request), error="")
+                if request == self._page_request:  # Otherwise the user has switched pages meanwhile.
                     self.snapshot = snapshot
             except ExoError as error:
                 self.snapshot = replace(self.snapshot, error=error.message.partition("\n")[0])
@@ -134,10 +134,11 @@ class Dashboard:
         self._pending_delete: TopEntry | None = None
 
     def run(self) -> None:
+        """Redraw the screen and handle keys until the user quits."""
         try:
             with Screen() as screen:
                 while True:
-                    self._move_selection(0)
+                    self._move_selection(0)  # Find the selected item in the latest snapshot.
                     self._draw(screen)
                     key = screen.read_key(_REDRAW_SECONDS)
                     if key == "gone" or (key == "q" and self._pending_delete is None):
@@ -163,20 +164,28 @@ class Dashboard:
 
     def _move_selection(self, step: int) -> None:
         """Move the selection by `step` rows. It follows its item across refreshes, or resets to the first row."""
-        subjects = self._poller.snapshot.entries
-        names = [subject[:2] for subject in subjects]
-        current = names.index(self._selected[:2]) if self._selected and self._selected[:2] in names else None
-        if not self._page:
-            index = 0 if current is None else min(max(current + step, 0), len(subjects) - 1)
-            self._selected = subjects[index] if subjects else None
+        if self._page:
+            return
+        entries = self._poller.snapshot.entries
+        if not entries:
+            self._selected = None
+            return
+        keys = [(entry.kind, entry.name) for entry in entries]
+        selected_key = (self._selected.kind, self._selected.name) if self._selected else None
+        index = 0
+        if selected_key in keys:
+            index = min(max(keys.index(selected_key) + step, 0), len(entries) - 1)
+        self._selected = entries[index]
 
     def _handle_key(self, screen: Screen, key: str) -> None:
+        """Send a key to the open confirmation prompt, else to the open detail page, else to the overview."""
         if self._pending_delete is not None:
             self._handle_confirmation(key, self._pending_delete)
             return
         self._status_line = ""
         if self._page:
-            self._set_page("" if key in {"escape", "back", "left", "h"} else self._page)
+            if key in {"escape", "back", "left", "h"}:
+                self._set_page("")
         elif key in _KEY_STEPS:
             self._move_selection(_KEY_STEPS[key])
         elif key == "r":
@@ -202,10 +211,15 @@ class Dashboard:
             self._status_line = f"cannot delete a node; use exo node drain {subject.name}"
             return
         self._pending_delete = subject
-        instance = f"delete {subject.item.get('instance_id')} ({subject.item.get('model')}) and cancel its requests?"
-        self._status_line = f"{instance if subject.kind == 'runner' else f'cancel {subject.name}?'} [y/N]"
+        if subject.kind == "runner":
+            item = subject.item
+            question = f"delete {item.get('instance_id')} ({item.get('model')}) and cancel its requests?"
+        else:
+            question = f"cancel {subject.name}?"
+        self._status_line = f"{question} [y/N]"
 
     def _handle_confirmation(self, key: str, target: TopEntry) -> None:
+        """Close the confirmation prompt and, if the key is `y`, cancel the task or delete the runner's instance."""
         self._pending_delete = None
         self._status_line = ""
         if key not in {"y", "Y"}:

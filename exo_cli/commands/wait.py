@@ -65,9 +65,13 @@ def wait(
     """
     host = Host.of(ctx)
     goal = goal.removeprefix("condition=")  # --for=condition=Ready, as in kubectl
-    goal = goal if "=" in goal else goal.lower()
-    _check_paths([goal.partition("=")[0].removeprefix(".")] if "=" in goal else [], targets)
-    _check_paths([host.path] if host.path else [], targets)
+    if "=" in goal:
+        field_path = goal.partition("=")[0].removeprefix(".")
+        _check_paths([field_path], targets)
+    else:
+        goal = goal.lower()
+    if host.path:
+        _check_paths([host.path], targets)
     params: rpc.WaitParams = {
         "targets": list(dict.fromkeys(map(normalize_model_name, targets))),
         "for": goal,
@@ -89,14 +93,11 @@ def wait(
 
 def _check_paths(paths: list[str], targets: list[str]) -> None:
     """Raise UsageError for a field path that no target has, since it could never match."""
-    if not paths:
-        return
     from exo_cli.schemas import get_kind_fields
     from exo_cli.ui.output import validate_fields
 
-    kinds = {target.partition("/")[0].capitalize() for target in targets}
-    candidate_kinds = (
-        [kind for kind in TARGET_KINDS if kind in kinds] if kinds <= {*TARGET_KINDS} else TARGET_KINDS
-    )  # bare names have no kind
+    named_kinds = {target.partition("/")[0].capitalize() for target in targets}
+    has_bare_name = not named_kinds.issubset(TARGET_KINDS)  # It could be of any kind.
+    candidate_kinds = [kind for kind in TARGET_KINDS if has_bare_name or kind in named_kinds]
     fields = {field: None for kind in candidate_kinds for field in get_kind_fields(kind, deprecated=True)}
     validate_fields(paths, ["target", "status", *fields], "exo wait --help")

@@ -239,13 +239,14 @@ def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_s
     if argument == "-":
         argument = read_prompt_file("-", "")
     attachments = read_attachments(host, files)
-    stdin_text = read_stdin_text(host, beside_argument=argument is not None or bool(files)) if read_stdin else None
-    for path in find_image_paths(stdin_text or "")[:1]:  # Piped text may come from anyone, so it opens no files.
+    has_other_input = argument is not None or bool(files)
+    stdin_text = read_stdin_text(host, beside_argument=has_other_input) if read_stdin else None
+    if image_paths := find_image_paths(stdin_text or ""):  # Piped text may come from anyone, so it opens no files.
+        path = image_paths[0]
         if os.path.isfile(path):  # noqa: PTH113 - Path.is_file raises for an inaccessible path
             host.console.info(f"warning: only the name of {path} is sent; to attach it, add --image {quote(path)}")
-    if parts := [
-        part.rstrip("\n") for part in (argument, *attachments, stdin_text) if part is not None and part.strip()
-    ]:
+    parts = [part.rstrip("\n") for part in (argument, *attachments, stdin_text) if part and part.strip()]
+    if parts:
         prompt = replace_invalid_utf8("\n\n".join(parts))
         if len(prompt.encode()) > MAX_PROMPT_BYTES:
             raise UsageError(PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat")
@@ -256,6 +257,7 @@ def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_s
 
 
 def _run_single_prompt(host: Host, conversation: Conversation, start: bool, typed_text: str) -> None:
+    """Stream one response and add it to the conversation, starting a temporary node if needed."""
     conversation.start_turn()
     for attempts_left in (2, 1, 0):
         with host.connect_or_start("chat", start=start) as client:
@@ -268,8 +270,9 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
                 return
             except UnavailableError as error:
                 # Retry, because we may have connected to another chat's solo node just as it was exiting.
-                lost = error.details.get("reason") == "lost" and not error.details.get("begun")
-                if not (lost and client.hello.get("solo") and attempts_left):
+                lost_before_output = error.details.get("reason") == "lost" and not error.details.get("begun")
+                can_retry = lost_before_output and client.hello.get("solo") and attempts_left > 0
+                if not can_retry:
                     raise
 
 
@@ -285,7 +288,7 @@ def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation
 @contextmanager
 def _connect_session(host: Host, conversation: Conversation, start: bool) -> Iterator[Client]:
     """Prepare the terminal, the node and the model of an interactive session."""
-    if not host.console.stdin_is_tty:  # It held the first prompt.
+    if not host.console.stdin_is_tty:  # The first prompt was piped in, so read the rest from stderr's terminal.
         if not host.console.err.isatty():
             raise UsageError("--interactive requires a terminal", "exo chat --help")
         os.dup2(host.console.err.fileno(), 0)  # macOS cannot poll /dev/tty.
@@ -296,9 +299,10 @@ def _connect_session(host: Host, conversation: Conversation, start: bool) -> Ite
         )
     with host.connect_or_start("chat", start=start) as client:
         preload_model(host, client, conversation)
-        if conversation.model is not None and not (client.hello.get("solo") and conversation.auto_place):
+        is_preloaded = client.hello.get("solo") and conversation.auto_place
+        if conversation.model is not None and not is_preloaded:
             instances = require_model(host, client, conversation)
-            if (seconds := conversation.keep_alive_seconds) is not None and instances:
-                set_keep_alive(host, client, instances[0]["instance_id"], seconds)
+            if conversation.keep_alive_seconds is not None and instances:
+                set_keep_alive(host, client, instances[0]["instance_id"], conversation.keep_alive_seconds)
         yield client
         _print_solo_node_hint(host, client, conversation)

@@ -40,7 +40,8 @@ def find_image_paths(text: str) -> list[str]:
     """
     paths = dict[str, None]()
     lines = (line for line in text.split("\n") if re.search(_EXTENSION, line, re.IGNORECASE))
-    for match in _IMAGE_PATH.finditer("\n".join(lines)[:_MAX_SCANNED_CHARACTERS]):
+    scanned_text = "\n".join(lines)[:_MAX_SCANNED_CHARACTERS]
+    for match in _IMAGE_PATH.finditer(scanned_text):
         path = match["quoted"] or re.sub(r"\\(.)", r"\1", match["bare"])
         if path.startswith("file://"):
             path = unquote(path.removeprefix("file://"))

@@ -107,13 +107,17 @@ def resume_last_chat(host: Host, conversation: Conversation, path: Path, typed_o
     is_system_typed = "system" in typed_options or "system_file" in typed_options
     if system_prompt and (is_system_typed or not conversation.system_prompt):
         conversation.set_system_prompt(system_prompt)
-    if isinstance(model := fields.get("model"), str) and "model" not in typed_options:
+    model = fields.get("model")
+    if isinstance(model, str) and "model" not in typed_options:
         conversation.model = conversation.requested_model = model
     settings = fields.get("settings")
-    for key, value in settings.items() if isinstance(settings, dict) else ():
+    if not isinstance(settings, dict):
+        settings = {}
+    for key, value in settings.items():
+        is_overridden = key in typed_options or _CONFLICTING_OPTIONS.get(key) in typed_options
         if not isinstance(value, _SETTING_TYPES.get(key, ())):
             host.console.info(f"warning: {path}: ignoring the setting {key!a:.40}")
-        elif key not in typed_options and _CONFLICTING_OPTIONS.get(key) not in typed_options:
+        elif not is_overridden:
             _restore_setting(conversation, key, value)
     for line in _format_recap(conversation, age_seconds):
         host.console.info(line)
@@ -138,8 +142,9 @@ def _format_recap(conversation: Conversation, age_seconds: float) -> list[str]:
         words = [f"{key}={truncate(json.dumps(value, separators=(',', ':')), 30)}" for key, value in settings.items()]
         lines += wrap_prose(f"  settings: {' '.join(words)}", _RECAP_COLUMNS)
     for message in conversation.messages[-2:]:
-        text = " ".join(f"{message['role']}: {message['content']}"[:1000].split())
-        lines.append(truncate(f"  {sanitize(text)}", _RECAP_COLUMNS))
+        beginning = f"{message['role']}: {message['content']}"[:1000]
+        one_line = " ".join(beginning.split())
+        lines.append(truncate(f"  {sanitize(one_line)}", _RECAP_COLUMNS))
     return lines
 
 

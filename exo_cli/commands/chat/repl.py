@@ -100,12 +100,11 @@ def _open_input(repl: Repl) -> Iterator[Callable[[str], str]]:
     commands = {name: command.description for name, command in SLASH_COMMANDS.items()}
     commands |= {alias: commands[name] for alias, name in _ALIASES.items()}
     commands |= {f"/set parameter {name}": "" for name in (*SAMPLING_OPTIONS, "stop")}
-    with open_editor(
-        terminal,
-        InputHistory(repl.host.paths.state / "chat-history.json", lambda: repl.save_history),
-        CommandCompleter(commands, [name for name, command in SLASH_COMMANDS.items() if "FILE" in command.argument]),
-        color=should_use_color(terminal, console.color, os.environ),
-    ) as edit:
+    history = InputHistory(repl.host.paths.state / "chat-history.json", lambda: repl.save_history)
+    file_commands = [name for name, command in SLASH_COMMANDS.items() if "FILE" in command.argument]
+    completer = CommandCompleter(commands, file_commands)
+    color = should_use_color(terminal, console.color, os.environ)
+    with open_editor(terminal, history, completer, color=color) as edit:
         yield partial(_read_edited_line, repl.gate, edit)
 
 
@@ -128,10 +127,13 @@ def _read_plain_line(host: Host, prompt: str) -> str:
 
 
 def _handle_entry(repl: Repl) -> None:
+    """Read one entry, and run it as a slash command or send it as a prompt."""
     entry = replace_invalid_utf8(repl.read_entry(_PROMPT))
     name, argument = _split_word(entry)
+    is_known_command = _ALIASES.get(name, name) in SLASH_COMMANDS
     # A path or pasted code can start with a slash too.
-    if _ALIASES.get(name, name) in SLASH_COMMANDS or (re.fullmatch(r"/\w*", name) and "\n" not in entry.strip()):
+    looks_like_command = re.fullmatch(r"/\w*", name) and "\n" not in entry.strip()
+    if is_known_command or looks_like_command:
         _run_slash_command(repl, name, argument)
     elif text := _read_message(repl, entry):
         if len(text.encode()) > MAX_PROMPT_BYTES:
@@ -150,8 +152,10 @@ def _read_message(repl: Repl, entry: str) -> str:
     text = entry.strip()
     body = text.removeprefix(_MULTILINE_DELIMITER)
     # Pasted code keeps its indentation, and may begin with a docstring.
-    if body == text or _MULTILINE_DELIMITER in body.removesuffix(_MULTILINE_DELIMITER):
-        return entry.lstrip("\n").rstrip() if "\n" in text else text
+    has_inner_quotes = _MULTILINE_DELIMITER in body.removesuffix(_MULTILINE_DELIMITER)
+    if not text.startswith(_MULTILINE_DELIMITER) or has_inner_quotes:
+        is_pasted = "\n" in text
+        return entry.lstrip("\n").rstrip() if is_pasted else text
     parts = [body]
     with suppress(EOFError):
         while not parts[-1].rstrip().endswith(_MULTILINE_DELIMITER):
@@ -168,16 +172,16 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
     client = repl.client
     conversation = repl.conversation
     conversation.start_turn()
-    interrupted = host.interrupt_message
+    previous_message = host.interrupt_message
     try:
         attach_named_images(host, client, conversation, typed_text)
         text = _stream_with_reconnect(host, client, conversation)
         repl.gate.is_open = False  # The response is complete, so it is kept.
     except KeyboardInterrupt:
         conversation.unanswered_prompt = conversation.messages.pop()
-        if host.interrupt_message != interrupted:  # report work that continues in the background
+        if host.interrupt_message != previous_message:  # report work that continues in the background
             host.console.info(host.interrupt_message)
-            host.interrupt_message = interrupted
+            host.interrupt_message = previous_message
         # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
         with suppress(ExoError):  # the next request reports the error
             client.reconnect()
@@ -208,11 +212,13 @@ def _stream_with_reconnect(host: Host, client: Client, conversation: Conversatio
 
 
 def _run_slash_command(repl: Repl, name: str, argument: str) -> None:
+    """Run a slash command and print its output. Save the conversation again if the command changed its settings."""
     word, rest = _split_word(argument)
     if (subcommand := f"{name} {word}") in SLASH_COMMANDS:
         name = subcommand
         argument = rest
-    if (command := SLASH_COMMANDS.get(_ALIASES.get(name, name))) is None:
+    command = SLASH_COMMANDS.get(_ALIASES.get(name, name))
+    if command is None:
         raise UsageError(f"unknown command {name}", "/help")
     before = build_snapshot(repl.conversation)
     exchanges = _list_exchanges(repl.conversation)
@@ -235,8 +241,10 @@ def _format_help(_repl: Repl, argument: str) -> str:
     subcommands = [name for name in SLASH_COMMANDS if name.startswith(prefix)]
     names = subcommands or [name for name in SLASH_COMMANDS if " " not in name]
     rows = {f"{name} {SLASH_COMMANDS[name].argument}": SLASH_COMMANDS[name].description for name in names}
-    rows |= {} if subcommands else _KEY_HELP
-    return "\n".join(f"{usage:{max(map(len, rows))}}  {description}" for usage, description in rows.items())
+    if not subcommands:
+        rows |= _KEY_HELP
+    width = max(map(len, rows))
+    return "\n".join(f"{usage:{width}}  {description}" for usage, description in rows.items())
 
 
 def _list_subcommands(name: str, repl: Repl, argument: str) -> str:
@@ -250,6 +258,7 @@ def _exit(_repl: Repl, _argument: str) -> None:
 
 
 def _regenerate(repl: Repl, _argument: str) -> None:
+    """Retry the unanswered prompt, or else replace the last response. If that fails, keep the old response."""
     host = repl.host
     conversation = repl.conversation
     if conversation.unanswered_prompt is not None:
@@ -291,19 +300,21 @@ def _attach_file(repl: Repl, argument: str) -> str:
     path = parse_path_argument(argument, "/file notes.txt")
     if is_image_name(str(path)) and path.suffix != ".svg":
         return _attach_image(repl, argument)
-    [text] = read_attachments(repl.host, [f"./{path}" if str(path) == "-" else str(path)], "/file")
+    file = f"./{path}" if str(path) == "-" else str(path)  # A bare `-` would read stdin.
+    [text] = read_attachments(repl.host, [file], "/file")
     repl.conversation.pending_files.append(text.rstrip("\n"))
     return f"attached {path} to the next prompt"
 
 
 def _show_or_switch_model(repl: Repl, argument: str) -> str:
+    """Return the current model's name, or switch to the model in `argument` and place it if needed."""
     conversation = repl.conversation
     if not argument:
         return conversation.model or conversation.served_model or "the model is selected at the first prompt"
     name = normalize_model_name(argument)
     trial = replace(conversation, model=name, requested_model=name)  # A failure leaves the session as it was.
     trial.start_turn()
-    interrupted = repl.host.interrupt_message
+    previous_message = repl.host.interrupt_message
     try:
         instances = require_model(repl.host, repl.client, trial)
     except KeyboardInterrupt:
@@ -311,10 +322,11 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
         repl.client.reconnect()
         raise
     finally:
-        repl.host.interrupt_message = interrupted
+        repl.host.interrupt_message = previous_message
     if trial.has_images and not any("vision" in instance.get("capabilities", ()) for instance in instances):
         raise UsageError(f"{argument} cannot see the images in this conversation", "/clear")
-    conversation.model, conversation.requested_model = trial.model, trial.requested_model
+    conversation.model = trial.model
+    conversation.requested_model = trial.requested_model
     return f"now chatting with {argument}"
 
 
@@ -336,6 +348,7 @@ def _show_or_set_system_prompt(repl: Repl, argument: str) -> str:
 
 
 def _save_conversation(repl: Repl, argument: str) -> str:
+    """Save the messages to a file. Ask before overwriting one that does not hold this conversation."""
     path = parse_path_argument(argument, "/save chat.json")
     # Path.is_file raises for an inaccessible path, which `save_transcript` reports.
     is_foreign = os.path.isfile(path) and path.resolve() not in repl.own_files  # noqa: PTH113
@@ -354,6 +367,7 @@ def _confirm(repl: Repl, question: str) -> bool:
 
 
 def _load_conversation(repl: Repl, argument: str) -> str:
+    """Replace the messages with those of a saved file, or switch models if the argument does not look like a file."""
     path = parse_path_argument(argument, "/load chat.json")
     try:
         messages = load_transcript(path, repl.host.console.info)
@@ -361,7 +375,8 @@ def _load_conversation(repl: Repl, argument: str) -> str:
         if path.suffix == ".json" or argument.startswith((".", "/", "~")):
             raise NotFoundError(error.message, *error.hints, Hint("/model NAME", "changes the model")) from None
         return _show_or_switch_model(repl, argument)  # Ollama's /load takes a model.
-    repl.conversation.messages, repl.conversation.unanswered_prompt = messages, None
+    repl.conversation.messages = messages
+    repl.conversation.unanswered_prompt = None
     repl.own_files.clear()
     with suppress(OSError):
         if path.is_file() and path.read_bytes() == encode_transcript(messages):  # otherwise saving could lose fields
@@ -382,7 +397,9 @@ def parse_path_argument(argument: str, hint: str) -> Path:
 
 
 def _set_parameter(repl: Repl, argument: str) -> str:
-    (name, text), conversation = _split_word(argument), repl.conversation
+    """Set a sampling parameter or the stop sequences from `NAME VALUE`, and return a confirmation."""
+    conversation = repl.conversation
+    name, text = _split_word(argument)
     key = find_parameter(name)
     hint = "/set parameter temperature 0.2"
     if key == "context_tokens":
@@ -400,7 +417,8 @@ def _set_parameter(repl: Repl, argument: str) -> str:
         conversation.sampling.pop(target, None)
         return f"{target} reset to its default"
     conversation.sampling[target] = value
-    return f"{target} set to {text if target == key else value}"
+    shown_value = text if target == key else value  # Some of Ollama's special values set another parameter.
+    return f"{target} set to {shown_value}"
 
 
 def _set_format(repl: Repl, argument: str) -> str:

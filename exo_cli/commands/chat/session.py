@@ -73,7 +73,10 @@ class Conversation:
         self.pending_images = []
         text = "\n\n".join([text, *self.pending_files])
         self.pending_files = []
-        self.messages.append({"role": "user", "content": text, **({"images": images} if images else {})})
+        message: JsonObject = {"role": "user", "content": text}
+        if images:
+            message["images"] = images
+        self.messages.append(message)
 
     def set_system_prompt(self, text: str) -> None:
         rest = [message for message in self.messages if message["role"] != "system"]
@@ -119,8 +122,12 @@ def require_model(host: Host, client: Client, conversation: Conversation) -> lis
         ExoError: the model is unknown, cannot be placed or cannot chat.
     """
     if instances := _find_instances(client, conversation.model):
-        instances = [instance for instance in instances if instance.get("status") == "ready"] or instances
-        if conversation.model is not None or len({instance.get("model") for instance in instances}) == 1:
+        ready = [instance for instance in instances if instance.get("status") == "ready"]
+        instances = ready or instances
+        if conversation.model is not None:
+            return instances
+        placed_models = {instance.get("model") for instance in instances}
+        if len(placed_models) == 1:
             return instances
         if (last_model := load_last_model(host)) is None:
             return []  # The request will ask for a choice.
@@ -134,13 +141,13 @@ def require_model(host: Host, client: Client, conversation: Conversation) -> lis
 
 
 def _find_instances(client: Client, model: str | None) -> list[rpc.Instance]:
+    """Return the instances that can chat and that match `model`, or all that can chat if it is None."""
     reply = client.call(rpc.instances(model=model))
-    return [
-        item
-        for item in reply["items"]
-        if "completion" in item.get("capabilities", ["completion"])
-        and (model is None or item["instance_id"] in reply.get("matches", ()) or model in _list_names(item))
-    ]
+    chat_instances = [item for item in reply["items"] if "completion" in item.get("capabilities", ["completion"])]
+    if model is None:
+        return chat_instances
+    matching_ids = reply.get("matches", ())
+    return [item for item in chat_instances if item["instance_id"] in matching_ids or model in _list_names(item)]
 
 
 def _list_names(item: rpc.Instance) -> list[str | None]:
@@ -157,7 +164,8 @@ def attach_named_images(host: Host, client: Client, conversation: Conversation, 
             host.console.info(f"{error.message}; only its name is sent")
     message = conversation.messages[-1]
     attached = cast("list[JsonObject]", message.get("images", []))
-    if not (images := {path: image for path, image in images.items() if image not in attached}):
+    images = {path: image for path, image in images.items() if image not in attached}
+    if not images:
         return
     instances = [] if attached else require_model(host, client, conversation)
     if attached or any("vision" in instance.get("capabilities", ()) for instance in instances):
@@ -174,7 +182,9 @@ def recover_from_rejection(host: Host, client: Client, conversation: Conversatio
 
     Place `DEFAULT_MODEL` if no model was ever named. Raise if the rejection has another cause or placement is disabled.
     """
-    model = conversation.model or load_last_model(host) or (DEFAULT_MODEL if rejection.code == "no_instance" else None)
+    model = conversation.model or load_last_model(host)
+    if model is None and rejection.code == "no_instance":
+        model = DEFAULT_MODEL
     if rejection.code not in {"no_instance", "several_models"} or model is None:
         raise rejection
     conversation.requested_model = model
@@ -187,8 +197,10 @@ def recover_from_rejection(host: Host, client: Client, conversation: Conversatio
 
 
 def _place_and_wait(host: Host, client: Client, conversation: Conversation, model: str) -> None:
+    """Place a model, make it the conversation's, report the placement and wait until it is ready."""
     instance = _request_placement(host, client, conversation, model)
-    conversation.requested_model, conversation.model = model, str(instance.get("preset") or instance["model"])
+    conversation.requested_model = model
+    conversation.model = str(instance.get("preset") or instance["model"])
     for instance_id in instance.get("evicted") or ():
         host.console.info(f"evicting idle instance {instance_id}")
     for line in views.format_hardware_warnings(instance):
@@ -220,11 +232,11 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
                 )
                 raise WaitTimeoutError(message, "exo runners", *rejection.hints) from None
             host.console.progress(f"waiting to place {model}: memory is in use by {names}")
-            time.sleep(
-                PLACEMENT_RETRY_SECONDS
-                if conversation.remaining_seconds is None
-                else min(PLACEMENT_RETRY_SECONDS, conversation.remaining_seconds)
-            )
+            remaining_seconds = conversation.remaining_seconds
+            if remaining_seconds is None:
+                time.sleep(PLACEMENT_RETRY_SECONDS)
+            else:
+                time.sleep(min(PLACEMENT_RETRY_SECONDS, remaining_seconds))
         else:
             host.console.end_progress()
             return item
@@ -237,9 +249,9 @@ def _suggest_other_command(error: ExoError, model: str | None) -> ExoError:
     if model and is_transcript(model):  # Ollama's /save makes a model.
         error.message = f"{model} is a saved conversation, not a model"
         error.hints = (Hint.advice(f"start a session with exo chat, and type /load {quote(model)}"),)
-    served = cast("list[str]", error.details.get("capabilities") or [])
+    capabilities = cast("list[str]", error.details.get("capabilities") or [])
     for capability, command in (("embedding", "embed"), ("image", "image")):
-        if model and capability in served and "completion" not in served:
+        if model and capability in capabilities and "completion" not in capabilities:
             error.hints = (f"exo {command} -m {quote(model)} TEXT", *error.hints)
     return error
 
@@ -288,6 +300,10 @@ def stream_response(host: Host, client: Client, conversation: Conversation) -> s
 
 
 def _stream_response_once(host: Host, client: Client, conversation: Conversation) -> str:
+    """Send the chat request, print the response as it streams, and return its text.
+
+    An error's `details["begun"]` says whether part of the response was printed, which rules out a retry.
+    """
     remaining_seconds = conversation.remaining_seconds
     stream = client.stream(
         rpc.chat(
@@ -311,7 +327,8 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
     try:
         result = consume_stream(stream, partial(_handle_event, host, writer, conversation))
     except ExoError as error:
-        error = _suggest_other_command(_to_option_error(error, conversation), conversation.model)
+        error = _to_option_error(error, conversation)
+        error = _suggest_other_command(error, conversation.model)
         if isinstance(error, WaitTimeoutError) and conversation.timeout_seconds is not None:
             error = WaitTimeoutError(
                 f"response timed out after {conversation.timeout_seconds:g} s (including model loading)",
@@ -324,7 +341,8 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
         writer.end()
     item = result["item"]
     writer.finish(item)
-    if (warning := item["usage"].get("warning")) and warning != conversation.last_warning:
+    warning = item["usage"].get("warning")
+    if warning and warning != conversation.last_warning:
         conversation.last_warning = warning
         host.console.info(f"warning: {warning}")
     if conversation.keep_alive_seconds is not None:
@@ -359,14 +377,17 @@ def _report_truncation(host: Host, item: rpc.Generation, writer: AnswerWriter, c
     options = conversation.request_options
     tokens = usage.get("tokens", 0)
     limit = "max_tokens"
-    cause = "--max-tokens"
     hint = f"exo chat --max-tokens {max(4 * tokens, 1024)}"
-    if tokens != conversation.sampling.get("max_tokens"):
+    if tokens == conversation.sampling.get("max_tokens"):
+        cause = "--max-tokens"
+    elif tokens == writer.metadata.get("max_tokens"):
         cause = "the preset's max_tokens"
-        if tokens != writer.metadata.get("max_tokens"):
-            model = conversation.served_model or "MODEL"
-            limit, cause = "context", "the context is full"
-            hint = f"exo place {quote(model)} --context {2 * (usage.get('prompt_tokens', 0) + tokens)}"
+    else:
+        limit = "context"
+        cause = "the context is full"
+        model = conversation.served_model or "MODEL"
+        context_tokens = usage.get("prompt_tokens", 0) + tokens
+        hint = f"exo place {quote(model)} --context {2 * context_tokens}"
     notice = f"stopped at {tokens} tokens ({cause})"
     if not writer.text and not writer.calls:
         problem = "no answer"
@@ -396,6 +417,7 @@ def _show_prefill(host: Host, event: rpc.GenerationEvent) -> None:
 
 
 def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, event: rpc.GenerationEvent) -> None:
+    """Show one event of a response stream. When the response starts, also remember its model for the next chat."""
     if event.get("type") in {"chunk", "reasoning", "call"}:
         writer.update_progress()
     match event.get("type"):
@@ -408,12 +430,12 @@ def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, 
             host.console.end_progress()
             if event.get("warning"):
                 host.console.info(views.format_model_warning(event))
-            writer.metadata, conversation.served_model = event, event.get("model")
-            requested = conversation.requested_model
-            # An instance ID would not outlive its instance.
-            save_last_model(
-                host, requested if requested and not requested.startswith("i-") else str(event.get("model"))
-            )
+            writer.metadata = event
+            conversation.served_model = event.get("model")
+            model = conversation.requested_model
+            if not model or model.startswith("i-"):  # An instance ID would not outlive its instance.
+                model = str(event.get("model"))
+            save_last_model(host, model)
         case "prefill" if not writer.has_output:
             _show_prefill(host, event)
         case "chunk":

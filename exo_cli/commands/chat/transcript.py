@@ -62,7 +62,8 @@ def is_transcript(file: str) -> bool:
     with suppress(OSError, ValueError):
         if Path(file).is_file():
             with Path(file).open("rb") as stream:
-                return b"".join(stream.read(32).split()).startswith((b'[{"role"', b"[]"))
+                beginning = b"".join(stream.read(32).split())  # without whitespace
+                return beginning.startswith((b'[{"role"', b"[]"))
     return False
 
 
@@ -77,8 +78,9 @@ def _parse_message(entry: object) -> JsonObject:
                 "role": _ROLES[role],
                 "content": _extract_text(content).encode(errors="replace").decode(),
             }
-            images = other_fields.get("images")
-            return message | {"images": _check_images(images)} if images else message
+            if images := other_fields.get("images"):
+                message["images"] = _check_images(images)
+            return message
         case {"role": _, "content": _}:
             raise ValueError(f"role must be one of {', '.join(_ROLES)}")
         case _:

@@ -55,8 +55,9 @@ def install(
         packages = [installer.select_archive(archive)]
     else:
         raise UsageError("--archive conflicts with --backend and --release", "exo engine install --help")
+    print_line = host.console.data if dry_run else host.console.info
     for line in installer.describe(packages):
-        (host.console.data if dry_run else host.console.info)(line)
+        print_line(line)
     if dry_run:
         return
     with _open_builds(host) as builds:
@@ -115,7 +116,8 @@ def _suggest_restart(host: Host) -> None:
     """Say what must happen before the node uses the current build."""
     from exo_cli.cmdutil.hardware_checks import load_start_options
 
-    if (setting := resolve_setting(load_start_options(host).llama_server)) != AUTO:
+    setting = resolve_setting(load_start_options(host).llama_server)
+    if setting != AUTO:
         host.console.info(f"warning: the node is set to use --llama-server {setting} instead")
         host.console.hint(f"exo node restart --llama-server {AUTO}")
     elif _is_node_running():

@@ -34,6 +34,7 @@ def check_build(folder: Path, backend: str, options: NodeOptions) -> list[str]:
 
 
 def _test_devices(folder: Path, backend: str, options: NodeOptions) -> list[str]:
+    """Check that a build runs, finds its GPUs and passes the self-test. Return the IDs of the tested devices."""
     if not os.access(folder / SERVER_NAME, os.X_OK):
         raise FailedError(f"it has no executable {SERVER_NAME}")
     build = choose_build(str(folder / SERVER_NAME))
@@ -59,8 +60,12 @@ def _list_driven_cards(inventory: DeviceInventory) -> list[str]:
 
 
 def _explain_missing_gpu(folder: Path, backend: str) -> str:
-    """llama.cpp skips a backend whose library does not load, without a message. Load it to get the linker's."""
-    if (name := _GPU_LIBRARIES.get(backend)) and (folder / name).exists():
+    """Return why a build finds no GPU.
+
+    llama.cpp silently skips a backend whose library does not load, so load the library to get the linker's error.
+    """
+    name = _GPU_LIBRARIES.get(backend)
+    if name and (folder / name).exists():
         try:
             run_listing((*_LOAD_LIBRARY, str(folder / name)))
         except OSError as error:

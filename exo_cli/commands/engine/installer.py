@@ -29,7 +29,7 @@ from exo_cli.engine.system.software.llama_server import AUTO, SERVER_NAME, choos
 
 
 def rank_backends(gpus: Sequence[Gpu], *, has_engine: bool, has_rocm: bool) -> list[str]:
-    """Return the backends to try, the best first. On a machine with a GPU, `cpu` replaces no working engine."""
+    """Return the backends to try, the best first. `cpu` is omitted if the machine has a GPU and a working engine."""
     if sys.platform == "darwin":
         return ["metal"]
     visible = [gpu for gpu in gpus if not gpu.is_hidden]
@@ -65,7 +65,9 @@ class Installer:
             backends = rank_backends(list_gpus(), has_engine=build is not None and not build.fault, has_rocm=has_rocm)
         packages = list[Package]()
         for name in backends:
-            packages += [package for package in offered if name in (package.backend, package.variant)][:1]
+            matches = [package for package in offered if name in (package.backend, package.variant)]
+            if matches:
+                packages.append(matches[0])
         if not packages:
             available = ", ".join(package.variant for package in offered) or "none"
             message = f"the release {tag} has no {backends[0]!a} build for this machine; it has: {available}"
@@ -74,7 +76,8 @@ class Installer:
 
     def select_archive(self, archive: Path) -> Package:
         """Return the package of an archive on disk, verified if the release's metadata lies beside it."""
-        self._source, metadata = archive.absolute().parent, archive.parent / METADATA_FILE
+        self._source = archive.absolute().parent
+        metadata = archive.parent / METADATA_FILE
         if not archive.exists():
             raise NotFoundError(f"--archive: {archive} does not exist", f"ls {quote(archive.parent)}")
         try:
@@ -118,6 +121,7 @@ class Installer:
         raise FailedError(f"the engine is unchanged: {'; '.join(causes)}", *_suggest_remedies(packages, builds))
 
     def _create(self, package: Package, folder: Path) -> None:
+        """Download the package's archives if they are remote, unpack them into `folder` and test the build."""
         folder.mkdir()
         downloads = folder.with_name("downloads")
         downloads.mkdir()

@@ -47,6 +47,7 @@ def drain(
 
 
 def _on_drain_event(host: Host, event: rpc.ProgressEvent) -> None:
+    """Show a drain's progress. Once the node is cordoned, say so, and say on Ctrl-C that it stays cordoned."""
     if event.get("type") == "cordoned":
         name = sanitize(str((event.get("item") or {}).get("node_id")))
         host.interrupt_message = (

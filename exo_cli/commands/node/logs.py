@@ -45,12 +45,11 @@ def logs(
     except traceback lines, which have only text.
     """
     host = Host.of(ctx)
-    log_lines = (
-        _stream_node_logs(host, node, lines, follow)
-        if node or host.selected_endpoint
-        else _read_local_logs(host, lines, follow)
-    )
-    if not (host.allows_summary or follow):
+    if node or host.selected_endpoint:
+        log_lines = _stream_node_logs(host, node, lines, follow)
+    else:
+        log_lines = _read_local_logs(host, lines, follow)
+    if not host.allows_summary and not follow:
         host.show_list(LOG_LINE, {"items": [_parse_log_line(line) for line in log_lines]})
         return
     for line in log_lines:
@@ -66,8 +65,10 @@ def logs(
 def _parse_log_line(line: str) -> documents.LogLine:
     """Split a log line into time, level, source and text. Unstructured lines have only text."""
     match = _LOG_LINE_PATTERN.fullmatch(line)
-    at, level, source = match.groups()[:3] if match else (None, None, None)
-    return {"at": at, "level": level, "source": source, "text": match[4] if match else line}
+    if match is None:
+        return {"at": None, "level": None, "source": None, "text": line}
+    at, level, source, text = match.groups()
+    return {"at": at, "level": level, "source": source, "text": text}
 
 
 def _stream_node_logs(host: Host, node: str | None, count: int, follow: bool) -> Iterator[str]:
@@ -88,7 +89,8 @@ def _read_local_logs(host: Host, count: int, follow: bool) -> Iterator[str]:
         lines, position = read_lines_after(path, None, include_partial=not follow)
         if position is None:
             raise NotFoundError(f"no node has run on this machine yet ({path})", "exo node start --detach")
-        yield from lines[-count:] if count else ()
+        if count:
+            yield from lines[-count:]
         while follow:
             time.sleep(_POLL_SECONDS)
             lines, position = read_lines_after(path, position)

@@ -200,37 +200,43 @@ def _is_zero_size(text: str | None) -> bool:
 
 def collect_typed_options(ctx: Any) -> JsonObject:
     """Return the node options on the command line, in a form that also works in another directory and PATH."""
-    typed = {
-        name: list(value) if isinstance(value := ctx.params[name], tuple | list) else value
-        for name in (*REMEMBERED_TYPES, *ONE_OFF_OPTIONS)
-        if name in ctx.params and ctx.get_parameter_source(name).name == "COMMANDLINE"
-    }
+    typed: JsonObject = {}
+    for name in (*REMEMBERED_TYPES, *ONE_OFF_OPTIONS):
+        if name in ctx.params and ctx.get_parameter_source(name).name == "COMMANDLINE":
+            value = ctx.params[name]
+            typed[name] = list(value) if isinstance(value, tuple | list) else value
     if "record" in typed:
         typed["record"] = str(Path(ctx.params["record"]).absolute())
     if "api_key_file" in typed:
         typed["api_key_file"] = _resolve_key_file(ctx.params["api_key_file"])
     if "llama_server" in typed:
         typed["llama_server"] = _resolve_llama_server(ctx.params["llama_server"]) or ""
-    if _is_zero_size(ctx.params["max_memory"]) and typed.pop("max_memory", None):
+    if _is_zero_size(ctx.params["max_memory"]) and "max_memory" in typed:  # --max-memory 0 means --client
+        del typed["max_memory"]
         typed["client"] = True
     return typed
 
 
 def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
-    """Return the remembered options, unless the command line replaces them. Report either. Raises ExoError."""
-    if not reset and not without_one_offs(typed):
+    """Return the remembered options, or none if the command line replaces them. Raises ExoError.
+
+    Report which remembered options are used or dropped.
+    """
+    is_replaced = reset or without_one_offs(typed)
+    if not is_replaced:
         if remembered := read_options(host.paths):
             host.console.info(f"using remembered options: {sanitize(format_options(remembered))}")
         return remembered
     with suppress(ExoError):  # a damaged file is replaced
-        if dropped := {name: value for name, value in read_options(host.paths).items() if name not in typed}:
+        dropped = {name: value for name, value in read_options(host.paths).items() if name not in typed}
+        if dropped:
             host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
     return {}
 
 
 @contextmanager
 def suggest_restart(*, has_other_options: bool) -> Iterator[None]:
-    """Turn hints that would replace all options into ones that change a single option."""
+    """Rewrite an error's `exo node start` hints, which would replace all options, to `exo node restart` hints."""
     try:
         yield
     except ExoError as error:
@@ -244,7 +250,11 @@ def _resolve_llama_server(setting: str | None) -> str | None:
     """Make a program's path absolute, since a service has another PATH and working directory. Raises UsageError."""
     from exo_cli.engine.system.software.llama_server import AUTO, WHEEL, locate_program
 
-    return setting or None if setting in (None, "", AUTO, WHEEL) else str(locate_program(setting))
+    if not setting:
+        return None
+    if setting in (AUTO, WHEEL):
+        return setting
+    return str(locate_program(setting))
 
 
 def _resolve_key_file(file: str | None) -> str | None:
@@ -266,8 +276,10 @@ def parse_prefix_cache_size(text: str | None) -> int:
 
 def parse_max_memory(text: str | None) -> int | None:
     """Parse `--max-memory` into bytes. Raises UsageError."""
-    size = None if text is None else parse_bytes(text)
-    if text is not None and (size is None or size < 1 << 20):
+    if text is None:
+        return None
+    size = parse_bytes(text)
+    if size is None or size < 1 << 20:
         raise UsageError(f"--max-memory: invalid size {text!a} (e.g. 800MB or 24GB)", "exo node start --max-memory 8GB")
     return size
 
@@ -334,6 +346,7 @@ def _check_serve_address(address: str | None) -> None:
 
 
 def _check_preferred_links(options: NodeOptions) -> None:
+    """Raise UsageError if `--prefer-link` names an unknown interface, or if the node has only one address."""
     has_one_address = options.advertise or (options.listen and not options.listen.startswith(("0.0.0.0:", "[::]:")))
     for interface in options.preferred_links:
         _check_interface(interface, "--prefer-link")
@@ -361,19 +374,23 @@ def _check_interface(interface: str, option: str) -> None:
 
 
 def _validate_name(name: str) -> str | None:
+    """Return what is wrong with a node name, or None if it is valid."""
     if not name.strip():
         return "is empty"
     if len(name) > MAX_NAME_LENGTH:
         return f"has {len(name)} characters, at most {MAX_NAME_LENGTH} are allowed"
-    return f"contains unprintable characters: {name!a}" if sanitize(name) != name else None
+    if sanitize(name) != name:
+        return f"contains unprintable characters: {name!a}"
+    return None
 
 
 _START_ONLY_PARAMS = {"ctx", "detach", "solo", "check", "output"}
 
 
 def with_node_options(command: Callable[..., None], start: Callable[..., None], omitted: str) -> Callable[..., None]:
-    """Return a command that also accepts the options of `start`, except one. It reads them from `ctx.params`."""
-    own_params, start_params = inspect.signature(command).parameters, inspect.signature(start).parameters
+    """Extend a command with the options of `start`, except `omitted`. The command reads them from `ctx.params`."""
+    own_params = inspect.signature(command).parameters
+    start_params = inspect.signature(start).parameters
     node_params = [param for name, param in start_params.items() if name not in {*_START_ONLY_PARAMS, omitted}]
 
     def extended(**arguments: object) -> None:

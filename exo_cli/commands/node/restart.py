@@ -74,13 +74,14 @@ def restart(
         _check_server(host, typed, reset=reset)
     client = connect_if_running() if is_local_by_default else host.connect()
     if client is None:
-        _start_stopped(ctx, merge_options({} if reset else read_options(host.paths), typed))
+        _start_stopped(ctx, _merge_with_remembered(host, typed, reset=reset))
         return
     with client:
         try:
             old = _request_restart(client, query, typed, reset=reset)
         except UsageError as error:
-            if not (is_local_by_default and error.message.startswith("unknown method")):
+            is_older_local_node = is_local_by_default and error.message.startswith("unknown method")
+            if not is_older_local_node:
                 raise
             _replace_older_node(ctx, client, typed, reset=reset)
             return
@@ -95,6 +96,11 @@ def restart(
     host.console.data(f"restarted {sanitize(old['node_id'])}")
 
 
+def _merge_with_remembered(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
+    remembered = {} if reset else read_options(host.paths)
+    return merge_options(remembered, typed)
+
+
 def _warn_about_ignored_settings(ctx: typer.Context) -> None:
     host = Host.of(ctx)
     for name in ctx.params.keys() & {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS}:
@@ -104,6 +110,7 @@ def _warn_about_ignored_settings(ctx: typer.Context) -> None:
 
 
 def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
+    """Report the restarted node's options and HTTP server, and warn if it runs another installation of exo."""
     from exo_cli.engine.system.software.build import running_package
 
     host.console.info(f"options: {sanitize(item.get('options') or 'none')}")
@@ -125,22 +132,30 @@ def _request_restart(client: Client, query: str | None, typed: JsonObject, *, re
 def _check_is_own_node(host: Host, query: str, typed: JsonObject, *, reset: bool) -> None:
     """Raise UsageError unless `query` names the connected node, the only one whose options may change."""
     with host.connect() as client:
-        if client.call(rpc.node(node_id=query))["item"]["node_id"] != client.hello.get("node_id"):
-            hint = shlex.join(["exo", "node", "restart", *(["--reset"] if reset else []), *to_arguments(typed)])
+        node_id = client.call(rpc.node(node_id=query))["item"]["node_id"]
+        if node_id != client.hello.get("node_id"):
+            flags = ["--reset"] if reset else []
+            hint = shlex.join(["exo", "node", "restart", *flags, *to_arguments(typed)])
             raise UsageError("a node's options can only be changed on its own machine", Hint(hint, "on that machine"))
 
 
 def _check_no_service(host: Host, typed: JsonObject, *, reset: bool) -> None:
     """Raise ConflictError if a service is installed, whose next start would undo a change of options."""
-    if (service := find_service(host)) is not None:
-        options = without_one_offs(merge_options({} if reset else read_options(host.paths), typed))
-        flags = [*(["--system"] if isinstance(service, LaunchDaemonService) else []), *(["--reset"] if reset else [])]
-        hint = shlex.join(["exo", "node", "service", "install", *flags, *to_arguments(options)])
-        raise ConflictError(f"the node's options are set by its service, in {service.file}", hint)
+    service = find_service(host)
+    if service is None:
+        return
+    options = without_one_offs(_merge_with_remembered(host, typed, reset=reset))
+    command = ["exo", "node", "service", "install"]
+    if isinstance(service, LaunchDaemonService):
+        command.append("--system")
+    if reset:
+        command.append("--reset")
+    hint = shlex.join([*command, *to_arguments(options)])
+    raise ConflictError(f"the node's options are set by its service, in {service.file}", hint)
 
 
 def _check_server(host: Host, typed: JsonObject, *, reset: bool) -> None:
-    merged = merge_options({} if reset else read_options(host.paths), typed)
+    merged = _merge_with_remembered(host, typed, reset=reset)
     options = NodeOptions(serve=merged.get("serve"), api_key_file=merged.get("api_key_file"))
     with suggest_restart(has_other_options=True):
         check_typed_server(host, options, typed)
@@ -164,7 +179,7 @@ def _start_stopped(ctx: typer.Context, options: JsonObject) -> None:
 
 
 def _replace_older_node(ctx: Any, client: Client, typed: JsonObject, *, reset: bool) -> None:
-    """Stop and start a node of a release that can neither restart nor remember, with the options it was given."""
+    """Stop a node whose release cannot restart itself or remember options, and start it with the same command line."""
     import psutil
 
     host = Host.of(ctx)
@@ -175,7 +190,8 @@ def _replace_older_node(ctx: Any, client: Client, typed: JsonObject, *, reset: b
     except (psutil.Error, ValueError):
         raise ConflictError("the node is too old to restart", "exo node stop && exo node start --detach") from None
     if not reset:
-        with ctx.parent.command.commands["start"].make_context("start", arguments, parent=ctx.parent) as start_ctx:
+        start_command = ctx.parent.command.commands["start"]
+        with start_command.make_context("start", arguments, parent=ctx.parent) as start_ctx:
             given = without_one_offs(collect_typed_options(start_ctx))
     stop_node(client, 30.0, host.console.progress)
     host.console.end_progress()

@@ -26,7 +26,7 @@ def check_typed_server(
             host.console.info("warning: --api-key-file has no effect without --serve")
         return
     address, colon, port = str(options.serve).rpartition(":")
-    if _find_running_url().endswith(f":{port}"):  # The node will free that port.
+    if _find_running_url().endswith(f":{port}"):  # The node will free that port, so check with any free one.
         options = replace(options, serve=f"{address}{colon}0")
     check_server(options, host.paths, node_command)
 
@@ -46,8 +46,10 @@ def _fetch_server(client: Client) -> rpc.Server:
 def report_server(host: Host, client: Client) -> rpc.Server:
     """Wait for the node's server, if it has one, and print its address or why it is down."""
     deadline = time.monotonic() + SERVER_START_TIMEOUT_SECONDS
-    while (server := _fetch_server(client))["state"] == "starting" and time.monotonic() < deadline:
+    server = _fetch_server(client)
+    while server["state"] == "starting" and time.monotonic() < deadline:
         time.sleep(0.05)
+        server = _fetch_server(client)
     if "url" in server:
         host.console.info(f"serving {server['url']}")
     elif server["state"] != "off":

@@ -71,9 +71,8 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
     check_devices(options)
-    spec = build_service_spec(
-        host.paths, [*(["--reset"] if reset else []), *_pin_llama_server(options).argv], os.environ
-    )
+    reset_flag = ["--reset"] if reset else []
+    spec = build_service_spec(host.paths, [*reset_flag, *_pin_llama_server(options).argv], os.environ)
     service = create_service(sys.platform, spec, os.environ, system=system)
     if system and os.getuid() == 0 and os.environ.get("SUDO_USER"):
         raise UsageError(
@@ -103,9 +102,10 @@ def _uninstall_service(ctx: typer.Context) -> None:
     """Stop the node and remove its service."""
     host = Host.of(ctx)
     service = find_service(host)
-    host.console.info(
-        f"removed {service.file}" if service and uninstall_service(service) else "no service is installed"
-    )
+    if service and uninstall_service(service):
+        host.console.info(f"removed {service.file}")
+    else:
+        host.console.info("no service is installed")
 
 
 def find_service(host: Host) -> Service | None:
@@ -114,10 +114,12 @@ def find_service(host: Host) -> Service | None:
 
 
 def _pin_llama_server(options: NodeOptions) -> NodeOptions:
-    """Name the program that `auto` takes from this shell's PATH, which a service does not have."""
+    """Replace `auto` with the path of the llama-server on this shell's PATH, since a service has another PATH."""
     from exo_cli.engine.system.software.llama_server import choose_build, find_installed_program
 
     if find_installed_program():  # The service finds that by itself, and must follow an upgrade.
         return options
     build = choose_build(options.llama_server)
-    return replace(options, llama_server=build.setting) if build and build.program and not build.fault else options
+    if build and build.program and not build.fault:
+        return replace(options, llama_server=build.setting)
+    return options

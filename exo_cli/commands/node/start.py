@@ -114,14 +114,16 @@ def start(
     So are activations by default, except those of a tensor split on GPUs. Without a secret,
     the node accepts only local connections.
     """
-    host, typed = Host.of(ctx), collect_typed_options(ctx)
+    host = Host.of(ctx)
+    typed = collect_typed_options(ctx)
     remembered = {} if solo else recall_options(host, typed, reset=reset)
     with suggest_restart(has_other_options=bool(remembered)):
         options = parse_node_options(ctx.params | remembered)
         if detach:
             check_no_node_running()
             check_typed_server(host, options, typed)
-            start_detached(host, options, [*(["--reset"] if reset else []), *to_arguments(typed)])
+            reset_flag = ["--reset"] if reset else []
+            start_detached(host, options, [*reset_flag, *to_arguments(typed)])
             return
         from exo_cli.engine.node.node import run_node
 
@@ -156,7 +158,10 @@ def _print_ready(host: Host, info: rpc.Node) -> None:
 
 
 def start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> None:
-    """Start a node with `arguments`, to which it adds the same settings and remembered options as `options` has."""
+    """Start a background node with `arguments`, and print its details.
+
+    `options` is what the node will make of those arguments, the settings and the remembered options.
+    """
     check_devices(options)
     item = start_detached_node(host.paths.output(), *arguments)
     warn_if_logout_isolates(host.paths, host.console.info)

@@ -58,38 +58,55 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
         return
     if len(arguments.positional) not in alias.n_arguments:
         hints = ["exo ps", Hint("exo node stop", "stops the node")] if name == "stop" else [f"exo {name} --help"]
-        raise UsageError(f"usage: exo {name} {alias.usage.partition(' [-')[0]}", *hints)
-    if "--endpoint" in (flags := [word.partition("=")[0] for word in arguments.options]):
-        index = flags.index("--endpoint")  # The alias queries the node before the command parses this.
-        select_endpoint(ctx, arguments.options[index].partition("=")[2] or arguments.options[index + 1])
+        required_usage = alias.usage.partition(" [-")[0]
+        raise UsageError(f"usage: exo {name} {required_usage}", *hints)
+    flags = [word.partition("=")[0] for word in arguments.options]
+    if "--endpoint" in flags:  # The alias queries the node before the command parses this.
+        index = flags.index("--endpoint")
+        _, _, inline_value = arguments.options[index].partition("=")
+        select_endpoint(ctx, inline_value or arguments.options[index + 1])
     alias.handler(Call(host, run, arguments))
 
 
 def _run(call: Call) -> None:
+    """Translate `ollama run` to `exo chat`, or to `exo embed` for embeddings, or to `exo place` for an empty prompt."""
     arguments = call.arguments
-    (model, *prompt), options, own = arguments.positional, list(arguments.options), arguments.own
-    if "--dimensions" in own or "--truncate" in own:
-        options += [f"--dimensions={own['--dimensions']}"] if "--dimensions" in own else []
-        options += ["--no-truncate"] if own.get("--truncate") == "false" else []
-        call.run("embed", f"--model={model}", *options, "--", *([" ".join(prompt)] if prompt else []))
+    model, *prompt = arguments.positional
+    options = list(arguments.options)
+    ollama_options = arguments.own
+    if "--dimensions" in ollama_options or "--truncate" in ollama_options:
+        if "--dimensions" in ollama_options:
+            options.append(f"--dimensions={ollama_options['--dimensions']}")
+        if ollama_options.get("--truncate") == "false":
+            options.append("--no-truncate")
+        texts = [" ".join(prompt)] if prompt else []
+        call.run("embed", f"--model={model}", *options, "--", *texts)
         return
-    if (duration := own.get("--keepalive")) is not None:
-        shortest = f"{rpc.UNLOAD_WHEN_IDLE_SECONDS}s"
-        duration = "forever" if duration.startswith("-") else shortest if duration.rstrip("smh") == "0" else duration
-        options.append(f"--keep-alive={duration}")
+    if "--keepalive" in ollama_options:
+        options.append(f"--keep-alive={_translate_keep_alive(ollama_options['--keepalive'])}")
     if prompt == [""] and not _has_piped_input():  # Ollama's way to load a model
         call.run("place", *options, "--", model)
         return
-    if think := own.get("--think"):
+    if think := ollama_options.get("--think"):
         options.append({"true": "--think", "false": "--no-think"}.get(think, f"--reasoning-effort={think}"))
     switches = {"--verbose": "--stats", "--nowordwrap": "--raw", "--hidethinking": "--hide-thinking"}
     options += [flag for ollama_flag, flag in switches.items() if arguments.is_on(ollama_flag)]
     try:
         call.run("chat", f"--model={model}", *options, "--", *prompt)
     except UsageError as error:
-        if error.details.get("capabilities") != ["embedding"] or _has_piped_input() or not prompt:
+        is_embedding_model = error.details.get("capabilities") == ["embedding"]
+        if not is_embedding_model or _has_piped_input() or not prompt:
             raise
         call.run("embed", f"--model={model}", *arguments.options, "--", " ".join(prompt))
+
+
+def _translate_keep_alive(duration: str) -> str:
+    """Translate Ollama's special durations: a negative one never unloads, and zero unloads as soon as possible."""
+    if duration.startswith("-"):
+        return "forever"
+    if duration.rstrip("smh") == "0":
+        return f"{rpc.UNLOAD_WHEN_IDLE_SECONDS}s"
+    return duration
 
 
 def _has_piped_input() -> bool:
@@ -115,11 +132,14 @@ _SHOW_OPTIONS = {
 
 
 def _show(call: Call) -> None:
-    [model], own, options = call.arguments.positional, call.arguments.own, call.arguments.options
-    if flag := next((flag for flag in own if flag not in _SHOW_OPTIONS), None):
-        hint = f'ls "$(exo models path {quote(model)})"'
-        raise UsageError(f"{flag}: a model's {flag.removeprefix('--')} is among its files", hint)
-    parts = [flag for flag in own if flag != "--verbose" and call.arguments.is_on(flag)]
+    """Translate `ollama show`: print one part of a preset as Ollama does, or else run `exo models show`."""
+    [model] = call.arguments.positional
+    options = call.arguments.options
+    for flag in call.arguments.own:
+        if flag not in _SHOW_OPTIONS:
+            hint = f'ls "$(exo models path {quote(model)})"'
+            raise UsageError(f"{flag}: a model's {flag.removeprefix('--')} is among its files", hint)
+    parts = [flag for flag in call.arguments.own if flag != "--verbose" and call.arguments.is_on(flag)]
     if len(parts) > 1:
         raise UsageError(f"{parts[0]} cannot be used with {parts[1]}", f"exo show {quote(model)} --modelfile")
     has_format = call.host.json_output or any(word.startswith(("-o", "--output", "--fields")) for word in options)
@@ -140,7 +160,8 @@ def _format_part(host: Host, model: str, flag: str) -> str:
 
     item = find_model(host, model)["item"]
     if flag == "--system":
-        return f"{system}\n" if (system := item.get("system")) else ""
+        system = item.get("system")
+        return f"{system}\n" if system else ""
     return format_modelfile(item) if flag == "--modelfile" else format_parameters(item)
 
 
@@ -155,7 +176,10 @@ def _find_instances_of_files(host: Host, name: str) -> list[str]:
     stored = _find_stored(host, name)
     if stored and stored.get("source") != "preset":  # A preset's path is that of its base model.
         names += filter(None, (stored["model"], stored.get("path")))
-    return list(dict.fromkeys(each for other in dict.fromkeys(names) for each in _find_instances(host, other)))
+    instance_ids = list[str]()
+    for model_name in dict.fromkeys(names):
+        instance_ids += _find_instances(host, model_name)
+    return list(dict.fromkeys(instance_ids))
 
 
 def _find_stored(host: Host, name: str) -> rpc.Model | None:
@@ -163,6 +187,8 @@ def _find_stored(host: Host, name: str) -> rpc.Model | None:
 
 
 def _for_each_model(action: Callable[[Call, str], None]) -> Callable[[Call], None]:
+    """Return a handler that runs `action` on each model argument, even after one fails."""
+
     def run_all(call: Call) -> None:
         errors = list[ExoError]()
         for name in call.arguments.positional:
@@ -186,6 +212,7 @@ def _stop(call: Call, name: str) -> None:
 
 
 def _remove(call: Call, name: str) -> None:
+    """Delete a model's files. If the model is in use, delete its instances and try again."""
     if "/" not in name:
         name = name.removesuffix(":latest")
         if ":" in name and (stored := _find_stored(call.host, name)):
@@ -193,7 +220,8 @@ def _remove(call: Call, name: str) -> None:
     try:
         call.run("models", "rm", *call.arguments.options, "--", name)
     except ConflictError:
-        if not (instance_ids := _find_instances_of_files(call.host, name)):
+        instance_ids = _find_instances_of_files(call.host, name)
+        if not instance_ids:
             raise
         with call.host.connect() as client:
             for instance_id in instance_ids:
@@ -204,29 +232,33 @@ def _remove(call: Call, name: str) -> None:
 
 
 def _create(call: Call) -> None:
+    """Create a preset from a Modelfile. If that replaces a preset, back up the old one and say how to restore it."""
     from exo_cli.commands.models import load_modelfile
 
-    own = call.arguments.own
+    ollama_options = call.arguments.own
     name = call.arguments.positional[0].removesuffix(":latest")
-    file = own.get("--file") or own.get("-f") or "Modelfile"
-    if bits := own.get("--quantize") or own.get("-q"):
+    file = ollama_options.get("--file") or ollama_options.get("-f") or "Modelfile"
+    if quantization := ollama_options.get("--quantize") or ollama_options.get("-q"):
         source = load_modelfile(file, call.host.console.info).params["from"]
         target = name.replace(":", "-")  # Only a preset can have a tag.
-        hint = f"exo models convert {quote(source)}{' --bits 8' if '8' in bits else ''} --to {quote(target)}"
+        bits_option = " --bits 8" if "8" in quantization else ""
+        hint = f"exo models convert {quote(source)}{bits_option} --to {quote(target)}"
         raise UsageError("a preset cannot quantize its model", hint)
     previous = _find_preset(call.host, name)
     backup = previous and call.host.back_up_preset(previous)
     call.run("models", "add", "--replace", f"--modelfile={file}", *call.arguments.options, "--", name)
     if backup:
         call.host.console.info(f"replaced the preset {name}")
-        endpoint = f" --endpoint {quote(selected.address)}" if (selected := call.host.selected_endpoint) else ""
+        selected = call.host.selected_endpoint
+        endpoint = f" --endpoint {quote(selected.address)}" if selected else ""
         call.host.console.hint(Hint(f"exo models add --replace -f {quote(backup)}{endpoint}", "restores the old one"))
 
 
 def _find_preset(host: Host, name: str) -> rpc.Model | None:
     with suppress(NotFoundError, UsageError):  # `models add` reports an invalid name.
         item = _find_stored(host, name)
-        return item if item and item.get("source") == "preset" and item["model"] == name else None
+        if item and item.get("source") == "preset" and item["model"] == name:
+            return item
     return None
 
 

@@ -21,7 +21,10 @@ class Arguments:
 
 
 def split_arguments(alias: str, words: Sequence[str], own_options: Mapping[str, bool]) -> Arguments:
-    """Split `words`. `own_options` says whether each of Ollama's options takes a separate value."""
+    """Sort `words` into positional arguments, Ollama's options and the built-in command's options.
+
+    `own_options` says whether each of Ollama's options takes a separate value.
+    """
     command = TABLE
     for name in ALIASES[alias].split():
         command = command["commands"][name]
@@ -39,10 +42,12 @@ def split_arguments(alias: str, words: Sequence[str], own_options: Mapping[str, 
                 arguments.own[flag] = value if has_value else "true"
             else:
                 arguments.options.append(word)
-        elif (next_word := next(remaining, None)) is None:
-            raise UsageError(f"option {flag!a} requires an argument", f"exo {alias} --help")
-        elif flag in own_options:
-            arguments.own[flag] = next_word
         else:
-            arguments.options += [flag, next_word]
+            next_word = next(remaining, None)
+            if next_word is None:
+                raise UsageError(f"option {flag!a} requires an argument", f"exo {alias} --help")
+            if flag in own_options:
+                arguments.own[flag] = next_word
+            else:
+                arguments.options += [flag, next_word]
     return arguments

@@ -78,9 +78,9 @@ def ps(
     """List the placed models, with their reserved memory and the time at which they are unloaded if idle."""
     host = Host.of(ctx)
     reply = list_instances(host)
-    items = [
-        item
-        for item in reply["items"]
-        if any(name.startswith(prefix) for name in (item.get("model", ""), *item.get("presets", ())))
-    ]
+    items = []
+    for item in reply["items"]:
+        names = (item.get("model", ""), *item.get("presets", ()))
+        if any(name.startswith(prefix) for name in names):
+            items.append(item)
     host.show_list(_LOADED_MODEL, {**reply, "items": items}, "no model is loaded")

@@ -21,7 +21,7 @@ PROGRESS_DELAY_SECONDS = 1.0
 
 
 def _normalize_subject(host: Host, subject: str, *, use_presets: bool) -> str:
-    """Convert a name that a log does not record: the output of `-o name`, a model's path, or a local preset."""
+    """Convert the output of `-o name`, a model's path or a local preset to the name that a log records."""
     name = normalize_model_name(re.sub("^(instance|runner|task|node)/", "", subject))
     if use_presets:
         from exo_cli.engine.store.presets import PresetStore
@@ -80,10 +80,11 @@ def replay(ctx: typer.Context, **values: Any) -> None:
     module, _, function = select_mode(args).handler.partition(":")
     try:
         with show_progress(host.console):
-            code = getattr(import_module(f"{__name__}.{module}"), function)(args)
+            run_mode = getattr(import_module(f"{__name__}.{module}"), function)
+            code = run_mode(args)
     except OSError as error:
         if error.filename is None or error.errno in {errno.ENOSPC, errno.EDQUOT}:
-            raise  # of standard output, or of a full disk
+            raise  # Writing to stdout failed or the disk is full, so the log is not at fault.
         from exo_cli.engine.log.sources import log_read_error
 
         raise log_read_error(str(error.filename), error) from None

@@ -29,13 +29,15 @@ def run_compare(args: ReplayArgs) -> int:
 
 
 def _print_comparison(args: ReplayArgs, item: LogComparison) -> None:
+    """Print a table of the logs, then their incidents, alignment and findings."""
     console = args.host.console
     names = Names(item["hosts"])
     # Hide the empty log that a node abandons when it first joins a cluster.
     visible_logs = [log for log in item["logs"] if log["current"] or log["last_index"] >= 0]
     table = views.build_table(ui_replay.LOG_ALIGNMENT, visible_logs)
     hosts = {node_id: sanitize(names.format_host(node_id)) for node_id in names.hosts}
-    console.table(replace(table, value_labels={**table.value_labels, table.headers.index("NODE"): hosts}))
+    node_column = table.headers.index("NODE")
+    console.table(replace(table, value_labels={**table.value_labels, node_column: hosts}))
     console.data("")
     args.print_lines(
         replay_incidents.format_incident_list(item["incidents"], item["incidents_omitted"]),

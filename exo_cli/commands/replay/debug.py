@@ -21,7 +21,8 @@ def run_reducer_diff(args: ReplayArgs) -> int:
     result = compare_reducer(args.path, args.reducer or "", SkipPolicy(args.skip_bad, args.skip_unknown))
     warn_of_torn_tail(args.host, result["item"]["torn_tail"])
     if args.output is ReplayFormat.TEXT:
-        for line in replay.format_reducer_divergence(Names(result["item"]["hosts"]).substitute_prose(result["item"])):
+        item = Names(result["item"]["hosts"]).substitute_prose(result["item"])
+        for line in replay.format_reducer_divergence(item):
             console.data(line)
     else:
         args.print_json(views.item_document("ReducerComparison", result["revision"], result["item"]))
@@ -62,9 +63,8 @@ def run_bisect(args: ReplayArgs) -> int:
 def run_edit(args: ReplayArgs) -> int:
     """Apply --with and --without, then print the removed, new and remaining findings."""
     console = args.host.console
-    result = debug_modes.check_edited_log(
-        args.path, args.without or (), [_parse_insertion(spec) for spec in args.added or ()]
-    )
+    insertions = [_parse_insertion(spec) for spec in args.added or ()]
+    result = debug_modes.check_edited_log(args.path, args.without or (), insertions)
     if args.output is ReplayFormat.TEXT:
         keys: Final = ("removed", "new", "findings")
         for name in keys:

@@ -18,9 +18,10 @@ def run_follow(args: ReplayArgs) -> int:
             host.console.json_line({"finding": finding})
             return
         # A single-record finding is never resolved, so it is printed once, with its remedy.
-        state = "finding" if finding["until_index"] in {None, finding["since_index"]} else "over"
-        host.console.prose(f"{state:>8}{ui_replay.format_finding(query.names.substitute_prose(finding))}")
-        if state == "finding":
+        is_new = finding["until_index"] in {None, finding["since_index"]}
+        label = "finding" if is_new else "over"
+        host.console.prose(f"{label:>8}{ui_replay.format_finding(query.names.substitute_prose(finding))}")
+        if is_new:
             args.print_lines(map(sanitize, ui_replay.format_remedy(finding)))
 
     query = ReplayQuery(filters=args.filters or (), first=args.first_index)

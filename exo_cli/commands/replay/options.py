@@ -159,8 +159,10 @@ class ReplayArgs(ReplayOptions):
 
     def print_json(self, value: object) -> None:
         """Print a JSON value, on one line for JSON Lines output."""
-        console = self.host.console
-        (console.json_line if self.output is ReplayFormat.JSONL else console.document)(value)
+        if self.output is ReplayFormat.JSONL:
+            self.host.console.json_line(value)
+        else:
+            self.host.console.document(value)
 
     def print_report(self, kind: str, result: Result[_ReportT], print_text: Callable[[_ReportT], object]) -> int:
         """Print a report as text or as a JSON document of `kind`, and return its exit code."""
@@ -196,7 +198,8 @@ class ReplayArgs(ReplayOptions):
     @cached_property
     def last_index(self) -> int | None:
         """The --to value as an index."""
-        if not isinstance(end := self._range_end, datetime):
+        end = self._range_end
+        if not isinstance(end, datetime):
             return end
         if isinstance(self._range_start, datetime) and end < self._range_start:
             raise UsageError("--to is earlier than --from", "exo replay --events --from 1h --to 10m")
@@ -207,9 +210,9 @@ class ReplayArgs(ReplayOptions):
     @property
     def time_range(self) -> tuple[datetime | None, datetime | None]:
         """The --from and --to values, where they are times."""
-        since = self._range_start
-        until = self._range_end
-        return since if isinstance(since, datetime) else None, until if isinstance(until, datetime) else None
+        since = self._range_start if isinstance(self._range_start, datetime) else None
+        until = self._range_end if isinstance(self._range_end, datetime) else None
+        return since, until
 
     @cached_property
     def _range_end(self) -> int | datetime | None:
@@ -262,17 +265,28 @@ def select_mode(args: ReplayArgs) -> ReplayMode:
     Raises:
         UsageError: the options select two modes, or the mode does not accept one of them.
     """
-    values = ((field, getattr(args, field.name)) for field in fields(ReplayOptions) if field.name != "logs")
-    non_default = [field.name for field, value in values if value not in (field.default, [])]
-    active_options = [name for name in non_default if name not in args.implicit_options] or non_default
+    active_options = _list_active_options(args)
     matching_modes = [mode for mode in MODES if any(name in active_options for name in mode.selected_by)]
-    mode = matching_modes[0] if matching_modes else COMPARE_MODE if len(args.paths) > 1 else REPORT_MODE
+    if matching_modes:
+        mode = matching_modes[0]
+    elif len(args.paths) > 1:
+        mode = COMPARE_MODE
+    else:
+        mode = REPORT_MODE
     unsupported = [name for name in active_options if name not in (*mode.selected_by, *mode.accepts)]
     if unsupported:
         raise _unsupported_option_error(mode, unsupported[0], active_options)
     if "node" in active_options and "why" not in active_options:
         raise UsageError("--node requires --why", "exo replay LOG --why ID --node NODE")
     return mode
+
+
+def _list_active_options(args: ReplayArgs) -> list[str]:
+    """Return the non-default options on the command line or, if there are none, those from the settings."""
+    options = [field for field in fields(ReplayOptions) if field.name != "logs"]
+    non_default = [option.name for option in options if getattr(args, option.name) not in (option.default, [])]
+    typed = [name for name in non_default if name not in args.implicit_options]
+    return typed or non_default
 
 
 def _unsupported_option_error(mode: ReplayMode, option: str, active_options: list[str]) -> UsageError:

@@ -77,8 +77,13 @@ def replay_log(args: ReplayArgs, query: ReplayQuery) -> Result[Replay]:
 
 def fill_in_log_path(args: ReplayArgs, incidents: list[Incident], path: str) -> None:
     """Complete each incident's `next` command with the log's path and the options needed to read it."""
-    words = ["exo", "replay", *([] if path == str(args.host.paths.log) else [path])]
-    words += [flag for flag, is_set in (("--skip-bad", args.skip_bad), ("--skip-unknown", args.skip_unknown)) if is_set]
+    words = ["exo", "replay"]
+    if path != str(args.host.paths.log):
+        words.append(path)
+    if args.skip_bad:
+        words.append("--skip-bad")
+    if args.skip_unknown:
+        words.append("--skip-unknown")
     for incident in incidents:
         incident["next"] = shlex.join(words) + incident["next"].removeprefix(REPLAY_COMMAND)
 
@@ -106,10 +111,13 @@ def _print_jsonl_results(args: ReplayArgs, item: Replay) -> None:
 def print_history(args: ReplayArgs, history: History) -> None:
     """Print an entity's event trace, then its latest incidents."""
     incidents = list(replay_incidents.format_related_incidents(history["incidents"]))
-    args.print_lines(ui_replay.format_event_trace(history), ["", *incidents[:-1]] if incidents else [])
+    if incidents:
+        incidents = ["", *incidents[:-1]]  # Move the final blank line to the front.
+    args.print_lines(ui_replay.format_event_trace(history), incidents)
 
 
 def _print_text_report(args: ReplayArgs, item: Replay) -> None:
+    """Print the query results. Without a query, or with --check, print the incidents, summary and findings."""
     console = args.host.console
     names = Names(item["hosts"])
     logs = args.paths
@@ -119,10 +127,12 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
     if "request" in item:
         args.print_lines(format_request_report(item["request"], names.substitute))
     elif "why" in item:
-        lines = list(replay_incidents.format_causes(item["causes"]))
+        cause_lines = list(replay_incidents.format_causes(item["causes"]))
+        if not item["why"]:
+            cause_lines = cause_lines[:-1]  # Nothing follows, so drop the final blank line.
         for reason in item["why"]:
             reason["node_id"] = names.format_host(reason["node_id"])
-        args.print_lines(lines if item["why"] else lines[:-1], ui_replay.format_planner_reasons(item["why"]))
+        args.print_lines(cause_lines, ui_replay.format_planner_reasons(item["why"]))
     if (statistics := item.get("statistics")) is not None:
         entity_ids = (*statistics["nodes"], *(entry["id"] for entry in statistics["busiest"]))
         labels = {entity_id: sanitize(names.substitute(entity_id)) for entity_id in entity_ids}

@@ -91,7 +91,10 @@ def run_stepper(args: ReplayArgs) -> int:
 
 
 def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: Names, *, color: bool) -> None:
-    search_text, prompt, note = "", None, ""
+    """Draw the record at `position` and handle keys, which move or search, until the user quits."""
+    search_text = ""
+    prompt: str | None = None  # the text typed after `/`, or None while the search prompt is closed
+    note = ""
     while True:
         columns, lines = screen.measure()
         view = cursor.view_at(position, min(CONTEXT_ROWS, max(1, lines // 6)))
@@ -107,15 +110,24 @@ def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: N
         else:
             prompt = "" if key == "/" else None
             direction = {"n": 1, "N": -1}.get(key) if search_text else None
-            position = {"home": 0, "g": 0, "end": len(cursor) - 1, "G": len(cursor) - 1}.get(
-                key, position + _KEY_OFFSETS.get(key, 0)
-            )
-            position = min(max(position, 0), len(cursor) - 1)
+            position = _move_position(position, key, last=len(cursor) - 1)
         if direction is not None:
             match_position = cursor.search(search_text, position, direction, names.substitute)
-            position, note = (
-                (position, f": no match for {search_text!a}") if match_position is None else (match_position, "")
-            )
+            if match_position is None:
+                note = f": no match for {search_text!a}"
+            else:
+                position = match_position
+
+
+def _move_position(position: int, key: str, *, last: int) -> int:
+    """Return the position after a navigation key, clamped to the log."""
+    if key in {"home", "g"}:
+        position = 0
+    elif key in {"end", "G"}:
+        position = last
+    else:
+        position += _KEY_OFFSETS.get(key, 0)
+    return min(max(position, 0), last)
 
 
 def _handle_search_key(prompt: str, search_text: str, key: str) -> tuple[str | None, str, int | None]:
@@ -125,13 +137,16 @@ def _handle_search_key(prompt: str, search_text: str, key: str) -> tuple[str | N
     """
     match key:
         case "enter":
-            return None, prompt or search_text, 1 if prompt or search_text else None
+            search_text = prompt or search_text  # An empty prompt repeats the last search.
+            direction = 1 if search_text else None
+            return None, search_text, direction
         case "escape":
             return None, search_text, None
         case "back":
             return prompt[:-1], search_text, None
         case _:
-            return prompt + (key if len(key) == 1 else ""), search_text, None
+            character = key if len(key) == 1 else ""
+            return prompt + character, search_text, None
 
 
 STANDARD_OUTPUT = "-"
@@ -180,7 +195,9 @@ def _get_display_name(path: str) -> str:
     """Return a log's title: its file or directory name, its URL, or "standard input"."""
     if path == STANDARD_INPUT:
         return "standard input"
-    return path if is_url(path) else Path(path).absolute().name or path
+    if is_url(path):
+        return path
+    return Path(path).absolute().name or path
 
 
 def _output_html(args: ReplayArgs, file: str, page: str) -> None:
