@@ -42,18 +42,20 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
     backends = probe_backends(host.paths.cache)
     yield from check_engines(facts, backends.fault, inventory.build)
     if backends.kernel_fault:
-        meaning = FALLBACK_TYPES[FallbackKind.CPU_KERNELS]
-        detail = f"a model on mlx {meaning.template.cause}: {backends.kernel_fault}; {meaning.cost}"
+        fallback = FALLBACK_TYPES[FallbackKind.CPU_KERNELS]
+        detail = f"a model on mlx {fallback.template.cause}: {backends.kernel_fault}; {fallback.cost}"
         yield CheckResult("engine", WARNING, detail, cpu_kernels_install_command())
     nodes = _fetch_node_facts(host)
     local = [node for node in nodes if node.host and facts.host and node.host.host_id == facts.host.host_id]
     yield from check_gpus(facts, local, [gpu.device_id for gpu in selected.gpus])
     for node in nodes:
-        if node not in local:
-            for advice in advise([device for device in node.devices if not may_be_slow(device)]).values():
-                yield CheckResult(
-                    "gpu", WARNING, f"on {node.name}, {advice.message}", Hint("exo doctor", f"on {node.name}")
-                )
+        if node in local:
+            continue
+        fast_devices = [device for device in node.devices if not may_be_slow(device)]
+        for advice in advise(fast_devices).values():
+            yield CheckResult(
+                "gpu", WARNING, f"on {node.name}, {advice.message}", Hint("exo doctor", f"on {node.name}")
+            )
     if not facts.devices and wsl.has_wsl_gpu():
         detail = "no engine uses a GPU of Windows. In WSL2, AMD's need a ROCm build of llama.cpp, and Intel's SYCL"
         yield CheckResult("gpu", WARNING, detail, llamacpp_install_hint(options="--backend rocm"))
@@ -64,10 +66,7 @@ def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None)
     if fault:
         yield CheckResult("engine", FAILED, fault, backend_install_command())
     else:
-        # Omit the scripted test engine, which has no backend.
-        names = [
-            name for name in facts.engines if name not in ENGINES or ENGINES[name].backends or ENGINES[name].is_optional
-        ]
+        names = [name for name in facts.engines if not _is_test_engine(name)]
         if build and build.fault and not build.program:
             names = [name for name in names if name != "llamacpp"]
         yield CheckResult("engine", OK, f"{', '.join(names)} on {', '.join(facts.backends)}")
@@ -80,10 +79,16 @@ def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None)
         yield CheckResult("engine", OK, f"llamacpp runs {build.program}")
 
 
+def _is_test_engine(name: str) -> bool:
+    """Return whether this is the scripted test engine: the built-in one that has no backend and is not optional."""
+    return name in ENGINES and not ENGINES[name].backends and not ENGINES[name].is_optional
+
+
 def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Sequence[str]) -> Iterator[CheckResult]:
     """Report each GPU in `facts` as the running `nodes` of this machine use it, or as a new node would."""
     running = {device.device_id: device for node in nodes for device in node.devices}
-    selected = [device for device in facts.devices if device.device_id in (running if nodes else selected_ids)]
+    used_ids = running if nodes else selected_ids
+    selected = [device for device in facts.devices if device.device_id in used_ids]
     advice = advise(selected, "llamacpp" if "llamacpp" in facts.engines else None) | advise(selected)
     for device in facts.devices:
         used = running.get(device.device_id, device)
@@ -96,7 +101,8 @@ def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Seque
             message, commands = advice[device.device_id]
             yield CheckResult("gpu", OK if may_be_slow(device) else WARNING, message, commands[0])
         else:
-            yield CheckResult("gpu", OK, summary + ("" if used.runs_mlx or used.is_idle else " (GGUF files only)"))
+            note = "" if used.runs_mlx or used.is_idle else " (GGUF files only)"
+            yield CheckResult("gpu", OK, summary + note)
 
 
 def check_wsl_network() -> Iterator[CheckResult]:
@@ -137,8 +143,11 @@ def _load_configured_options() -> NodeOptions:
     device = settings.find("node.start.device")
     value = device.value if device else []
     names = map(str, cast("list[object]", value)) if isinstance(value, list) else str(value).split()
-    if server is None or (os.environ.get(LLAMA_SERVER_ENV) and not server.source.startswith("EXO_")):
-        return NodeOptions(devices=tuple(names))  # The variable overrides a file.
+    if server is None:
+        return NodeOptions(devices=tuple(names))
+    is_from_file = not server.source.startswith("EXO_")
+    if is_from_file and os.environ.get(LLAMA_SERVER_ENV):  # The variable overrides a file.
+        return NodeOptions(devices=tuple(names))
     return NodeOptions(devices=tuple(names), llama_server=str(server.value))
 
 

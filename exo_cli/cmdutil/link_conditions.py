@@ -18,9 +18,11 @@ def list_link_conditions(client: Client) -> list[rpc.Fault]:
 def confirm_link_conditions(host: Host, client: Client) -> list[rpc.Fault]:
     """Return the link conditions that outlast new probes, so that a repair made a moment ago counts."""
     deadline = time.monotonic() + RECOVERY_SECONDS
-    while (conditions := list_link_conditions(client)) and time.monotonic() < deadline:
+    conditions = list_link_conditions(client)
+    while conditions and time.monotonic() < deadline:
         host.console.progress("waiting for the nodes to test their impaired links again")
         time.sleep(0.5)
+        conditions = list_link_conditions(client)
     host.console.end_progress()
     return conditions
 

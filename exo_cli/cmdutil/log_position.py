@@ -27,7 +27,8 @@ def parse_position(text: str, option: str, *, after: int | datetime | None = Non
         if seconds := parse_duration(text.removeprefix("-")):
             return now - timedelta(seconds=seconds)
         if match := _TIME_OF_DAY.fullmatch(text):
-            time_of_day = time_type(int(match[1]), int(match[2]), int(match[3] or 0))
+            hour, minute, second = match.groups(default="0")
+            time_of_day = time_type(int(hour), int(minute), int(second))
             if isinstance(after, datetime):
                 return min(at for at in _list_occurrences(time_of_day, after) if at >= after)
             return max(at for at in _list_occurrences(time_of_day, now) if at <= now)

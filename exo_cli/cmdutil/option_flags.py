@@ -19,17 +19,22 @@ def with_option_flags(scope: type) -> Callable[[_CommandT], _CommandT]:
     """Give a command a flag for each option of `scope`. The command receives them in its `**flags` parameter."""
 
     def decorate(command: _CommandT) -> _CommandT:
-        own = [each for each in inspect.signature(command).parameters.values() if each.kind is not each.VAR_KEYWORD]
-        options = sorted(options_of(scope).items(), key=lambda item: get_args(HelpGroup).index(item[1].group))
-        flags = [_build_parameter(key, option) for key, option in options]
-        vars(command)["__signature__"] = inspect.Signature([*own, *flags])
+        parameters = inspect.signature(command).parameters.values()
+        named = [parameter for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD]
+        options = options_of(scope)
+        group_order = get_args(HelpGroup)
+        keys = sorted(options, key=lambda key: group_order.index(options[key].group))
+        flags = [_build_parameter(key, options[key]) for key in keys]
+        vars(command)["__signature__"] = inspect.Signature([*named, *flags])  # typer reads it
         return command
 
     return decorate
 
 
 def _build_parameter(key: str, option: Option) -> inspect.Parameter:
-    value_type: Any = str if option.value_type is tuple or option.metavar == "TIME" else option.value_type
+    """Build the typer parameter of a placement option. Lists and durations arrive as text, to be parsed later."""
+    is_parsed_later = option.value_type is tuple or option.metavar == "TIME"
+    value_type: Any = str if is_parsed_later else option.value_type
     if option.choices:
         value_type = Literal[option.choices]
     can_be_negated = option.value_type is bool and option.default is not False
@@ -57,8 +62,10 @@ def parse_option_flags(flags: Mapping[str, Any]) -> JsonObject:
             continue
         if option.metavar == "NODE=N,...":
             params |= parse_layer_split(value)
+        elif option.metavar == "NODE,NODE":
+            params[key] = parse_node_list(value)
         else:
-            params[key] = parse_node_list(value) if option.metavar == "NODE,NODE" else parse_option_text(option, value)
+            params[key] = parse_option_text(option, value)
     return params
 
 
@@ -67,7 +74,9 @@ def parse_option_text(option: Option, value: Any) -> Any:
     if option.metavar == "TIME":
         return parse_keep_alive(value)
     # A keyword takes precedence over a directory of the same name.
-    return normalize_model_name(value) if option.metavar == "MODEL" and value not in {*option.keywords, ""} else value
+    if option.metavar == "MODEL" and value not in {*option.keywords, ""}:
+        return normalize_model_name(value)
+    return value
 
 
 def parse_node_list(nodes: str) -> list[str]:

@@ -113,11 +113,13 @@ def load_model_specs(file: str) -> list[ModelSpec]:
         raise _file_error("file is empty; use an empty [models] table to declare no models")
     models = document.pop("models", {})
     if document or not isinstance(models, dict):
-        raise _file_error(f"{next(iter(document), 'models')!a} is not a table of models (e.g. [models.smollm2])")
+        bad_key = next(iter(document), "models")
+        raise _file_error(f"{bad_key!a} is not a table of models (e.g. [models.smollm2])")
     return [_parse_model_spec(name, table) for name, table in cast("Mapping[str, object]", models).items()]
 
 
 def _parse_model_spec(name: str, raw: object) -> ModelSpec:
+    """Validate the table `[models.NAME]` and convert it to a spec. Raises BadDataError."""
     if not isinstance(raw, dict):
         raise _file_error(f"{name!a} must be a table: [models.{name}]")
     table = cast("dict[str, Any]", raw)
@@ -157,7 +159,7 @@ def _file_error(message: str) -> BadDataError:
 
 
 def retry_while_stale(attempt: Callable[[], _T]) -> _T:
-    """Call a function that makes a plan until no other client invalidates that plan. Raises ConflictError."""
+    """Call `attempt`, which makes a plan, again while other clients invalidate that plan. Raises ConflictError."""
     for n_plans in range(1, _MAX_PLANS + 1):
         try:
             return attempt()
@@ -211,7 +213,8 @@ def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precon
     try:
         steps = client.call(request, deadline_seconds=_ROLLOUT_TIMEOUT_SECONDS)["items"]
     except InfeasibleError as error:
-        if not isinstance(position := error.details.get("position"), int):
+        position = error.details.get("position")
+        if not isinstance(position, int):
             raise
         raise _explain_infeasible(error, creations[position], changes) from None
     for creation, step in zip(creations, steps, strict=True):
@@ -255,60 +258,73 @@ def _plan_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_SpecPlan]:
             plan = call_place(client, rpc.place(**spec.params | {"force": True}, dry_run=True))["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
-        if (other := names.setdefault(plan["model"], spec.name)) != spec.name:
-            raise _file_error(f"{other} and {spec.name} are the same model")
+        first_name = names.setdefault(plan["model"], spec.name)
+        if first_name != spec.name:
+            raise _file_error(f"{first_name} and {spec.name} are the same model")
         plans.append(_SpecPlan(spec, plan["model"], plan["matching_instances"]))
     return plans
 
 
 def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> ChangeSet:
+    """Compare the specs with the cluster's instances, and return the changes without scheduling the deletions."""
     # A draining instance and its replacement are one placement, represented by the later one.
     placements = {item.get("placement_id", item["instance_id"]): item for item in client.call(rpc.instances())["items"]}
     all_instances = {item["instance_id"]: item for item in placements.values()}
     plans = _plan_specs(client, specs)
-    names = {plan.model: plan.spec.name for plan in plans}
+    spec_names = {plan.model: plan.spec.name for plan in plans}  # by model ID
     changes: list[InstanceChange] = []
     for spec, model, matching_ids in plans:
         # A catalog name also covers its other format, unless the file lists that.
         model_ids = list_model_ids(spec.params["model"])
-        names |= {other: spec.name for other in model_ids if model in model_ids and other not in names}
-        instances = {key: item for key, item in all_instances.items() if names.get(item["model"]) == spec.name}
-        # Its format depends on what is placed, so it must not change when that is deleted.
+        if model in model_ids:
+            for model_id in model_ids:
+                spec_names.setdefault(model_id, spec.name)
+        instances = {key: item for key, item in all_instances.items() if spec_names.get(item["model"]) == spec.name}
+        # The format of a catalog name depends on what is placed. Pin it, so that deletions do not change it.
         pinned = spec
         if instances and model in model_ids:
             pinned = replace(spec, params={**spec.params, "model": model})
-        changes += _plan_model_changes(pinned, model, instances, [key for key in matching_ids if key in instances])
+        fitting_ids = [instance_id for instance_id in matching_ids if instance_id in instances]
+        changes += _plan_model_changes(pinned, model, instances, fitting_ids)
     if prune:
         for instance_id, item in all_instances.items():
-            if item["model"] not in names:
+            if item["model"] not in spec_names:
                 changes.append(InstanceChange("deleted", item["model"], instance_id, "not in the file"))
-    listed = {item["instance_id"]: key for key, item in placements.items() if item["model"] in names}
-    return ChangeSet(changes, list(names), listed)
+    placement_ids = {item["instance_id"]: key for key, item in placements.items() if item["model"] in spec_names}
+    return ChangeSet(changes, list(spec_names), placement_ids)
 
 
 def _plan_model_changes(
     spec: ModelSpec, model: str, instances: Mapping[str, rpc.Instance], fitting_ids: list[str]
 ) -> Iterator[InstanceChange]:
+    """Yield the changes for one model: keep matching replicas, create the missing ones and delete the rest.
+
+    `fitting_ids` are the instances that the node considers a match for the spec.
+    """
     reschedule = spec.params.get("reschedule")
     matching_ids = [key for key in fitting_ids if reschedule in (None, instances[key].get("reschedule", reschedule))]
     working_ids = [key for key in matching_ids if instances[key]["status"] != "failed"]
-    retained_ids = sorted(working_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")[
-        : spec.replicas
-    ]
-    seconds = spec.params.get("keep_alive_seconds")
+    ready_first = sorted(working_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")
+    retained_ids = ready_first[: spec.replicas]
+    wanted_seconds = spec.params.get("keep_alive_seconds")
     for instance_id in retained_ids:
-        is_current = seconds is None or (instances[instance_id]["keep_alive_seconds"] or 0) == seconds
-        current_seconds = instances[instance_id]["keep_alive_seconds"]
-        reason = (
-            None if is_current else f"keep-alive is {current_seconds} s" if current_seconds else "keep-alive is forever"
-        )
-        params: JsonObject = {} if is_current else {"keep_alive_seconds": seconds}
-        yield InstanceChange("unchanged" if is_current else "changed", model, instance_id, reason, params)
+        current_seconds = instances[instance_id]["keep_alive_seconds"] or 0
+        if wanted_seconds in (None, current_seconds):
+            yield InstanceChange("unchanged", model, instance_id)
+        else:
+            reason = f"keep-alive is {current_seconds} s" if current_seconds else "keep-alive is forever"
+            yield InstanceChange("changed", model, instance_id, reason, {"keep_alive_seconds": wanted_seconds})
     for index in range(len(retained_ids), spec.replicas):
+        # Without `new`, the node would reuse a matching instance.
         params = {**spec.params, "new": index > 0 or bool(fitting_ids)}
         yield InstanceChange("created", model, None, f"{index} of {spec.replicas} replicas exist", params)
-    for instance_id in instances:
-        if instance_id not in retained_ids:
-            reason = "has failed" if instance_id in matching_ids else "does not match the file"
-            reason = f"exceeds replicas = {spec.replicas}" if instance_id in working_ids else reason
-            yield InstanceChange("deleted", instances[instance_id]["model"], instance_id, reason)
+    for instance_id, instance in instances.items():
+        if instance_id in retained_ids:
+            continue
+        if instance_id in working_ids:
+            reason = f"exceeds replicas = {spec.replicas}"
+        elif instance_id in matching_ids:
+            reason = "has failed"
+        else:
+            reason = "does not match the file"
+        yield InstanceChange("deleted", instance["model"], instance_id, reason)

@@ -14,7 +14,11 @@ from exo_cli.ui.table import Role, align_rows
 
 
 def _number(key: str, digits: int) -> Callable[[views.Item], str]:
-    return lambda item: "-" if (value := get_json_path(item, key)) is None else f"{value:.{digits}f}"
+    def format_number(item: views.Item) -> str:
+        value = get_json_path(item, key)
+        return "-" if value is None else f"{value:.{digits}f}"
+
+    return format_number
 
 
 def _format_split(trial: rpc.SelfTestTrial) -> str:
@@ -66,8 +70,11 @@ _TRIAL = views.Kind(
 
 
 def _format_largest_error(trial: rpc.SelfTestTrial) -> str:
-    errors = [error for mode in get_args(rpc.SelfTestMode) if (error := get_json_path(trial, f"errors.{mode}"))]
-    return f"{max(cast('list[float]', errors)):.3f}" if errors else "0.000" if trial.get("errors") else "-"
+    errors = [get_json_path(trial, f"errors.{mode}") for mode in get_args(rpc.SelfTestMode)]
+    nonzero_errors = cast("list[float]", [error for error in errors if error])
+    if nonzero_errors:
+        return f"{max(nonzero_errors):.3f}"
+    return "0.000" if trial.get("errors") else "-"
 
 
 _TRIAL_SUMMARY = replace(
@@ -112,18 +119,28 @@ def run_self_test(host: Host) -> None:
     if report["status"] == "skipped":
         raise InfeasibleError("no node could run the self-test", "exo doctor")
     if report["status"] == "failed":
-        nodes = [[node["node"]] for node in report["nodes"] if node["status"] == "failed"]
-        raise _describe_failure(nodes + [trial["nodes"] for trial in report["trials"] if trial["status"] == "failed"])
+        failures = [[node["node"]] for node in report["nodes"] if node["status"] == "failed"]
+        failures += [trial["nodes"] for trial in report["trials"] if trial["status"] == "failed"]
+        raise _describe_failure(failures)
     is_partial = any(item["status"] == "skipped" for item in (*report["nodes"], *report["trials"]))
     host.console.success("the self-test passed" + (", but skipped some nodes or trials" if is_partial else ""))
 
 
 def _describe_failure(failures: Sequence[Sequence[str]]) -> FailedError:
-    """Name the nodes that failed alone, and the failed links or the one node that they all share."""
+    """Build an error that names the failed nodes and links. Each failure is one node or the two nodes of a link.
+
+    If several links failed and all share a node, name that node instead of the links.
+    """
     nodes = list(dict.fromkeys(group[0] for group in failures if len(group) == 1))
     links = list(dict.fromkeys(tuple(group) for group in failures if len(group) > 1))
-    shared = [node for node in links[0] if all(node in link for link in links)] if len(links) > 1 else []
-    places = [f"the links of {node}" for node in shared] or [f"the link between {a} and {b}" for a, b in links]
-    suspects = nodes + (shared or [node for link in links for node in link])
+    shared_nodes = []
+    if len(links) > 1:
+        shared_nodes = [node for node in links[0] if all(node in link for link in links)]
+    if shared_nodes:
+        places = [f"the links of {node}" for node in shared_nodes]
+        suspects = nodes + shared_nodes
+    else:
+        places = [f"the link between {a} and {b}" for a, b in links]
+        suspects = nodes + [node for link in links for node in link]
     hints = (Hint(f"exo node show {node}", "shows which machine this is") for node in dict.fromkeys(suspects))
     return FailedError(f"the self-test failed on {', '.join(nodes + places)}", *hints, code="self_test")

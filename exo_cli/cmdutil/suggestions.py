@@ -110,4 +110,6 @@ def _join_host_and_port(argv: Sequence[str], default_port: str) -> list[str]:
         else:
             others.append(word)
     host = values["--host"]
-    return [*others, "--listen", f"{f'[{host}]' if ':' in host else host}:{values['--port']}"]
+    if ":" in host:  # IPv6
+        host = f"[{host}]"
+    return [*others, "--listen", f"{host}:{values['--port']}"]

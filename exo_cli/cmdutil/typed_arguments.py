@@ -36,9 +36,11 @@ class CommandLine:
                 line.arguments += [word, *words]
             elif re.match("--?[a-zA-Z]", word):
                 name = word.partition("=")[0] if word.startswith("--") else word[:2]
-                _, kind = line.command["options"].get(name, ("", None))
-                value = next(words, None) if kind is not None and word == name else None
-                line.options.append((name, [word] if value is None else [word, value]))
+                _, value_kind = line.command["options"].get(name, ("", None))
+                has_separate_value = value_kind is not None and word == name
+                value = next(words, None) if has_separate_value else None
+                option_words = [word] if value is None else [word, value]
+                line.options.append((name, option_words))
             elif not line.arguments and word in line.command["commands"]:
                 line.path.append(word)
                 line.command = line.command["commands"][word]
@@ -67,6 +69,7 @@ def complete_hints(error: ExoError, argv: Sequence[str]) -> tuple[str, ...]:
 
 
 def _complete_hint(hint: str, typed: CommandLine, error: ExoError) -> str:
+    """Add the typed arguments and options that still apply to an `exo ...` hint. Return any other hint unchanged."""
     command, explanation = split_hint(hint)
     words = _split_simple_command(command)
     if words[:1] != ["exo"] or {"--help", "--"} & set(words):
@@ -81,7 +84,8 @@ def _complete_hint(hint: str, typed: CommandLine, error: ExoError) -> str:
         result = [*line.path, *line.option_words, *kept, *arguments]
     else:
         result = [*line.path, *arguments, *line.option_words, *kept]
-    if (not kept and arguments == line.arguments) or not all(word.isprintable() for word in result):
+    is_unchanged = not kept and arguments == line.arguments
+    if is_unchanged or not all(word.isprintable() for word in result):
         return hint
     if sorted(result) == sorted(typed.words):
         return hint  # The command that just failed: the hint omits something on purpose.
@@ -90,7 +94,8 @@ def _complete_hint(hint: str, typed: CommandLine, error: ExoError) -> str:
 
 def _split_simple_command(command: str) -> list[str]:
     """Return a command's words, or none if it uses shell syntax that joining them again would lose."""
-    if re.search(r"[&|<>;$]|(^| )~", re.sub("'[^']*'", "", command)):
+    unquoted_text = re.sub("'[^']*'", "", command)
+    if re.search(r"[&|<>;$]|(^| )~", unquoted_text):
         return []
     try:
         return shlex.split(command)
@@ -100,11 +105,15 @@ def _split_simple_command(command: str) -> list[str]:
 
 def _merge_arguments(line: CommandLine, typed: CommandLine) -> list[str]:
     """Use the typed arguments for a hint that only changes an option, or that has one placeholder such as LOG."""
-    if not all(typed.spellings(name) or name in TABLE["options"] for name, _ in typed.options):
+    are_options_known = all(typed.spellings(name) or name in TABLE["options"] for name, _ in typed.options)
+    if not are_options_known:
         return line.arguments  # The value of an unknown option looks like an argument.
-    if len(line.arguments) == len(typed.arguments) == 1 and _PLACEHOLDER.fullmatch(line.arguments[0]) and line.options:
+    if not line.options:
+        return line.arguments
+    has_one_placeholder = len(line.arguments) == 1 and _PLACEHOLDER.fullmatch(line.arguments[0])
+    if has_one_placeholder and len(typed.arguments) == 1:
         return typed.arguments
-    if line.options and not line.arguments and " ".join(line.path) not in _SELF_CONTAINED_COMMANDS:
+    if not line.arguments and " ".join(line.path) not in _SELF_CONTAINED_COMMANDS:
         return typed.arguments
     return line.arguments
 
@@ -131,17 +140,19 @@ def _is_misspelled_model(line: CommandLine, error: ExoError) -> bool:
 def _still_applies(name: str, line: CommandLine, error: ExoError) -> bool:
     """Return whether to keep a typed option: not if the hint sets it, or if the error is about it."""
     spellings = line.spellings(name)
-    replaced = {*(own for own, _ in line.options), *re.findall(r"--[a-z][\w-]*", error.message), *_CONSENT_OPTIONS}
+    set_by_hint = [option_name for option_name, _ in line.options]
+    named_in_error = re.findall(r"--[a-z][\w-]*", error.message)
+    replaced = {*set_by_hint, *named_in_error, *_CONSENT_OPTIONS}
     return bool(spellings) and spellings.isdisjoint(replaced)
 
 
 def _is_blameless_repeat(name: str, option: list[str], typed: CommandLine, error: ExoError) -> bool:
     """Return whether the error is about another value of a repeated option."""
-    blamed = [
-        words
-        for other, words in typed.options
-        if other == name
-        and words[-1] != name
-        and words[-1].removeprefix(f"{name}=") in re.split(r"[\s:,']+", error.message)
-    ]
+    message_words = re.split(r"[\s:,']+", error.message)
+    blamed = []
+    for other_name, words in typed.options:
+        has_value = words[-1] != name
+        value = words[-1].removeprefix(f"{name}=")
+        if other_name == name and has_value and value in message_words:
+            blamed.append(words)
     return bool(blamed) and option not in blamed

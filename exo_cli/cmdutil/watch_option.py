@@ -30,18 +30,21 @@ def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_second
     """Watch a resource list until interrupted: redraw the table on a terminal, or print each change to a pipe."""
     tracker = ListTracker(kind.key)
     with host.connect() as client:
-        for event in ReconnectingClient(client, host.console.info, reconnect_seconds).stream(rpc.watch(what=resource)):
-            if event.get("type") == "changed":
-                deltas = tracker.update(add_aliases(kind.document, event, within=("items",)))
-                if host.format is Format.TABLE and host.console.on_terminal:
-                    host.console.clear_screen()
-                    host.show_list(kind, event, f"no {resource}")
-                else:
-                    _print_deltas(host, kind, deltas)
+        reconnecting_client = ReconnectingClient(client, host.console.info, reconnect_seconds)
+        for event in reconnecting_client.stream(rpc.watch(what=resource)):
+            if event.get("type") != "changed":
+                continue
+            deltas = tracker.update(add_aliases(kind.document, event, within=("items",)))
+            if host.format is Format.TABLE and host.console.on_terminal:
+                host.console.clear_screen()
+                host.show_list(kind, event, f"no {resource}")
+            else:
+                _print_deltas(host, kind, deltas)
     raise UnavailableError("the node closed the watch stream", "exo node show")
 
 
 def _print_deltas(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
+    """Print the changes as JSON lines, or as table rows under a header that is printed only once."""
     if host.json_output:
         host.show_json_lines(
             delta._replace(object=delta.object and host.select_fields(delta.object))._asdict() for delta in deltas
