@@ -156,21 +156,22 @@ def load_tools(file: str, warn: Callable[[str], None]) -> list[JsonObject]:
     document = load_json(file, "--tools", _TOOLS_HINT)
     if isinstance(document, dict):
         document = document.get("tools", document)
+    entries = document if isinstance(document, list) else [document]
     tools = [
-        {_TOOL_KEY_ALIASES.get(key, key): value for key, value in _unwrap_tool(entry).items()}
-        for entry in (document if isinstance(document, list) else [document])
+        {_TOOL_KEY_ALIASES.get(key, key): value for key, value in _unwrap_tool(entry).items()} for entry in entries
     ]
     if not tools or not all(isinstance(tool.get("name"), str) for tool in tools):
         raise BadDataError(f"--tools: {file} does not contain valid tool definitions: each needs a name", _TOOLS_HINT)
-    for warning in format_unknown_keys(
-        file, [key for tool in tools for key in tool], (*_TOOL_FIELDS, "strict", "type")
-    ):
+    keys = [key for tool in tools for key in tool]
+    for warning in format_unknown_keys(file, keys, (*_TOOL_FIELDS, "strict", "type")):
         warn(warning)
-    return [
-        {name: tool[name] for name in _TOOL_FIELDS if tool.get(name) is not None}
-        | ({"strict": True} if tool.get("strict") is True else {})
-        for tool in tools
-    ]
+    definitions = []
+    for tool in tools:
+        definition = {name: tool[name] for name in _TOOL_FIELDS if tool.get(name) is not None}
+        if tool.get("strict") is True:
+            definition["strict"] = True
+        definitions.append(definition)
+    return definitions
 
 
 def _unwrap_tool(entry: object) -> JsonObject:
@@ -212,7 +213,8 @@ def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> Js
     if options["think"] is not None:
         params["think"] = options["think"]
     if (effort := options["reasoning_effort"]) is not None:
-        params = {"think": True, **params, "reasoning_effort": effort}
+        params.setdefault("think", True)
+        params["reasoning_effort"] = effort
     if options["response_format"] is not None:
         params["json_schema"] = JSON_OBJECT_SCHEMA
     if options["tools"] is not None:
@@ -235,15 +237,18 @@ def _resolve_conflicts(ctx: typer.Context) -> dict[str, Any]:
     """Return the options, without the settings that a typed option contradicts. Raise UsageError if both are typed."""
     options = dict(ctx.params)
     implicit = implicit_options(ctx)
-    conflicts = {
-        ("response_format", "json_schema"): options["json_schema"] is not None and "--format and --json-schema",
-        ("reasoning_effort", "think"): options["think"] is False and "--reasoning-effort and --no-think",
-    }
-    for (first, second), flags in conflicts.items():
-        if flags and options[first] is not None:
-            if first not in implicit and second not in implicit:
-                raise UsageError(f"{flags} cannot be combined", f"{ctx.command_path} --help")
-            options[first if first in implicit else second] = None
+    conflicts = []
+    if options["response_format"] is not None and options["json_schema"] is not None:
+        conflicts.append(("response_format", "json_schema", "--format and --json-schema"))
+    if options["reasoning_effort"] is not None and options["think"] is False:
+        conflicts.append(("reasoning_effort", "think", "--reasoning-effort and --no-think"))
+    for first, second, flags in conflicts:
+        if first in implicit:
+            options[first] = None
+        elif second in implicit:
+            options[second] = None
+        else:
+            raise UsageError(f"{flags} cannot be combined", f"{ctx.command_path} --help")
     return options
 
 
@@ -258,9 +263,9 @@ def read_system_prompt(ctx: typer.Context) -> str | None:
     text = ctx.params["system"]
     file = ctx.params["system_file"]
     implicit = implicit_options(ctx)
-    if text is not None and "system" not in implicit:
-        if "system_file" not in implicit:
-            raise UsageError("--system cannot be used with --system-file", f"{ctx.command_path} --help")
-    elif file is not None:
+    is_text_typed = text is not None and "system" not in implicit
+    if is_text_typed and "system_file" not in implicit:
+        raise UsageError("--system cannot be used with --system-file", f"{ctx.command_path} --help")
+    if file is not None and not is_text_typed:
         return read_text(file, "--system-file").strip()
     return None if text is None else replace_invalid_utf8(text)

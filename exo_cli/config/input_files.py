@@ -63,7 +63,8 @@ def iter_lines(
         io.TextIOWrapper(io.BufferedReader(Utf8Reader(stream)), "latin-1") as lines,
     ):
         # Latin-1 maps bytes to characters, so the wrapper only translates newlines.
-        for number, line in enumerate(iter(partial(lines.readline, max_line_bytes + 1), ""), 1):
+        read_line = partial(lines.readline, max_line_bytes + 1)
+        for number, line in enumerate(iter(read_line, ""), 1):
             content = line.removesuffix("\n").encode("latin-1")
             if len(content) > max_line_bytes:
                 raise BadDataError(
@@ -117,7 +118,8 @@ def parse_toml(text: str, file: str, hint: str, *, option: str = "") -> dict[str
     syntax = re.sub(_TOML_STRING_OR_COMMENT, "", text)
     if any(key.count(".") >= limits.MAX_TOML_KEY_PARTS for key in re.findall(r"\.[^\n=,]*", syntax)):
         raise _limit_error(f"has a key of more than {limits.MAX_TOML_KEY_PARTS} parts", file, option)
-    if sum(map(syntax.count, ".=,[")) > limits.MAX_TOML_ITEMS:
+    max_items = sum(syntax.count(separator) for separator in ".=,[")
+    if max_items > limits.MAX_TOML_ITEMS:
         raise _limit_error(f"has more than {limits.MAX_TOML_ITEMS} keys and values", file, option)
     try:
         table = tomllib.loads(text)
@@ -138,7 +140,8 @@ def format_unknown_keys(file: str, keys: Collection[str], known: Collection[str]
     for key in unknown[:_MAX_WARNINGS]:
         from difflib import get_close_matches
 
-        suggestion = "".join(f"; did you mean {name!a}?" for name in get_close_matches(key.lower(), known, 1, 0.75))
+        similar = get_close_matches(key.lower(), known, n=1, cutoff=0.75)
+        suggestion = f"; did you mean {similar[0]!a}?" if similar else ""
         yield f"warning: {_describe(file)}: ignoring unknown key {key!a}{suggestion}"
     if len(unknown) > _MAX_WARNINGS:
         yield f"warning: {_describe(file)}: ignoring {len(unknown)} unknown keys in total"
@@ -146,7 +149,8 @@ def format_unknown_keys(file: str, keys: Collection[str], known: Collection[str]
 
 @contextmanager
 def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
-    prefix = option and f"{option}: "
+    """Open a file, or stdin for `-`. An OSError, also while reading, becomes NotFoundError or BadDataError."""
+    prefix = f"{option}: " if option else ""
     try:
         with sys.stdin.buffer if file == "-" else Path(file).open("rb") as stream:
             yield cast("io.BufferedReader", stream)
@@ -157,11 +161,14 @@ def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
 
 
 def _explain_toml_error(message: str, text: str) -> TextError:
-    """Locate a tomllib error. Before Python 3.14, only its message has the position."""
+    """Locate a tomllib error and name the likely mistake. Before Python 3.14, only its message has the position."""
     reason, _, location = message.rpartition(" (at ")
     position = len(text)
     if match := re.match(r"line (\d+), column (\d+)", location):
-        position += int(match[2]) - 1 - len(text.split("\n", int(match[1]) - 1)[-1])
+        line, column = map(int, match.groups())
+        text_from_line = text.split("\n", line - 1)[-1]
+        line_start = len(text) - len(text_from_line)
+        position = line_start + column - 1
     before = text[:position]
     rest = text[position:]
     if reason.startswith("Expected ']'") and rest.startswith(("/", ":", "@")):

@@ -63,17 +63,17 @@ def parse_sampling_parameter(key: str, text: str) -> tuple[str, float | None]:
 
     value = _parse_number(text)
     match key, value:
-        case "max_tokens", 0 | -1 | -2:
+        case "max_tokens", 0 | -1 | -2:  # no limit
             return key, None
         case "seed", int(seed):
             return key, None if seed == -1 else seed % 2**32
         case "top_k", -1:
             return key, 0
-        case "top_p", 0:
+        case "top_p", 0:  # greedy decoding
             return "temperature", 0.0
         case "repetition_context", -1:
             return key, WHOLE_CONTEXT
-        case "repetition_context" | "repetition_penalty", 0:
+        case "repetition_context" | "repetition_penalty", 0:  # no penalty
             return "repetition_penalty", 1.0
         case _:
             pass
@@ -110,7 +110,9 @@ def _parse_option(key: str, text: str) -> object:
     if key == "context_tokens" and re.fullmatch(r"[0-9]{1,9}[kK]", text):
         return 1024 * int(text[:-1])
     number = _parse_number(text)
-    return None if key == "context_tokens" and number in {0, -1} else number
+    if key == "context_tokens" and number in {0, -1}:  # These select the default.
+        return None
+    return number
 
 
 def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[str]]:
@@ -123,10 +125,12 @@ def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[
     for name, values in parameters.items():
         if values is None:
             continue
-        if (key := find_parameter(name)) is None or key == "draft":
+        key = find_parameter(name)
+        if key is None or key == "draft":
             ignored.append(name)
             continue
-        for value in cast("list[object]", values) if isinstance(values, list) else [values]:
+        value_list = cast("list[object]", values) if isinstance(values, list) else [values]
+        for value in value_list:
             try:
                 target, setting = _parse_value(key, name, str(value))
             except ValueError as error:
@@ -180,8 +184,10 @@ class Modelfile:
                 raise
             problem = re.sub(rf"^(?:--[a-z-]+|{key}):", f"{_OLLAMA_NAMES.get(key, key)}:", error.message)
             located = self.build_error(self.lines[key], problem)
-            error.message, error.details = located.message, error.details | located.details
-            error.hints = (*(hint for hint in error.hints if not hint.endswith("--help")), *located.hints)
+            error.message = located.message
+            error.details = error.details | located.details
+            specific_hints = [hint for hint in error.hints if not hint.endswith("--help")]
+            error.hints = (*specific_hints, *located.hints)
             raise
 
 
@@ -201,7 +207,8 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
             continue
         try:
             target, setting = _parse_value(key, name, value)
-            if target in {"from", "adapter", "draft"} and not (target == "draft" and value in DRAFT_KEYWORDS):
+            is_draft_keyword = target == "draft" and value in DRAFT_KEYWORDS
+            if target in {"from", "adapter", "draft"} and not is_draft_keyword:
                 setting = _resolve_model(value, file, normalize)
         except ValueError as error:
             raise modelfile.build_error(line, f"{name or instruction:.40}: {error}") from None
@@ -226,7 +233,9 @@ def _parse_value(key: str, name: str, text: str) -> tuple[str, object]:
         raise ValueError("the value is missing")
     if key in {"system", "from", "adapter", "draft"}:
         return key, text
-    return parse_sampling_parameter(key, text) if key in SAMPLING_OPTIONS else (key, _parse_option(key, text))
+    if key in SAMPLING_OPTIONS:
+        return parse_sampling_parameter(key, text)
+    return key, _parse_option(key, text)
 
 
 def _resolve_model(name: str, file: str, normalize: Callable[[str], str]) -> str:
@@ -238,21 +247,27 @@ def _resolve_model(name: str, file: str, normalize: Callable[[str], str]) -> str
 
 def _scan_instructions(text: str, modelfile: Modelfile) -> Iterator[tuple[int, str, str, str]]:
     """Yield the line, keyword, parameter name or role, and value of each instruction. Raises BadDataError."""
-    position, line = 0, 1
-    while head := _HEAD.match(text, start := _match_end(_BLANKS_AND_COMMENTS, text, position)):
+    position = 0
+    line = 1
+    while True:
+        start = _match_end(_BLANKS_AND_COMMENTS, text, position)
+        head = _HEAD.match(text, start)
+        if head is None:
+            return
         line += text.count("\n", position, start)
-        instruction = (head[1] or head[3]).upper()
+        keyword_before_name, name, plain_keyword = head.groups()
+        instruction = (keyword_before_name or plain_keyword).upper()
         if instruction not in _INSTRUCTIONS:
             raise modelfile.build_error(line, f"invalid instruction {head[0].strip()!a:.40}")
-        if instruction in {"PARAMETER", "MESSAGE"} and not head[2]:
+        if instruction in {"PARAMETER", "MESSAGE"} and not name:
             raise modelfile.build_error(line, f"{instruction}: the value is missing")
-        if instruction == "PARAMETER" and not re.fullmatch(r"[\w-]+", head[2]):
-            raise modelfile.build_error(line, f"expected PARAMETER NAME VALUE, got {head[2]!a:.30}")
+        if instruction == "PARAMETER" and not re.fullmatch(r"[\w-]+", name):
+            raise modelfile.build_error(line, f"expected PARAMETER NAME VALUE, got {name!a:.30}")
         try:
             value, position = _scan_value(text, head.end())
         except ValueError as error:
             raise modelfile.build_error(line, str(error)) from None
-        yield line, instruction, head[2] or "", value
+        yield line, instruction, name or "", value
         line += text.count("\n", start, position)
 
 
@@ -266,6 +281,7 @@ def _scan_value(text: str, start: int) -> tuple[str, int]:
     rest = text[start:end].rstrip()
     if rest.startswith(_JSON_PREFIX):
         try:
+            # Encoding rejects the lone surrogates that JSON allows.
             return json.loads(rest.removeprefix("json:")).encode().decode(), end
         except ValueError:
             raise ValueError("invalid JSON string") from None
@@ -275,7 +291,8 @@ def _scan_value(text: str, start: int) -> tuple[str, int]:
         return match[1], match.end()
     if commented := re.fullmatch(r'"([^"]*)"\s+#.*', rest):
         return commented[1], end
-    if not rest.startswith('"') or (rest.count('"') % 2 == 0 and not rest.endswith('"')):
+    has_text_after_quotes = rest.count('"') % 2 == 0 and not rest.endswith('"')
+    if not rest.startswith('"') or has_text_after_quotes:
         return rest, end
     if not (match := _QUOTED.match(text, start)):
         raise ValueError('unterminated "')
@@ -303,6 +320,7 @@ def format_parameters(item: Mapping[str, Any]) -> str:
 
 
 def _list_parameters(item: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the name and value of each PARAMETER line of a preset, under Ollama's name where it has one."""
     settings = {**item, **(item.get("sampling") or {})}
     for key in _PARAMETERS:
         if (value := settings.get(key)) is None:
@@ -314,8 +332,9 @@ def _list_parameters(item: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         elif key == "draft":
             yield key, _quote(value)
         else:
-            is_whole_context = (key, value) == ("repetition_context", WHOLE_CONTEXT)
-            yield _OLLAMA_NAMES.get(key, key), "-1" if is_whole_context else _format_number(value)
+            is_whole_context = key == "repetition_context" and value == WHOLE_CONTEXT
+            value_text = "-1" if is_whole_context else _format_number(value)
+            yield _OLLAMA_NAMES.get(key, key), value_text
 
 
 def _format_number(value: float) -> str:
@@ -326,10 +345,13 @@ def _quote(text: str, *, prefers_bare: bool = True) -> str:
     """Return the plainest form of a value that reads back as `text`."""
     if not _CONTROL_CHARACTER.search(text):
         is_one_line = "\n" not in text
-        if is_one_line and prefers_bare and text and text == text.strip() and not text.startswith(('"', _JSON_PREFIX)):
+        is_trimmed = text != "" and text == text.strip()
+        looks_quoted = text.startswith(('"', _JSON_PREFIX))
+        if prefers_bare and is_one_line and is_trimmed and not looks_quoted:
             return text
         if is_one_line and '"' not in text:
             return f'"{text}"'
-        if _scan_value(quoted := f'"""{text}"""', 0) == (text, len(quoted)):
+        quoted = f'"""{text}"""'
+        if _scan_value(quoted, 0) == (text, len(quoted)):
             return quoted
     return f"json:{json.dumps(text)}"

@@ -41,13 +41,10 @@ def env_var_name(key: str) -> str:
 
 def config_files() -> tuple[Path, ...]:
     """Return the config file paths in precedence order: user, then system."""
-    directories = [
-        directory for directory in os.environ.get("XDG_CONFIG_DIRS", "").split(":") if directory.startswith("/")
-    ]
-    return (
-        find_paths().config / CONFIG_FILE,
-        *(Path(directory) / APP_NAME / CONFIG_FILE for directory in directories or ("/etc/xdg",)),
-    )
+    entries = os.environ.get("XDG_CONFIG_DIRS", "").split(":")
+    system_dirs = [entry for entry in entries if entry.startswith("/")] or ["/etc/xdg"]
+    system_files = [Path(directory) / APP_NAME / CONFIG_FILE for directory in system_dirs]
+    return (find_paths().config / CONFIG_FILE, *system_files)
 
 
 class Settings:
@@ -65,17 +62,19 @@ class Settings:
         self.value_error: Exception | None = None
         self.tables: list[tuple[str, dict[str, Any]]] = []
         self.load_error: ExoError | None = None
+        if os.environ.get(NO_CONFIG_ENV):
+            return
         try:
-            self.tables = (
-                [] if os.environ.get(NO_CONFIG_ENV) else [(str(file), read_config(file)) for file in config_files()]
-            )
+            self.tables = [(str(file), read_config(file)) for file in config_files()]
         except ExoError as error:
             self.load_error = error
 
     def find(self, key: str) -> SettingValue | None:
+        """Return a key's value from the environment, or else from the first config file that sets it."""
         if os.environ.get(NO_CONFIG_ENV):
             return None
-        if env_value := os.environ.get(name := env_var_name(key)):
+        name = env_var_name(key)
+        if env_value := os.environ.get(name):
             return SettingValue(env_value, name)
         for file, table in self.tables:
             if (value := lookup_key(table, key)) is not None:
@@ -85,14 +84,17 @@ class Settings:
     def format_warnings(self, plugin_names: Callable[[], Sequence[str]]) -> Iterator[str]:
         """Yield a warning for each unknown key. Third-party plugins are exempt: their options are unknown here."""
         for file, table in self.tables:
-            if table:
-                from exo_cli.completion.command_table import TABLE
-                from exo_cli.config.input_files import format_unknown_keys
+            if not table:
+                continue
+            from exo_cli.completion.command_table import TABLE
+            from exo_cli.config.input_files import format_unknown_keys
 
-                known = dict(iter_config_options(TABLE))
-                if unknown := [key for key in iter_keys(table) if key not in known]:
-                    exempt = tuple(f"{name}." for name in plugin_names() if name not in TABLE["commands"])
-                    yield from format_unknown_keys(file, [key for key in unknown if not key.startswith(exempt)], known)
+            known = dict(iter_config_options(TABLE))
+            unknown = [key for key in iter_keys(table) if key not in known]
+            if unknown:
+                plugin_prefixes = tuple(f"{name}." for name in plugin_names() if name not in TABLE["commands"])
+                unknown = [key for key in unknown if not key.startswith(plugin_prefixes)]
+                yield from format_unknown_keys(file, unknown, known)
 
 
 def read_config(file: Path) -> dict[str, Any]:
@@ -153,10 +155,15 @@ def get_settings(ctx: Any) -> Settings:
 def check_settings(ctx: Any, name: str, rest: Sequence[str]) -> None:
     """Raise any deferred settings error, unless the command helps to fix it or needs no settings."""
     settings = get_settings(ctx)
-    error = settings.load_error or (None if name == "config" else settings.value_error)
-    if error is None or name in CONFIG_EXEMPT_COMMANDS or (name, *rest[:1]) == ("config", "path"):
+    error: Exception | None = settings.load_error
+    if error is None and name != "config":
+        error = settings.value_error
+    is_config_path = name == "config" and list(rest[:1]) == ["path"]
+    if error is None or name in CONFIG_EXEMPT_COMMANDS or is_config_path:
         return
-    if {"-h", "--help"}.isdisjoint(takewhile(lambda arg: arg != "--", rest)):
+    options = takewhile(lambda arg: arg != "--", rest)
+    asks_for_help = any(option in {"-h", "--help"} for option in options)
+    if not asks_for_help:
         raise error
 
 
@@ -197,6 +204,7 @@ def defer_setting_errors(root: Any) -> Any:
 
 
 def _defer_parameter_error(parameter: Any) -> None:
+    """Make a parameter record the error of an invalid setting, instead of raising it. A typed value still raises."""
     original = parameter.process_value
 
     def process_value(ctx: Any, raw: Any) -> Any:
@@ -222,11 +230,14 @@ def _iter_parameters(command: Any) -> Iterator[Any]:
 
 def setting_name(parameter: Any) -> str | None:
     """Return an option's setting name (`keep-alive` for `--keep-alive`), or None if it is not configurable."""
-    names = [flag.removeprefix("--") for flag in parameter.opts if flag.startswith("--")]
-    return names[0] if names and names[0] not in UNCONFIGURABLE_OPTIONS and not parameter.hidden else None
+    names: list[str] = [flag.removeprefix("--") for flag in parameter.opts if flag.startswith("--")]
+    if not names or names[0] in UNCONFIGURABLE_OPTIONS or parameter.hidden:
+        return None
+    return names[0]
 
 
 def _apply_setting(parameter: Any, name: str) -> None:
+    """Make a parameter take its value from the setting `name`, unless a stronger source has set it."""
     typer_consume_value = parameter.consume_value
 
     def consume_value(ctx: Any, opts: Any) -> Any:
@@ -234,17 +245,17 @@ def _apply_setting(parameter: Any, name: str) -> None:
         if source.name == "COMMANDLINE":
             return value, source
         settings = get_settings(ctx)
-        setting = settings.find(".".join([*ctx.command_path.split()[1:], name]))
+        command_names = ctx.command_path.split()[1:]  # without `exo`
+        setting = settings.find(".".join([*command_names, name]))
         if setting is None:
             return value, source
-        rank = "ENVIRONMENT" if setting.source.startswith("EXO_") else "DEFAULT_MAP"
-        if any(
-            _SOURCE_PRECEDENCE.index(other) > _SOURCE_PRECEDENCE.index(rank)
-            for other in (source.name, *_parent_sources(ctx, parameter.name))
-        ):
+        setting_source = "ENVIRONMENT" if setting.source.startswith("EXO_") else "DEFAULT_MAP"
+        other_sources = (source.name, *_parent_sources(ctx, parameter.name))
+        if any(_SOURCE_PRECEDENCE.index(other) > _SOURCE_PRECEDENCE.index(setting_source) for other in other_sources):
             return value, source
         settings.sources[parameter.name] = setting.source
-        return _to_cli_value(parameter, setting.value), type(source)[rank]
+        source_enum = type(source)
+        return _to_cli_value(parameter, setting.value), source_enum[setting_source]
 
     parameter.consume_value = consume_value
 
@@ -262,7 +273,12 @@ def _to_cli_value(parameter: Any, value: Any) -> Any:
     """Convert a setting to the form that the command-line parser would produce."""
     if getattr(parameter, "is_flag", False):
         text = str(value).lower()
-        return text in _TRUE_VALUES if text in _TRUE_VALUES | _FALSE_VALUES else value
+        if text in _TRUE_VALUES:
+            return True
+        if text in _FALSE_VALUES:
+            return False
+        return value
     if getattr(parameter, "multiple", False) or parameter.nargs != 1:
-        return [str(item) for item in (value if isinstance(value, list) else str(value).split())]
+        items = value if isinstance(value, list) else str(value).split()
+        return [str(item) for item in items]
     return str(value)
