@@ -69,7 +69,8 @@ def discover_plugins(*, cached: bool = True) -> list[Plugin]:
     if os.environ.get("EXO_NO_PLUGINS"):
         return []
     shadow_reasons = {row.name: "shadowed by the built-in command" for row in COMMANDS}
-    plugins = [*(find_entry_points() if cached else scan_entry_points(sys.path)), *find_executable_plugins()]
+    entry_points = find_entry_points() if cached else scan_entry_points(sys.path)
+    plugins = [*entry_points, *find_executable_plugins()]
     if allowlist := os.environ.get("EXO_PLUGINS"):
         plugins = [plugin for plugin in plugins if plugin.name in allowlist.split(",")]
     for plugin in plugins:
@@ -97,7 +98,8 @@ def find_entry_points() -> list[Plugin]:
         with open(cache, encoding="utf-8") as file:  # noqa: PTH123 - pathlib is too slow to import for completion
             cached_key, *rows = file.read().split("\n")
         if cached_key == key:
-            return [Plugin(*cells) for row in rows if len(cells := row.split("\t")) == _CACHE_COLUMNS]
+            cell_rows = [row.split("\t") for row in rows]
+            return [Plugin(*cells) for cells in cell_rows if len(cells) == _CACHE_COLUMNS]
     except (OSError, ValueError):
         pass
     plugins = scan_entry_points(sys.path)
@@ -119,6 +121,7 @@ def _cache_path() -> str:
 
 
 def _cache_key(directories: list[str]) -> str:
+    """Return one line of text that changes whenever one of the directories is modified."""
     parts: list[str] = []
     for directory in directories:
         try:
@@ -143,16 +146,20 @@ def scan_entry_points(directories: list[str]) -> list[Plugin]:
 
 
 def _read_distribution(directory: str, import_paths: list[str]) -> list[Plugin]:
+    """Return the plugins that the `entry_points.txt` of a `NAME-VERSION.dist-info` or `.egg-info` directory lists."""
     text = _read_text(f"{directory}/entry_points.txt")
     if ENTRY_POINT_GROUP not in text:
         return []
-    dist, _, version = directory.rpartition("/")[2].rpartition(".")[0].partition("-")
+    _, _, directory_name = directory.rpartition("/")
+    stem, _, _ = directory_name.rpartition(".")
+    dist, _, version = stem.partition("-")
+    metadata = _read_text(f"{directory}/METADATA") or _read_text(f"{directory}/PKG-INFO")
     summary = ""
-    for line in (_read_text(f"{directory}/METADATA") or _read_text(f"{directory}/PKG-INFO")).split("\n"):
-        if not line.strip():
+    for line in metadata.split("\n"):
+        if not line.strip():  # the end of the headers
             break
         if line.startswith("Summary:"):
-            summary = " ".join(line[8:].split())
+            summary = " ".join(line.removeprefix("Summary:").split())
     plugins: list[Plugin] = []
     in_group = False
     for line in map(str.strip, text.split("\n")):
@@ -160,8 +167,9 @@ def _read_distribution(directory: str, import_paths: list[str]) -> list[Plugin]:
             in_group = line == f"[{ENTRY_POINT_GROUP}]"
         elif in_group and "=" in line:
             name, target = (part.strip() for part in line.split("=", 1))
-            target = target.split(" ")[0]
-            description = _read_module_summary(target.partition(":")[0], import_paths) or summary
+            target = target.split(" ")[0]  # without any [extras]
+            module, _, _ = target.partition(":")
+            description = _read_module_summary(module, import_paths) or summary
             cells = (name, ENTRY_POINT, target, dist.replace("_", "-"), version, description)
             plugins.append(Plugin(*(cell.replace("\t", " ") for cell in cells)))
     return plugins
@@ -174,7 +182,9 @@ def _read_module_summary(module: str, directories: list[str]) -> str:
         for path in (f"{directory or '.'}/{stem}/__init__.py", f"{directory or '.'}/{stem}.py"):
             opening, quotes, rest = _read_text(path)[:4000].partition('"""')
             if quotes and not opening.strip():
-                return rest.partition('"""')[0].partition("\n")[0].strip().rstrip(".")
+                docstring = rest.partition('"""')[0]
+                first_line = docstring.partition("\n")[0]
+                return first_line.strip().rstrip(".")
     return ""
 
 
@@ -197,11 +207,12 @@ def find_executable_plugins() -> list[Plugin]:
             names = sorted(os.listdir(directory))  # noqa: PTH208
         except OSError:
             continue
-        plugins += [
-            Plugin(name[4:], PROGRAM, path, "", "", f"program {name} on PATH")
-            for name in names
-            if name.startswith("exo-") and name != OWN_EXECUTABLE and is_executable(path := f"{directory}/{name}")
-        ]
+        for name in names:
+            if not name.startswith("exo-") or name == OWN_EXECUTABLE:
+                continue
+            path = f"{directory}/{name}"
+            if is_executable(path):
+                plugins.append(Plugin(name.removeprefix("exo-"), PROGRAM, path, "", "", f"program {name} on PATH"))
     return plugins
 
 

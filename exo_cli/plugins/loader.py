@@ -94,15 +94,19 @@ def load_plugin(plugin: PluginInfo) -> Any:
     module, _, attribute = plugin.target.partition(":")
     try:
         target: Any = importlib.import_module(module)
-        for part in attribute.split(".") if attribute else ():
-            target = getattr(target, part)
+        if attribute:
+            for part in attribute.split("."):
+                target = getattr(target, part)
     except KeyboardInterrupt:
         raise
     except BaseException as error:
         raise plugin_error(plugin, "cannot be loaded", error) from error
-    if not _is_typer(target) and (hasattr(target, "make_context") or not callable(target)):
-        kind = "a click command" if hasattr(target, "make_context") else f"a {type(target).__name__}"
-        reason = TypeError(f"entry point is {kind}; expected a typer.Typer or a callable (argv, host)")
+    if _is_typer(target):
+        return target
+    is_click_command = hasattr(target, "make_context")
+    if is_click_command or not callable(target):
+        description = "a click command" if is_click_command else f"a {type(target).__name__}"
+        reason = TypeError(f"entry point is {description}; expected a typer.Typer or a callable (argv, host)")
         raise plugin_error(plugin, "cannot be used", reason) from reason
     return target
 
@@ -129,9 +133,11 @@ def _is_expected_error(error: BaseException) -> bool:
 
 
 def _exec_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> NoReturn:
+    """Replace this process with an executable plugin, passing the shared options in its environment."""
     # Looking up a shadowed plugin by name would find the one that shadows it.
     match = _find_executable([plugin.name, *arguments]) if plugin.status == ACTIVE else None
     path, n_consumed = match or (plugin.target, 1)
+    remaining_arguments = arguments[n_consumed - 1 :]  # The count includes the plugin's name.
     environment = dict(os.environ, EXO_PLUGIN_API="1", EXO_BIN=sys.argv[0], EXO_COLOR=host.console.color)
     if host.selected_endpoint is not None:
         environment["EXO_ENDPOINT"] = host.selected_endpoint.address
@@ -141,7 +147,7 @@ def _exec_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> NoRetu
     for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and exec would inherit that
         signal.signal(signum, signal.SIG_DFL)
     try:
-        os.execve(path, [path, *arguments[n_consumed - 1 :]], environment)
+        os.execve(path, [path, *remaining_arguments], environment)
     except OSError as error:
         no_interpreter = isinstance(error, FileNotFoundError)  # the script exists, so its interpreter is missing
         reason = "interpreter not found" if no_interpreter else error.strerror
@@ -175,7 +181,8 @@ def probe_plugin(name: str, target: str) -> int:
     try:
         load_plugin(plugin)
     except InternalError as reason:
-        error, trace = reason.message, "".join(traceback.format_exception(reason.__cause__))
+        error = reason.message
+        trace = "".join(traceback.format_exception(reason.__cause__))
     result = {"import_ms": (time.perf_counter() - start) * 1000, "error": error, "trace": trace}
     sys.stdout.write("\n" + json.dumps(result) + "\n")
     return 0
