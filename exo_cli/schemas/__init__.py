@@ -74,7 +74,8 @@ def list_kinds() -> list[str]:
 
 def read_schema(kind: str) -> str:
     """Return the self-contained JSON Schema for either name of a document kind. Raises KeyError if there is none."""
-    schema, load_other = _load_kind(kind), cache(_load_file)
+    schema = _load_kind(kind)
+    load_other = cache(_load_file)
     definitions = schema.get("$defs", {})
     for name, definition in definitions.items():
         if file_name := definition.get("$ref", "").partition("#")[0]:
@@ -100,7 +101,9 @@ def _load_file(file_name: str) -> dict[str, Any]:
 def get_command_fields(command: str, *, deprecated: bool = False) -> tuple[str, ...]:
     """Return the field names of the items a command prints, or `()` if any field is allowed."""
     fields_per_kind = [get_kind_fields(kind, deprecated=deprecated) for kind in KINDS_BY_COMMAND.get(command, ())]
-    return tuple(dict.fromkeys(name for names in fields_per_kind for name in names)) if all(fields_per_kind) else ()
+    if not all(fields_per_kind):
+        return ()
+    return tuple(dict.fromkeys(name for names in fields_per_kind for name in names))
 
 
 def get_kind_fields(kind: str, *, deprecated: bool = False) -> tuple[str, ...]:
@@ -109,5 +112,6 @@ def get_kind_fields(kind: str, *, deprecated: bool = False) -> tuple[str, ...]:
         return ()
     properties: dict[str, Any] = _load_kind(kind)["properties"]
     item: dict[str, Any] = properties["items"]["items"] if "items" in properties else properties["item"]
-    fields = {} if item.get("additionalProperties") else item["properties"]
-    return tuple(name for name, field in fields.items() if deprecated or not field.get("deprecated"))
+    if item.get("additionalProperties"):
+        return ()
+    return tuple(name for name, field in item["properties"].items() if deprecated or not field.get("deprecated"))

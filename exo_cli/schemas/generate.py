@@ -93,9 +93,12 @@ def _build_envelope_schema(item_type: type, properties: JsonObject, key: str, de
         inner["additionalProperties"] = True
     for path, released in RELEASED_KEYS.get(item_type.__name__, {}).items():
         _add_released_key(inner, definitions, path, released.key)
-    properties = {**properties, key: {"type": "array", "items": inner} if key == "items" else inner}
+    payload = {"type": "array", "items": inner} if key == "items" else inner
+    properties = {**properties, key: payload}
     envelope: JsonObject = {"type": "object", "properties": properties, "required": list(properties)}
-    return _add_schema_header(description, {**envelope, **({"$defs": definitions} if definitions else {})})
+    if definitions:
+        envelope["$defs"] = definitions
+    return _add_schema_header(description, envelope)
 
 
 def _add_released_key(schema: JsonObject, definitions: JsonObject, path: str, released_key: str) -> None:
@@ -103,7 +106,7 @@ def _add_released_key(schema: JsonObject, definitions: JsonObject, path: str, re
     *parents, key = path.split(".")
     for parent in parents:
         schema = schema["properties"][parent]
-        while "properties" not in schema:
+        while "properties" not in schema:  # Unwrap references, arrays and optional values down to the object.
             reference = schema.get("$ref", "").rpartition("/")[2]
             schema = definitions.get(reference) or schema.get("items") or schema["anyOf"][0]
     schema["properties"][released_key] = {**schema["properties"][key], "deprecated": True}
@@ -123,8 +126,12 @@ def _simplify_schema(schema: object, *, keys_are_names: bool = False) -> object:
         return [_simplify_schema(value) for value in cast("list[object]", schema)]
     if not isinstance(schema, dict):
         return schema
-    return {
-        key: _simplify_schema(value, keys_are_names=key in {"properties", "$defs"} and not keys_are_names)
-        for key, value in cast("JsonObject", schema).items()
-        if keys_are_names or not (key in {"title", "default"} or (key == "additionalProperties" and value is False))
-    }
+    simplified: JsonObject = {}
+    for key, value in cast("JsonObject", schema).items():
+        if keys_are_names:
+            simplified[key] = _simplify_schema(value)
+            continue
+        forbids_new_fields = key == "additionalProperties" and value is False
+        if key not in {"title", "default"} and not forbids_new_fields:
+            simplified[key] = _simplify_schema(value, keys_are_names=key in {"properties", "$defs"})
+    return simplified
