@@ -210,7 +210,9 @@ class Host(OutputPrinter):
         from exo_cli.ui.model_choice import offer_model
 
         choice = offer_model(self.console, client, purpose, default)
-        return choice and choice._replace(name=normalize_model_name(choice.name))
+        if choice is None:
+            return None
+        return choice._replace(name=normalize_model_name(choice.name))
 
     def plan(self, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
         """Return the instance that `place` would create or reuse, without changing anything."""
@@ -263,7 +265,8 @@ class Host(OutputPrinter):
                 error.hints = ("exo runners", f"exo delete {instance_id}")
             raise
         self.interrupt_message = previous_message
-        if ready.get("replaced_because") and ready.get("instance_id") != instance_id:
+        was_replaced = ready.get("replaced_because") and ready.get("instance_id") != instance_id
+        if was_replaced:
             item = cast("rpc.Instance", {key: value for key, value in item.items() if key not in _PLAN_KEYS})
             for line in views.format_replacement(self.with_names(ready)):
                 self.console.info(line)
@@ -307,10 +310,12 @@ class Host(OutputPrinter):
             # `position` tells the targets of one wait apart.
             self._progress_rows[event.get("position")] = build_progress_rows(event, self.console.names)
             self.console.progress_rows([row for rows in self._progress_rows.values() for row in rows])
-        else:
-            if self.console.err.isatty() and (label := views.PROGRESS_LABELS.get(str(item.get("status")))):
+            return
+        if self.console.err.isatty():
+            label = views.PROGRESS_LABELS.get(str(item.get("status")))
+            if label:
                 item = {**item, "status": label}
-            self.console.progress(views.format_instance_progress(_shorten_model(item)))
+        self.console.progress(views.format_instance_progress(_shorten_model(item)))
 
     def _show_wait_notice(self, text: str) -> None:
         if self.console.shows_bars:
@@ -324,7 +329,8 @@ class Host(OutputPrinter):
         for error in errors:
             self.console.error(error, as_json=self.json_output)
         codes = {int(error.exit_code) for error in errors}
-        raise typer.Exit(next((code for code in PRECEDENCE if code in codes), 1))
+        exit_code = next((code for code in PRECEDENCE if code in codes), 1)
+        raise typer.Exit(exit_code)
 
 
 def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
@@ -368,7 +374,10 @@ def normalize_model_name(given: str) -> str:
     name = normalize_hub_name(given.removeprefix("model/"))
     if name.startswith(("./", "../", "~/")):
         return os.path.abspath(Path(name).expanduser())  # noqa: PTH100
-    if given.startswith("/") or not (given.endswith(".gguf") or os.path.lexists(given)):
+    if given.startswith("/"):
+        return name
+    may_be_relative_path = given.endswith(".gguf") or os.path.lexists(given)
+    if not may_be_relative_path:
         return name
     from exo_cli.engine.store.relative_paths import is_model_path  # slow, and rarely needed
 
@@ -391,15 +400,17 @@ def find_context_length(host: Host, model: str) -> int | None:
         for item in call_model_rpc(host, rpc.models(model=model, details=True))["items"]:
             if "context_length" in item:
                 return item["context_length"]
-            model = item.get("from") or model
+            model = item.get("from") or model  # For a preset, look up its base model.
     entry = load_catalog().get(resolve_tagged_name(model) or catalog_name(model))
     return entry.card.context_length if entry else None
 
 
 def parse_keep_alive(given: str | None) -> int | None:
     """Parse `--keep-alive` into seconds: 0 for `forever`, None if unset. Raises UsageError."""
-    if given is None or given == "forever":
-        return None if given is None else 0
+    if given is None:
+        return None
+    if given == "forever":
+        return 0
     if (seconds := parse_duration(given)) is None:
         raise UsageError(
             f"--keep-alive: invalid duration {given!a} (expected 90s, 10m, 1h or 'forever')", "exo place --help"
@@ -408,21 +419,26 @@ def parse_keep_alive(given: str | None) -> int | None:
 
 
 def _set_output(ctx: typer.Context, value: str | None) -> None:
+    """Apply the value of `--output` to the host, and check the field path of `value=PATH`."""
     host = Host.of(ctx)
     if value is None:
-        if host.path and not hasattr(ctx.command, "commands"):  # -o preceded the command name
+        is_group = hasattr(ctx.command, "commands")
+        if host.path and not is_group:  # -o preceded the command name
             _check_fields(ctx, host, "output", [host.path])
         return
     name, _, path = value.partition("=")
-    if name not in set(Format) or bool(path) is not (name == Format.VALUE):
+    needs_path = name == Format.VALUE
+    if name not in set(Format) or bool(path) != needs_path:
         choices = ", ".join(f"{fmt}=PATH" if fmt is Format.VALUE else fmt for fmt in Format)
         raise typer.BadParameter(f"{value!a} is not one of {choices}")
-    host.output, host.path = Format(name), path.removeprefix(".")
+    host.output = Format(name)
+    host.path = path.removeprefix(".")
     host.json_output = host.output in {Format.JSON, Format.JSONL}
     _check_fields(ctx, host, "output", [host.path] if path else [])
 
 
 def _set_fields(ctx: typer.Context, value: str | None) -> None:
+    """Apply the value of `--fields` to the host. For `help`, list the available fields and exit."""
     if value is None:
         return
     host = Host.of(ctx)
@@ -441,11 +457,14 @@ def _check_fields(ctx: typer.Context, host: "Host", option: str, paths: Sequence
 
         command = _command_name(ctx)
         source = option_source(ctx, option)
-        fields_hint = (
-            f"exo {command} --fields help" if any(param.name == "fields" for param in ctx.command.params) else ""
-        )
-        hint = "exo config explain" if source else fields_hint or f"exo help {command}"
-        validate_fields(paths, _available_fields(ctx, deprecated=True), hint, f" (from {source})" if source else "")
+        if source:
+            hint = "exo config explain"
+        elif any(param.name == "fields" for param in ctx.command.params):
+            hint = f"exo {command} --fields help"
+        else:
+            hint = f"exo help {command}"
+        source_note = f" (from {source})" if source else ""
+        validate_fields(paths, _available_fields(ctx, deprecated=True), hint, source_note)
     if host.fields and host.output in {Format.JSON, Format.NAME, Format.VALUE}:
         raise UsageError(f"--fields requires table or jsonl output, not -o {host.output}", "exo help output")
 
@@ -468,11 +487,13 @@ def select_endpoint(ctx: typer.Context, value: str | None) -> None:
     if source == "EXO_ENDPOINT" and Host.of(ctx).selected_endpoint is not None:
         return  # --endpoint preceded the command name and takes precedence
     address = f"unix:{value}" if value.startswith("/") else value
-    host, _, port = address.rpartition(":")
-    if not address.startswith("unix:/") and not (host and port.isdecimal() and int(port) < 65536):
-        raise UsageError(
-            f"invalid endpoint {value!a} (from {source}): expected HOST:PORT or unix:/PATH", "exo node show"
-        )
+    if not address.startswith("unix:/"):
+        host, _, port = address.rpartition(":")
+        is_tcp_address = host and port.isdecimal() and int(port) < 65536
+        if not is_tcp_address:
+            raise UsageError(
+                f"invalid endpoint {value!a} (from {source}): expected HOST:PORT or unix:/PATH", "exo node show"
+            )
     Host.of(ctx).selected_endpoint = Endpoint(address, source)
 
 

@@ -59,13 +59,16 @@ def install_fast_conversion(command: Any) -> Any:
 
 
 def _install_fast_converter(parameter: Any) -> None:
+    """Make a parameter try `convert_value` before typer's own conversion."""
     typer_process_value = parameter.process_value
 
     def process_value(ctx: Any, raw: Any) -> Any:
         value = convert_value(parameter, raw)
         if value is DEFER_TO_TYPER:
             return typer_process_value(ctx, raw)
-        return value if parameter.callback is None else parameter.callback(ctx, parameter, value)
+        if parameter.callback is None:
+            return value
+        return parameter.callback(ctx, parameter, value)
 
     parameter.process_value = process_value
 
@@ -73,10 +76,13 @@ def _install_fast_converter(parameter: Any) -> None:
 def convert_value(parameter: Any, raw: Any) -> Any:
     """Convert a raw value to the parameter's type, or return `DEFER_TO_TYPER`."""
     if raw is None:
-        return DEFER_TO_TYPER if parameter.required else () if _is_variadic(parameter) else None
+        if parameter.required:
+            return DEFER_TO_TYPER
+        return () if _is_variadic(parameter) else None
     value_type = parameter.type_descriptor.annotation
     if _is_variadic(parameter):
-        return tuple(raw) if value_type == list[str] and raw and not isinstance(raw, str) else DEFER_TO_TYPER
+        is_string_list = value_type == list[str] and raw and not isinstance(raw, str)
+        return tuple(raw) if is_string_list else DEFER_TO_TYPER
     if value_type is str or value_type is bool:
         return raw if isinstance(raw, value_type) else DEFER_TO_TYPER
     if value_type is int or value_type is float:
@@ -89,6 +95,7 @@ def _is_variadic(parameter: Any) -> bool:
 
 
 def _parse_number(value_type: type[int] | type[float], raw: Any, parameter: Any) -> Any:
+    """Parse a number, duration or token count. Return `DEFER_TO_TYPER` if it is out of range, for typer's message."""
     if parameter.metavar == "TIME":
         return _parse_seconds(str(raw))
     if parameter.metavar == "TOKENS" and (match := re.fullmatch(r"([0-9]{1,9})[kK]", str(raw))):
@@ -96,12 +103,15 @@ def _parse_number(value_type: type[int] | type[float], raw: Any, parameter: Any)
     try:
         number = value_type(raw)
     except (TypeError, ValueError):
-        raise typer.BadParameter(f"{raw!a:.60} is not {'an integer' if value_type is int else 'a number'}") from None
+        expected = "an integer" if value_type is int else "a number"
+        raise typer.BadParameter(f"{raw!a:.60} is not {expected}") from None
     if value_type is float and not math.isfinite(number):
         raise typer.BadParameter("must be a finite number")
-    if parameter.min is not None and not number >= parameter.min:
+    if parameter.min is not None and number < parameter.min:
         return DEFER_TO_TYPER
-    return DEFER_TO_TYPER if parameter.max is not None and not number <= parameter.max else number
+    if parameter.max is not None and number > parameter.max:
+        return DEFER_TO_TYPER
+    return number
 
 
 def _parse_seconds(raw: str) -> float:
@@ -181,15 +191,17 @@ def load_builtin_command(name: str, target: str | None = None) -> Any:
 
 
 def _add_common_options(command: Any) -> None:
+    """Add the options of `_declare_common_options`, and exo's help format, to every command of a tree."""
     template = typer.Typer(rich_markup_mode=None, add_completion=False)
     template.command()(_declare_common_options)
     parameters = typer.main.get_command(template).params
     for parameter in parameters:
         parameter.expose_value = False
+    without_fields = parameters[1:]
 
     def add_to_subtree(subcommand: Any, path: str) -> None:
         install_help(subcommand, path)
-        subcommand.params.extend(parameters if path in READ_ONLY_COMMANDS else parameters[1:])
+        subcommand.params.extend(parameters if path in READ_ONLY_COMMANDS else without_fields)
         for name, child in getattr(subcommand, "commands", {}).items():
             add_to_subtree(child, f"{path} {name}")
 
@@ -211,15 +223,19 @@ class LazyGroup(TyperGroup):
         """Return a help stub for the command, or None if it is unknown."""
         if cmd_name in BUILTIN_COMMANDS:
             return HelpStub(cmd_name, help=BUILTIN_COMMANDS[cmd_name].summary, rich_markup_mode=None)
-        summaries = (plugin.summary for plugin in _active_plugins(ctx) if plugin.name == cmd_name)
-        return next((HelpStub(cmd_name, help=summary, rich_markup_mode=None) for summary in summaries), None)
+        for plugin in _active_plugins(ctx):
+            if plugin.name == cmd_name:
+                return HelpStub(cmd_name, help=plugin.summary, rich_markup_mode=None)
+        return None
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Check the settings, then find the command: a built-in one, else a plugin, else one of Ollama's."""
         name = args[0]
         rest = args[1:]
         check_settings(ctx, name, rest)
         if name == "doctor" or name not in CONFIG_EXEMPT_COMMANDS:
-            for warning in get_settings(ctx).format_warnings(lambda: [plugin.name for plugin in _active_plugins(ctx)]):
+            warnings = get_settings(ctx).format_warnings(lambda: [plugin.name for plugin in _active_plugins(ctx)])
+            for warning in warnings:
                 Host.of(ctx).console.info(warning)
         if name in BUILTIN_COMMANDS:
             return name, load_builtin_command(name), rest
@@ -247,6 +263,7 @@ class AliasCommand(UnparsedCommand):
     """One of Ollama's commands, which runs built-in commands."""
 
     def invoke(self, ctx: Any) -> None:
+        """Run the alias, and complete an error's hints with the arguments of the built-in command."""
         from exo_cli.cmdutil.typed_arguments import complete_hints
         from exo_cli.commands.ollama import run_alias
 
@@ -361,7 +378,8 @@ def main(argv: list[str]) -> int:
     except OSError as error:
         if _is_cwd_deleted():
             return _report_error(host, FailedError("the current directory no longer exists", "cd ~"))
-        if (hint := _write_error_hint(error, argv)) is None:
+        hint = _write_error_hint(error, argv)
+        if hint is None:
             return _report_error(host, attach_crash_report(InternalError(_format_bug(error)), error))
         _discard_stdout()
         target = "output" if error.filename is None else str(error.filename)
@@ -374,8 +392,9 @@ def main(argv: list[str]) -> int:
     except Exception as error:
         # Wheels may link system libraries that minimal images lack: pynng needs libatomic on aarch64.
         if isinstance(error, ImportError) and (match := re.match(r"(lib\S+)\.so\.(\d+): cannot open", str(error))):
-            hint = Hint(f"sudo apt install {match[1].lower()}{match[2]}", "or your system's package for it")
-            return _report_error(host, FailedError(f"the system library {match[1]}.so.{match[2]} is missing", hint))
+            library, version = match.groups()
+            hint = Hint(f"sudo apt install {library.lower()}{version}", "or your system's package for it")
+            return _report_error(host, FailedError(f"the system library {library}.so.{version} is missing", hint))
         return _report_error(host, attach_crash_report(InternalError(_format_bug(error)), error))
 
 
@@ -388,7 +407,9 @@ def run_command(host: Host, argv: list[str]) -> int:
     if not argv and host.console.on_terminal and host.console.stdin_is_tty:
         host.console.data(format_welcome())
         return 0
-    command = defer_setting_errors(apply_settings(install_fast_conversion(typer.main.get_command(app))))
+    command = install_fast_conversion(typer.main.get_command(app))
+    apply_settings(command)
+    defer_setting_errors(command)
     install_help(command, "")
     try:
         with command.make_context("exo", list(argv), obj=host) as ctx:
@@ -407,13 +428,14 @@ def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     context: Any = getattr(error, "ctx", None)
     text = error.format_message()
     path = context.command_path if context else _find_command_path(argv)
-    if text.startswith("Usage:"):
+    if text.startswith("Usage:"):  # A group without a subcommand reports its whole help as the error.
         text = "Missing command"
     text = text.replace("Value error, ", "").replace("Input should be ", "should be ")
     parameter = getattr(error, "param", None)
     source = option_source(context, parameter.name) if context and parameter else None
     message = text[:1].lower() + text[1:].rstrip(".")
-    if context and hasattr(error, "possibilities"):
+    is_unknown_option = hasattr(error, "possibilities")
+    if context and is_unknown_option:
         from exo_cli.cmdutil.suggestions import suggest_options
 
         hints = suggest_options(context, error.option_name, argv)
@@ -470,7 +492,8 @@ def attach_crash_report(error: InternalError, cause: BaseException) -> InternalE
         path = directory / f"crash-{os.getpid()}.log"
         path.touch(mode=0o600)
         path.write_text("".join(report), errors="backslashreplace")
-        for old in sorted(directory.glob("crash-*.log"), key=lambda file: file.stat().st_mtime)[:-MAX_CRASH_REPORTS]:
+        oldest_first = sorted(directory.glob("crash-*.log"), key=lambda file: file.stat().st_mtime)
+        for old in oldest_first[:-MAX_CRASH_REPORTS]:
             old.unlink()
     except (OSError, ExoError) as write_error:
         error.message += f"\ncannot write crash report: {write_error}"

@@ -48,37 +48,43 @@ def markdown_to_man(markdown: str, name: str, header: str) -> str:
 
 def _render_blocks(text: str) -> Iterator[str]:
     """Yield the roff lines for each Markdown block, leaving fenced code unformatted."""
-    is_first = True
+    starts_section = True
     for index, piece in enumerate(re.split(r"^```.*\n", text, flags=re.MULTILINE)):
-        if index % 2:
+        is_code = index % 2 == 1
+        if is_code:
             yield from (".PP", ".nf", *map(escape_roff, piece.rstrip().split("\n")), ".fi")
             continue
         for block in filter(None, piece.strip().split("\n\n")):
-            if block.startswith("## "):
-                yield f".SH {escape_roff(block[3:].upper())}"
+            is_heading = block.startswith("## ")
+            if is_heading:
+                yield f".SH {escape_roff(block.removeprefix('## ').upper())}"
             elif block.startswith("|"):
                 yield from _render_table(block)
             else:
-                yield from (() if is_first else (".PP",))
+                if not starts_section:
+                    yield ".PP"
                 yield from map(_render_inline, block.split("\n"))
-            is_first = block.startswith("## ")
+            starts_section = is_heading
 
 
 def _render_table(block: str) -> Iterator[str]:
     """Render a two-column table as tagged paragraphs under the first column's header."""
     rows = [re.split(r"(?<!\\) \| ", line.strip("| ")) for line in block.split("\n")]
-    yield f".SS {escape_roff(rows[0][0])}"
-    for left, right in rows[2:]:
+    header = rows[0]
+    body = rows[2:]  # after the row of dashes
+    yield f".SS {escape_roff(header[0])}"
+    for left, right in body:
         yield from (".TP", _render_inline(left), _render_inline(right))
 
 
 def _render_inline(line: str) -> str:
     """Render a line of prose as roff, with inline code in bold."""
-    out, end = "", 0
+    out = ""
+    end = 0
     for match in _INLINE.finditer(line):
-        out += escape_roff(line[end : match.start()]) + (
-            f"\\fB{escape_roff(match[1])}\\fR" if match[1] else escape_roff(match[2])
-        )
+        code, link_text = match.groups()
+        out += escape_roff(line[end : match.start()])
+        out += f"\\fB{escape_roff(code)}\\fR" if code else escape_roff(link_text)
         end = match.end()
     return out + escape_roff(line[end:])
 
@@ -202,18 +208,22 @@ SETTINGS = {tuple(key for key, _ in config_options(table))}
 
 
 def _build_alias_table() -> dict[str, object]:
+    """Build the completion entries of Ollama's commands."""
     from exo_cli.commands.ollama import ALIAS_SPECS
 
     table = dict[str, object]()
     for name, alias in ALIAS_SPECS.items():
-        options = {
-            flag: ("As in Ollama", ("file" if flag in {"--file", "-f"} else "") if takes_value else None)
-            for flag, takes_value in alias.options.items()
-        }
-        table[name] = {"help": alias.summary.partition(".")[0], "options": options, "arguments": _ALIAS_ARGUMENTS[name]}
+        options = dict[str, tuple[str, CompletionKind]]()
+        for flag, takes_value in alias.options.items():
+            value_kind = "file" if flag in {"--file", "-f"} else ""
+            options[flag] = ("As in Ollama", value_kind if takes_value else None)
+        first_sentence = alias.summary.partition(".")[0]
+        table[name] = {"help": first_sentence, "options": options, "arguments": _ALIAS_ARGUMENTS[name]}
     ps = load_builtin_command("ps", "exo_cli.commands.ollama.ps:app")
-    context = typer.Context(ps, info_name="ps", parent=build_root_command()[1])
-    return table | {"ps": _build_completion_node(ps, context) | {"help": "List the placed models"}}
+    _, root_context = build_root_command()
+    context = typer.Context(ps, info_name="ps", parent=root_context)
+    table["ps"] = _build_completion_node(ps, context) | {"help": "List the placed models"}
+    return table
 
 
 def _format_literal(value: object, indent: str) -> str:
@@ -226,23 +236,27 @@ def _format_literal(value: object, indent: str) -> str:
 
 
 def _build_completion_node(command: Any, context: Any) -> dict[str, Any]:
+    """Build the completion entry of a command: its help, subcommands, options and arguments."""
     option_entries = dict[str, tuple[str, CompletionKind]]()
-    fields = [*get_command_fields(context.command_path.partition(" ")[2]), "help"]
+    command_name = context.command_path.partition(" ")[2]
+    fields = [*get_command_fields(command_name), "help"]
     for option in visible_options(command, context):
         kind = fields if option.name == "fields" else _completion_kind(option, context)
         for name in _option_flags(option, long_last=False):
             option_entries[name] = ((option.help or "").rstrip("."), kind)
+    subcommands = {
+        name: _build_completion_node(child, child_context)
+        for name, child, child_context in iter_subcommands(command, context)
+    }
+    arguments = []
+    for argument in visible_arguments(command, context):
+        is_variadic = argument.nargs == -1
+        arguments.append((_completion_kind(argument, context) or "", is_variadic))
     return {
         "help": command_summary(command),
-        "commands": {
-            name: _build_completion_node(child, child_context)
-            for name, child, child_context in iter_subcommands(command, context)
-        },
+        "commands": subcommands,
         "options": option_entries,
-        "arguments": [
-            (_completion_kind(argument, context) or "", argument.nargs == -1)
-            for argument in visible_arguments(command, context)
-        ],
+        "arguments": arguments,
     }
 
 
@@ -252,16 +266,21 @@ def _option_flags(option: Any, *, long_last: bool) -> list[str]:
 
 
 def _completion_kind(parameter: Any, context: Any) -> CompletionKind:
-    is_number = parameter.type_descriptor.annotation in {int, float}
-    fallback = "" if not is_number else "time" if parameter.metavar == "TIME" else "number"
+    """Return how to complete a parameter's value: its choices, the name of a type, or None for a flag."""
+    if getattr(parameter, "is_flag", False):
+        return None
+    fallback = ""
+    if parameter.type_descriptor.annotation in {int, float}:
+        fallback = "time" if parameter.metavar == "TIME" else "number"
     kind = (
         parameter_choices(parameter)
         or _KINDS_BY_FLAG.get(parameter.opts[0])
         or COMPLETION_KINDS.get(parameter.metavar or "", fallback)
     )
     if isinstance(kind, str):
-        kind = _NARROWER_KINDS.get(context.command_path.partition(" ")[2], {}).get(kind, kind)
-    return None if getattr(parameter, "is_flag", False) else kind
+        command_name = context.command_path.partition(" ")[2]
+        return _NARROWER_KINDS.get(command_name, {}).get(kind, kind)
+    return kind
 
 
 # -- man pages --------------------------------------------------------------------------------------------------------
@@ -320,14 +339,12 @@ def _render_argument(argument: Any) -> list[str]:
 
 
 def _render_option(option: Any, context: Any) -> list[str]:
-    names = _option_flags(option, long_last=True)
-    alternatives = "|".join(parameter_choices(option))
-    value = "" if option.is_flag else f" \\fI{escape_roff(option.metavar or alternatives or option.name.upper())}\\fR"
-    lines = [
-        ".TP",
-        ", ".join(f"\\fB{escape_roff(flag)}\\fR" for flag in names) + value,
-        *format_paragraphs(option.help or ""),
-    ]
+    """Render an option's man page entry: its flags, value, help, default and environment variable."""
+    usage = ", ".join(f"\\fB{escape_roff(flag)}\\fR" for flag in _option_flags(option, long_last=True))
+    if not option.is_flag:
+        placeholder = option.metavar or "|".join(parameter_choices(option)) or option.name.upper()
+        usage += f" \\fI{escape_roff(placeholder)}\\fR"
+    lines = [".TP", usage, *format_paragraphs(option.help or "")]
     if default := _format_default(option, context):
         lines.append(f"Default: {escape_roff(default)}.")
     if option.envvar:
@@ -341,10 +358,15 @@ def _format_default(option: Any, context: Any) -> str:
         return option.show_default
     default = option.get_default(context)
     if option.is_flag:
-        return str((option.opts if default else option.secondary_opts)[0]) if option.secondary_opts else ""
+        if not option.secondary_opts:  # It has no --no-... form.
+            return ""
+        default_flags = option.opts if default else option.secondary_opts
+        return str(default_flags[0])
+    if default is None:
+        return ""
     if isinstance(default, float) and default.is_integer():
         return str(int(default))
-    return "" if default is None else str(getattr(default, "value", default))
+    return str(getattr(default, "value", default))
 
 
 def _render_subcommand(name: str, command: str, text: str) -> list[str]:
@@ -352,14 +374,15 @@ def _render_subcommand(name: str, command: str, text: str) -> list[str]:
 
 
 def _render_see_also(path: tuple[str, ...], subcommands: list[str]) -> list[str]:
-    pages = [("-".join(path[:-1]), 1)] if len(path) > 1 else []
-    pages += [("-".join((*path, name)), 1) for name in subcommands]
-    if len(path) == 1:
-        pages += [(topic.stem, int(topic.suffix[1:])) for topic in TOPIC_PAGES]
-    return [
-        f".BR {escape_roff(name)} ({section}){',' if index < len(pages) else ''}"
-        for index, (name, section) in enumerate(pages, 1)
-    ]
+    """Render references to the parent command and the subcommands. The root page lists the help topics too."""
+    pages = [("-".join((*path, name)), 1) for name in subcommands]
+    if len(path) > 1:
+        parent = "-".join(path[:-1])
+        pages.insert(0, (parent, 1))
+    else:
+        pages += [(topic.stem, int(topic.suffix.removeprefix("."))) for topic in TOPIC_PAGES]
+    references = [f".BR {escape_roff(name)} ({section})" for name, section in pages]
+    return [f"{reference}," for reference in references[:-1]] + references[-1:]
 
 
 def render_command_pages() -> dict[str, str]:
@@ -418,11 +441,11 @@ def main(argv: list[str]) -> int:
     expected = render_generated_files()
     patterns = ("man/man1/*.1", "exo_cli/schemas/*.json", "docs/reference/commands/*.md")
     present = {str(path.relative_to(REPO_ROOT)) for pattern in patterns for path in REPO_ROOT.glob(pattern)}
-    stale = [
-        path
-        for path, text in expected.items()
-        if not (REPO_ROOT / path).is_file() or (REPO_ROOT / path).read_text(encoding="utf-8") != text
-    ]
+    stale = []
+    for path, text in expected.items():
+        file = REPO_ROOT / path
+        if not file.is_file() or file.read_text(encoding="utf-8") != text:
+            stale.append(path)
     extra = sorted(present - expected.keys())
     errors = validate_exit_code_page()
     sys.stderr.writelines(f"{error}\n" for error in errors)

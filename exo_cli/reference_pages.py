@@ -70,6 +70,7 @@ def _render_commands(man_pages: Mapping[str, str]) -> dict[str, str]:
 
 
 def _render_setting_keys(keys: Iterable[str]) -> str:
+    """Render the section that lists the setting keys, with one row for each TOML table."""
     names_by_table: dict[str, list[str]] = {}
     for key in keys:
         table, _, name = key.rpartition(".")
@@ -87,10 +88,11 @@ def _describe_diagnostic(template: Diagnostic) -> list[str]:
 
 
 def _render_conditions() -> str:
+    """Render the page that lists every kind of health condition and fallback."""
     conditions = []
     for kind, condition in CONDITION_TYPES.items():
-        ends = "Needs action" if condition.needs_action else "May pass"
-        conditions.append([f"`{kind}`", *_describe_diagnostic(condition.template), _IMPACTS[condition.impact], ends])
+        outlook = "Needs action" if condition.needs_action else "May pass"
+        conditions.append([f"`{kind}`", *_describe_diagnostic(condition.template), _IMPACTS[condition.impact], outlook])
     fallbacks = [
         [f"`{kind}`", *_describe_diagnostic(fallback.template), fallback.cost]
         for kind, fallback in FALLBACK_TYPES.items()

@@ -66,6 +66,7 @@ def _describe_support(architecture: Architecture) -> tuple[str, str, str]:
 
 
 def _render_support() -> str:
+    """Render the support table, with one row for all architectures that support the same features."""
     names_by_support: dict[tuple[str, str, str], list[str]] = {}
     for name, architecture in sorted(ARCHITECTURES.items()):
         names_by_support.setdefault(_describe_support(architecture), []).append(name)
@@ -86,6 +87,7 @@ def _render_features() -> str:
 
 
 def _render_vlm_references() -> str:
+    """Render the table of the types that run on mlx-vlm, grouped by the reference that they are verified against."""
     rows = []
     for reference, label in (("transformers", "transformers"), ("mlx-vlm", "mlx-vlm's own whole model only")):
         names = [name for family in FAMILIES if family.vlm_reference == reference for name in family.model_types]
@@ -94,12 +96,11 @@ def _render_vlm_references() -> str:
 
 
 def _render_verification() -> str:
-    aliases = [
-        name
-        for family in FAMILIES
-        for name in family.model_types
-        if family.is_verified and name.removesuffix("_text") != family.name
-    ]
+    """Render the section on which families agree with transformers, and the exceptions."""
+    aliases = list[str]()
+    for family in FAMILIES:
+        if family.is_verified:
+            aliases += [name for name in family.model_types if name.removesuffix("_text") != family.name]
     paragraphs = [
         "## Agreement with transformers",
         "Tiny models of these types give transformers' logits in float32, from transformers 5 and older configs: "
