@@ -18,6 +18,9 @@ pytest_plugins = ["tests.support.hint_audit", "tests.support.cli_fixtures"]
 
 _HOME_IDS = itertools.count()
 _LONG_MODULE = re.compile(r"^pytestmark = \[?\s*(.*, )?pytest\.mark\.long\b", re.MULTILINE)
+_SLOW_SUITES = {"compat", "contracts", "inference", "oracle", "replay", "rpc", "runner", "serve", "sim"}
+_END_TO_END_SPAN = 0.7
+"""The fraction of the other modules that have started when the last end-to-end module does."""
 
 # Generated inputs repeat between runs. --hypothesis-profile=explore draws new ones.
 hypothesis.settings.register_profile("explore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
@@ -60,10 +63,17 @@ def pytest_ignore_collect(collection_path, config):
     return None
 
 
+@pytest.hookimpl(trylast=True)  # after tests have been deselected
 def pytest_collection_modifyitems(items):
-    """Schedule subprocess-heavy tests first so that their waits overlap with other workers' CPU time."""
-    subprocess_suites = ("e2e", "inference", "runner")
-    items.sort(key=lambda item: set(subprocess_suites).isdisjoint(item.nodeid.split("/")))
+    """Keep every core busy: mix the end-to-end modules, which often wait, with the others, and end with short ones."""
+    modules = dict.fromkeys(item.nodeid.partition("::")[0] for item in items)
+    end_to_end = [module for module in modules if module.startswith("tests/e2e/")]
+    others = [module for module in modules if module not in end_to_end]
+    others.sort(key=lambda module: _SLOW_SUITES.isdisjoint(module.split("/")))
+    positions = {module: index / len(others) for index, module in enumerate(others)}
+    positions |= {module: _END_TO_END_SPAN * index / len(end_to_end) for index, module in enumerate(end_to_end)}
+    order = {module: index for index, module in enumerate(sorted(modules, key=positions.get))}
+    items.sort(key=lambda item: order[item.nodeid.partition("::")[0]])
 
 
 @pytest.hookimpl(wrapper=True)

@@ -44,12 +44,12 @@ def shared_kernel_cache() -> dict[str, str]:
 
 def wait_until(probe: Callable[[], Any], description: str, seconds: float = TIMEOUT_SECONDS) -> Any:
     """Poll `probe` and return its first truthy result, or fail after `seconds`."""
-    deadline = time.monotonic() + seconds
+    start = time.monotonic()
     while not (result := probe()):
-        assert time.monotonic() < deadline, (
-            f"timed out after {seconds} s waiting for {description} (last result: {result!r})"
-        )
-        time.sleep(0.02)
+        waited = time.monotonic() - start
+        assert waited < seconds, f"timed out after {seconds} s waiting for {description} (last result: {result!r})"
+        # A probe is often an RPC call, which takes CPU time from whatever the test is waiting for.
+        time.sleep(min(0.1, 0.02 + waited / 20))
     return result
 
 

@@ -87,11 +87,13 @@ def test_separated_nodes_rejoin_through_known_peers_after_restart(new_home):
     second.start(peer=first)
     wait_until(lambda: is_one_cluster(first, second), "one cluster")
     second.stop()
-    wait_until(lambda: len(first.nodes()) == 1, "the second node to time out")
-    wait_until(lambda: second.address in peers_file(first.paths).read_text(), "an address on disk")
+    with first.fast_forward():
+        wait_until(lambda: len(first.nodes()) == 1, "the second node to time out")
+        wait_until(lambda: second.address in peers_file(first.paths).read_text(), "an address on disk")
     first.stop()
     second.start()
-    wait_until(lambda: len(second.nodes()) == 1, "the first node to time out")
+    with second.fast_forward():
+        wait_until(lambda: len(second.nodes()) == 1, "the first node to time out")
     second.stop()
     first.start()
     second.start()

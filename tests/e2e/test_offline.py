@@ -9,7 +9,7 @@ import pytest
 from tests.support.tiers import sample
 
 pytestmark = pytest.mark.long
-STRACE = ("strace", "-f", "-qq", "-e", "trace=connect,sendto", "-e", "signal=none")
+STRACE = ("strace", "-f", "--seccomp-bpf", "-qq", "-e", "trace=connect,sendto", "-e", "signal=none")
 LOCAL_ADDRESS = re.compile(r'AF_UNIX|AF_NETLINK|AF_UNSPEC|inet_addr\("127\.|"::1"|"::ffff:127\.')
 SESSION = """
 exo models list && exo node start --detach && exo models list && exo runners && exo status --check || exit 1

@@ -19,7 +19,7 @@ from exo_cli.engine.replay.source import LogSource
 def log(tmp_path_factory):
     """A log with both compressed and uncompressed segments."""
     return write_segments(
-        tmp_path_factory.mktemp("log") / "log", generate_events(30_000), LogLimits(segment_bytes=1 << 20)
+        tmp_path_factory.mktemp("log") / "log", generate_events(13_000), LogLimits(segment_bytes=1 << 19)
     )
 
 

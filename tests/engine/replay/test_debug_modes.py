@@ -1,6 +1,7 @@
 """Replay experiments: editing a log, shrinking it to a failing test, and bisecting."""
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -84,6 +85,7 @@ def test_finding_shrinks_to_minimal_failing_test(tmp_path, name, kind):
     file.write_text(test_source)
     process = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", tmp_path, file],
+        env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},  # The plugins take seconds to import.
         capture_output=True,
         text=True,
         timeout=60,

@@ -85,9 +85,15 @@ def replay_or_error(log):
 @pytest.mark.parametrize("change", [*PARALLEL_CASES, *FALLBACK_CASES])
 def test_parallel_fold_matches_sequential_fold(log, monkeypatch, change):
     change(log)
-    with LogSource(str(log)) as source:
-        assert (parallel.fold_in_parallel(source) is not None) == (change in PARALLEL_CASES)
+    folds = []
+
+    def fold_and_record(source):
+        folds.append(parallel.fold_in_parallel(source))
+        return folds[-1]
+
+    monkeypatch.setattr(engine_replay, "fold_in_parallel", fold_and_record)
     parallel_result = replay_or_error(log)
+    assert [fold is not None for fold in folds] == [change in PARALLEL_CASES]
     monkeypatch.setattr(engine_replay, "fold_in_parallel", lambda _source: None)
     assert parallel_result == replay_or_error(log)
 

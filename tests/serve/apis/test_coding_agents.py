@@ -2,7 +2,6 @@
 
 import json
 
-import anthropic
 import pytest
 import trio
 
@@ -151,6 +150,8 @@ async def test_codex_tool_round_trip(node, api):
     ],
 )
 async def test_anthropic_reasoning_survives_a_tool_call(node, api, thinking, expected, streams):
+    import anthropic
+
     fake = node(chat=reply_with_events(STARTED, *TOOL_USE_EVENTS, outcome={"item": CHAT_RESULT}))
 
     def create(messages):
