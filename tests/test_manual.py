@@ -15,6 +15,7 @@ from exo_cli.engine.core.invariants.convergence import CONVERGENCE_RULES
 from exo_cli.engine.core.invariants.findings import PERMANENT_KINDS
 from exo_cli.engine.core.replay.upstream import COUNTED_EVENT_TYPES, TRANSLATORS
 from tests.support.system_requirements import require_programs
+from tests.support.tiers import sample
 
 CHECKOUT = Path(__file__).parents[1]
 PAGES = sorted((CHECKOUT / "man").glob("man*/*"))
@@ -25,7 +26,7 @@ def test_committed_pages_are_up_to_date():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", ["1", "2"])
+@pytest.mark.parametrize("seed", sample(["1", "2"], "1", rest=pytest.mark.accept))
 def test_generated_pages_are_independent_of_hash_seed(seed):
     """Some option names come from sets, whose order depends on the hash seed."""
     environment = {**os.environ, "PYTHONHASHSEED": seed}

@@ -17,6 +17,7 @@ from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.engine.inference.smollm import gguf_file
 from tests.engine.inference.tiny_models import GGUF_VOCAB, TOOL_RESPONSE_TOKENS, write_gguf_model
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params
+from tests.support.tiers import sample
 
 LAYERS, CONTEXT = 2, 512
 SCRIPT = 'seats 8\nrate 2000\nrepeat forever token "w{n} "'
@@ -338,8 +339,8 @@ def test_reasoning_ends_at_its_budget(child, budget, reasoning):
     assert (done.reason, done.usage.reasoning_tokens) == ("stop", budget + 1)
 
 
-@every_real_engine
 @pytest.mark.long
+@pytest.mark.parametrize("child", sample(REAL_ENGINES, "llamacpp", "mlx", rest=pytest.mark.accept), indirect=True)
 def test_constrained_arguments_are_streamed_and_resume(child):
     tool = Tool(name="go", parameters={"properties": {"n": {"const": "x" * 60}}, "required": ["n"]})
     options = {"sampling": {"max_tokens": 150, "temperature": 0}, "tool_choice": "go", "stream_calls": True}
@@ -542,7 +543,7 @@ def test_response_resumes_from_any_point(child, case, monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.model
-@pytest.mark.parametrize("engine", BACKEND_ENVS)
+@pytest.mark.parametrize("engine", sample(BACKEND_ENVS, "llamacpp", rest=pytest.mark.accept))
 def test_llamacpp_response_resumes_inside_an_accepted_draft(start_runner, engine):
     prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
     params = make_chat_params(prompt, temperature=0, max_tokens=14)

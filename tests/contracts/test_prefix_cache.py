@@ -26,7 +26,7 @@ from tests.support.agent_traffic import (
 )
 
 CONTEXT, SPARE_BYTES = 2304, 1 << 30
-IN_CI = {("mlx", "recurrent"), ("llamacpp", "full"), ("llamacpp", "recurrent"), ("llama-server", "recurrent")}
+IN_CI = {("mlx", "recurrent"), ("llamacpp", "full"), ("llama-server", "recurrent")}
 CASES = [
     pytest.param(
         (engine, kind), id=f"{engine}-{kind}", marks=pytest.mark.long if (engine, kind) in IN_CI else pytest.mark.accept

@@ -127,7 +127,7 @@ def test_openai_sdk_completes_raw_prompts(node, client):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("args", [[], ["--no-stream"]])
+@pytest.mark.parametrize("args", [[], pytest.param(["--no-stream"], marks=pytest.mark.accept)])
 def test_llm_cli_chats_with_server(node, context, tmp_path, args):
     """Configure `llm` as its documentation describes, with plugins disabled."""
     fake = node(chat=reply_with_chat("Hel", "lo"))

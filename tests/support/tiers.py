@@ -3,7 +3,16 @@
 import pytest
 
 
-def sample(values, *chosen, rest=pytest.mark.long):
-    """Return parameters of which only `chosen` run in the test's own tier. The others get the mark `rest`."""
-    assert all(value in values for value in chosen), chosen
-    return [pytest.param(value, marks=() if value in chosen else rest) for value in values]
+def sample(values, *chosen, long=(), rest=pytest.mark.long):
+    """Return parameters of which only `chosen` run in the test's own tier.
+
+    Those in `long` run in the long tier, and the others get the mark `rest`.
+    """
+    assert all(value in values for value in (*chosen, *long)), (chosen, long)
+
+    def select_mark(value):
+        if value in chosen:
+            return ()
+        return pytest.mark.long if value in long else rest
+
+    return [pytest.param(value, marks=select_mark(value)) for value in values]

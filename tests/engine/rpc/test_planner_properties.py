@@ -34,9 +34,9 @@ OPTIONS = (
     {"draft": "none"},
 )
 SEEDS = [
-    pytest.param(range(12), id="quick"),
-    pytest.param(range(12, 80), id="long", marks=pytest.mark.long),
-    pytest.param(range(80, 1000), id="sweep", marks=pytest.mark.accept),
+    pytest.param(range(6), id="quick"),
+    pytest.param(range(6, 24), id="long", marks=pytest.mark.long),
+    pytest.param(range(24, 1000), id="sweep", marks=pytest.mark.accept),
 ]
 
 

@@ -16,6 +16,7 @@ from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
 from tests.support.households import make_client, make_gpu, make_mac, make_pc
+from tests.support.tiers import sample
 
 
 def make_llama_card(n_layers, layer_mib, context_length, n_kv_heads, bits):
@@ -225,5 +226,6 @@ def test_placement_property_holds(check):
 
 @pytest.mark.long
 @pytest.mark.parametrize("check", PROPERTIES)
-def test_placement_property_holds_for_many_examples(check):
-    make_property_test(check, *PROPERTIES[check], examples=400)()
+@pytest.mark.parametrize("examples", sample([100, 400], 100, rest=pytest.mark.accept))
+def test_placement_property_holds_for_many_examples(check, examples):
+    make_property_test(check, *PROPERTIES[check], examples=examples)()

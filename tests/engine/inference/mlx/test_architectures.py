@@ -21,19 +21,7 @@ from tests.engine.inference.tiny_models import CONFIGS, LAYERS
 from tests.engine.runner.child_harness import make_instance
 from tests.support.tiny_architectures import ALL_CONFIGS, VARIANTS, build_tiny_model, write_tiny_model
 
-ONE_PER_STRUCTURE = (
-    "deepseek_v32",
-    "gemma4",
-    "gemma4_shared_kv",
-    "glm4_moe_lite",
-    "kimi_k25",
-    "minimax_m2",
-    "nemotron_h",
-    "qwen3_5_moe",
-    "qwen3_next",
-    "qwen3_vl",
-    "step3p5",
-)
+TENSOR_SAMPLE = ("glm4_moe_lite", "minimax_m2", "step3p5")
 
 
 @pytest.fixture(autouse=True)
@@ -41,11 +29,6 @@ def disable_compile():
     mx.disable_compile()
     yield
     mx.enable_compile()
-
-
-@pytest.fixture(scope="module")
-def models(tmp_path_factory):
-    return ReferenceModels(tmp_path_factory.mktemp("models"), "4bit", ONE_PER_STRUCTURE)
 
 
 def test_every_architecture_has_tiny_model():
@@ -59,12 +42,9 @@ def test_tensor_parallelism_is_offered_wherever_mlx_lm_can_shard():
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    ("strategy", "size"),
-    [*(pytest.param("pipeline", size, marks=pytest.mark.accept) for size in (1, 2)), ("tensor", 2)],
-)
-def test_logits_match_mlx_lm(models, strategy, size):
-    assert find_mismatches(models.measure_errors(strategy, size)) == {}
+def test_tensor_parallel_logits_match_mlx_lm(tmp_path):
+    errors = ReferenceModels(tmp_path, "4bit", TENSOR_SAMPLE).measure_errors("tensor", 2)
+    assert (tuple(errors), find_mismatches(errors)) == (TENSOR_SAMPLE, {})
 
 
 @pytest.mark.long

@@ -89,7 +89,16 @@ class Server:
         assert self.logprobs[request.task_id] == pytest.approx(self.logprobs[cold.task_id], abs=3e-5)
 
 
-@pytest.mark.parametrize("name", sample(CONFIGS | VARIANTS, "qwen3_5", "gpt_oss"))
+@pytest.mark.parametrize(
+    "name",
+    sample(
+        CONFIGS | VARIANTS,
+        "qwen3_5",
+        "gpt_oss",
+        long=("deepseek_v32", "gemma4_shared_kv", "nemotron_h", "step3p5"),
+        rest=pytest.mark.accept,
+    ),
+)
 def test_later_requests_reuse_the_common_prefix(tmp_path, name):
     server = Server(write_model(tmp_path / "m", name))
     first = server.run(FIRST)

@@ -259,11 +259,8 @@ def test_smollm_answers_factual_question(baseline):
 
 
 @pytest.mark.model
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("size", "split"),
-    [(2, {"borders": [0, 14, 30]}), pytest.param(3, {"strategy": "tensor"}, marks=pytest.mark.accept)],
-)
+@pytest.mark.accept
+@pytest.mark.parametrize(("size", "split"), [(2, {"borders": [0, 14, 30]}), (3, {"strategy": "tensor"})])
 def test_sharded_smollm_matches_single_rank(baseline, cache, size, split):
     with ExitStack() as stack:
         group = start_smollm_group(stack, cache, size, **split)

@@ -24,6 +24,7 @@ from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS, split_weights
 from tests.engine.runner.child_harness import make_instance
+from tests.support.tiers import sample
 from tests.support.tiny_architectures import write_tiny_model
 
 FAST_ARCHITECTURES = ("gemma3", "llama", "qwen3_moe")
@@ -66,10 +67,12 @@ def test_load_reports_layer_progress_and_can_be_cancelled(tmp_path):
 
 @pytest.mark.parametrize(
     "architecture",
-    [
-        pytest.param(name, marks=[] if name in FAST_ARCHITECTURES else pytest.mark.long)
-        for name in BASELINE_ARCHITECTURES
-    ],
+    sample(
+        BASELINE_ARCHITECTURES,
+        *FAST_ARCHITECTURES,
+        long=("cohere2", "gpt_oss", "mistral3", "mixtral", "phi3"),
+        rest=pytest.mark.accept,
+    ),
 )
 def test_shard_needs_only_its_own_files(tmp_path, architecture):
     folder = split_weights(write_tiny_model(tmp_path / "m", architecture, narrow=True), 2)

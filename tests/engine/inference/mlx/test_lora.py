@@ -89,6 +89,12 @@ WRITERS = dict.fromkeys(CASES, write_peft_case) | {
     "quantized_experts": write_mlx_lm_case,
 }
 CAPTURED = ("llama", "patterns", "qwen3_moe", "int8", "quantized_experts")
+SWEEP_ONLY = {
+    "stored": {"deepseek_v3", "gemma3_text", "glm4_moe", "mixtral", "qwen3", "qwen3_next", "smollm3"},
+    "auto": {"llama", "quantized_experts"},
+    "mlx": {"int8", "llama"},
+}
+"""The cases of each mode that CI leaves out, because another one has the same kinds of layers."""
 UNSPLIT_LAYERS = {
     name
     for name, case in CASES.items()
@@ -99,12 +105,18 @@ UNSPLIT_LAYERS = {
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    ("size", "strategy"),
-    [*(pytest.param(size, "pipeline", marks=pytest.mark.accept) for size in (1, 2)), (2, "tensor")],
+    ("size", "strategy", "is_sample"),
+    [
+        (2, "tensor", True),
+        pytest.param(2, "tensor", False, marks=pytest.mark.accept),
+        *(pytest.param(size, "pipeline", False, marks=pytest.mark.accept) for size in (1, 2)),
+    ],
 )
-def test_logits_match_the_reference(tmp_path, size, strategy):
+def test_logits_match_the_reference(tmp_path, size, strategy, is_sample):
     runs = [(name, "stored") for name in WRITERS if strategy != "tensor" or name not in UNSPLIT_LAYERS]
     runs += [(name, "auto") for name in CAPTURED] + [(name, "mlx") for name in ("llama", "int8", "quantized_experts")]
+    if is_sample:
+        runs = [(name, mode) for name, mode in runs if name not in SWEEP_ONLY[mode]]
     expected = {f"{name}@{mode}": WRITERS[name](tmp_path / f"{name}@{mode}", name) for name, mode in runs}
     folders = [tmp_path / name for name in expected]
     actual = compute_sharded_logits(

@@ -65,7 +65,12 @@ def compare_with_plain(monkeypatch, server, params, tolerance=TOLERANCE):
     return request
 
 
-@pytest.mark.parametrize("name", sample(CONFIGS, "qwen3_5", "gpt_oss"))
+@pytest.mark.parametrize(
+    "name",
+    sample(
+        CONFIGS, "qwen3_5", "gpt_oss", long=("deepseek_v32", "gemma4", "llama", "nemotron_h"), rest=pytest.mark.accept
+    ),
+)
 def test_every_architecture_speculates_exactly(monkeypatch, tmp_path, name):
     server = Server(write_model(tmp_path / "m", name))
     request = compare_with_plain(monkeypatch, server, chat(max_tokens=7))

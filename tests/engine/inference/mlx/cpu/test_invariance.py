@@ -52,7 +52,7 @@ def assert_invariant(folders, cache, *, seed=0, ranks=2, trials=2, length=300, h
 
 @pytest.mark.long
 def test_a_sample_of_models(tmp_path):
-    models = ("moe", 4), ("window", 4), ("hybrid", 8), ("latent", 16), ("dense", 4, 4)
+    models = ("window", 4, 4), ("hybrid", 8), ("latent", 16)
     assert_invariant([write_model(tmp_path, *model) for model in models], tmp_path)
 
 

@@ -27,6 +27,7 @@ from tests.engine.runner.child_harness import RunnerProcess, make_instance
 from tests.support.tiny_architectures import write_tiny_model
 
 QUANTIZED = ("llama", "qwen3_moe")
+TWO_RANK_MODELS = ("cohere2", "gemma2", "gpt_oss", "granite", "mistral3", "qwen3_moe-quantized")
 THREE_RANK_MODELS = ("llama", "qwen3", "qwen3_moe", "gemma3_text")
 # About 1 in 40 tiny-model responses ends before the third token. This seed yields hundreds of tokens.
 LONG_OUTPUT_SAMPLING = {"temperature": 1, "seed": 1}
@@ -44,33 +45,20 @@ def folders(tmp_path_factory):
     ]
 
 
-@pytest.fixture(scope="module")
-def single_rank_logits(folders):
-    return {folder.name: compute_single_rank_logits(folder) for folder in folders}
-
-
-@pytest.fixture(scope="module")
-def two_rank_logits(folders):
-    return compute_sharded_logits(2, folders)
-
-
-@pytest.fixture(scope="module")
-def three_rank_logits(folders):
-    return compute_sharded_logits(3, [folder for folder in folders if folder.name in THREE_RANK_MODELS])
-
-
 @pytest.mark.long
-@pytest.mark.timeout(400)  # The first case runs all the models.
-@pytest.mark.parametrize("name", MODEL_NAMES)
-def test_two_rank_logits_equal_single_rank(single_rank_logits, two_rank_logits, name):
-    assert len(set(map(str, single_rank_logits[name]))) == len(single_rank_logits[name])
-    assert two_rank_logits[name] == single_rank_logits[name]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", THREE_RANK_MODELS)
-def test_three_rank_logits_equal_single_rank(single_rank_logits, three_rank_logits, name):
-    assert three_rank_logits[name] == single_rank_logits[name]
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    ("size", "names"),
+    [(2, TWO_RANK_MODELS), (3, THREE_RANK_MODELS), pytest.param(2, MODEL_NAMES, marks=pytest.mark.accept)],
+    ids=["two-ranks", "three-ranks", "every-model"],
+)
+def test_split_logits_equal_single_rank(folders, size, names):
+    chosen = [folders[MODEL_NAMES.index(name)] for name in names]
+    split_logits = compute_sharded_logits(size, chosen)
+    for folder in chosen:
+        expected = compute_single_rank_logits(folder)
+        assert len(set(map(str, expected))) == len(expected), folder.name
+        assert split_logits[folder.name] == expected, folder.name
 
 
 @pytest.mark.long
