@@ -78,7 +78,8 @@ chat:
 	@command -v exo > /dev/null || echo "to add exo to PATH: . .venv/bin/activate" >&2
 
 # Abort if a worker crashes: xdist would otherwise continue without it and hang at the end.
-PYTEST_PARALLEL = .venv/bin/pytest -q --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
+XDIST = --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
+PYTEST_PARALLEL = .venv/bin/pytest -q $(XDIST)
 
 test: ready
 	@$(PYTEST_PARALLEL) -n 3 -m "not system and not long and not accept"
@@ -89,7 +90,8 @@ test-long: llamacpp llama-server
 
 test-models: llamacpp llama-server
 	@.venv/bin/pytest tests/models -q --tb=short $(if $(MODELS),--models="$(MODELS)") \
-		$(if $(MODEL_CACHE),--model-cache="$(MODEL_CACHE)") $(if $(EXO),--exo="$(EXO)") $(if $(SAMPLE),-m "not accept")
+		$(if $(MODEL_CACHE),--model-cache="$(MODEL_CACHE)") $(if $(EXO),--exo="$(EXO)") \
+		$(if $(SAMPLE),-m "not accept" -n 2 $(XDIST))
 
 KERNEL_TESTS = $(patsubst %,tests/engine/inference/mlx/cpu/test_%.py,\
 	attention cached_attention graph_primitives kernels panel_matmul recurrence thread_pool)

@@ -73,6 +73,7 @@ def zero_weights(file):
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
+@pytest.mark.accept
 def test_hub_model_is_placed_from_node_that_lacks_it(nodes):
     _, b = nodes
     run_split(b, REPOS["135m"])

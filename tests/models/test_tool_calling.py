@@ -47,10 +47,13 @@ def call_with_openai(url, model, **options):
     return [(call.function.name, json.loads(call.function.arguments)) for call in choice.message.tool_calls]
 
 
-@pytest.mark.parametrize("engine", ["mlx", pytest.param("llamacpp", marks=pytest.mark.accept)])
-def test_required_call_is_always_valid(serve, engine):
+@pytest.mark.parametrize(
+    ("engine", "n_seeds"),
+    [("mlx", 5), *(pytest.param(engine, 20, marks=pytest.mark.accept) for engine in ("mlx", "llamacpp"))],
+)
+def test_required_call_is_always_valid(serve, engine, n_seeds):
     with serve("135m", engine) as (url, model):
-        for seed in range(20):
+        for seed in range(n_seeds):
             calls = call_with_openai(url, model, tool_choice="required", temperature=0.7, seed=seed)
             assert {name for name, _ in calls} == {"get_weather"}
             for _, arguments in calls:
