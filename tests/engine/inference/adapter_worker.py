@@ -10,12 +10,15 @@ from pathlib import Path
 import mlx.core as mx
 
 from exo_cli.engine.core.models.weight_files import get_text_config
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineConfig, EngineError
 from exo_cli.engine.inference.fallbacks import clear_fallback, list_fallbacks
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.loading import loader
+from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
 from exo_cli.engine.inference.mlx.parallel.ring import Ring
+from exo_cli.engine.inference.mlx.parallel.tensor_channel import TensorChannel
 from tests.engine.runner.child_harness import make_instance
 from tests.oracle import cases
 
@@ -52,7 +55,10 @@ def run_case(folder, strategy, rank, size, ring):
 
 def main(strategy, rank, addresses, *folders):
     rank, addresses = int(rank), addresses.split(",")
-    ring = Ring(addresses, rank) if len(addresses) > 1 else None
+    ring = None
+    if len(addresses) > 1:
+        channel_type = TensorChannel if strategy == "tensor" else TlsChannel
+        ring = Ring(addresses, rank, channel=channel_type(addresses, rank, Secret(bytes(32))))
     for folder in map(Path, folders):
         try:
             result = run_case(folder, strategy, rank, len(addresses), ring)

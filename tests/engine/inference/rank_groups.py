@@ -7,12 +7,15 @@ import subprocess
 import sys
 from contextlib import ExitStack
 
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.runner.protocol import Assign, Cancel, Connect, Generate, Load, Memory, Stop, Warmup
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, make_chat_params, make_instance
 from tests.support import fork_server
 
 RING_TIMEOUT_SECONDS = 240
+ENCRYPTED = {"transport": "tls", "key": Secret(bytes(32)).text}
+"""The `RunnerGroup` options of a cluster with a secret. On MLX's own ring, a waiting rank never yields its core."""
 
 
 def find_free_addresses(count):

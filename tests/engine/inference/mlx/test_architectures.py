@@ -42,7 +42,8 @@ def test_tensor_parallelism_is_offered_wherever_mlx_lm_can_shard():
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_tensor_parallel_logits_match_mlx_lm(tmp_path):
+def test_tensor_parallel_logits_match_mlx_lm(tmp_path, monkeypatch):
+    monkeypatch.setenv("TRANSPORT", "tls")
     errors = ReferenceModels(tmp_path, "4bit", TENSOR_SAMPLE).measure_errors("tensor", 2)
     assert (tuple(errors), find_mismatches(errors)) == (TENSOR_SAMPLE, {})
 

@@ -21,7 +21,7 @@ from exo_cli.engine.runner.protocol import LimitCache, Memory, Step
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference import prefix_worker
 from tests.engine.inference.mlx.test_checkpoints import FIRST, SECOND_TURN, Server, chat, write_model
-from tests.engine.inference.rank_groups import RunnerGroup, compute_sharded_logits
+from tests.engine.inference.rank_groups import ENCRYPTED, RunnerGroup, compute_sharded_logits
 from tests.engine.inference.tensor_splits import write_wide_model
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
 from tests.support.tiers import sample
@@ -172,7 +172,7 @@ class Cluster:
     def start(self, stack, disks, **instance):
         flags = iter([("--prefixes", str(self._root / disk), str(1 << 30)) if disk != "-" else () for disk in disks])
         options = {"child": lambda: RunnerProcess(*next(flags)), "precisions": ["stored"] * len(disks)}
-        return RunnerGroup(stack, self._folder, len(disks), **options, **self._fields, **instance)
+        return RunnerGroup(stack, self._folder, len(disks), **options, **self._fields, **ENCRYPTED, **instance)
 
     def count_cached(self, group, params):
         self._reference.scheduler._cache_manager.clear()

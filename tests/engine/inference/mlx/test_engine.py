@@ -17,7 +17,7 @@ from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Cancel, Generate, Load, Memory, Step, Warmup
 from tests.engine.inference import smollm
-from tests.engine.inference.rank_groups import RunnerGroup
+from tests.engine.inference.rank_groups import ENCRYPTED, RunnerGroup
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params, make_instance
 from tests.support.tiny_architectures import write_tiny_model
@@ -286,7 +286,7 @@ def test_quantized_concurrent_pipeline_output_matches_sequential_single_rank(cac
     outputs = []
     for size in (1, 2):
         with ExitStack() as stack:
-            group = start_smollm_group(stack, cache, size, precisions=("stored",) * size)
+            group = start_smollm_group(stack, cache, size, precisions=("stored",) * size, **ENCRYPTED)
             for index, prompt in enumerate(PROMPTS[:4]):
                 group.submit(f"t-{index}", prompt, temperature=0, max_tokens=12)
                 if size == 1:

@@ -18,7 +18,7 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.fake_ring import FixedCosts, UnlimitedBudget
 from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, write_model
-from tests.engine.inference.rank_groups import RunnerGroup
+from tests.engine.inference.rank_groups import ENCRYPTED, RunnerGroup
 from tests.engine.inference.rank_worker import load_stage
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.tiers import sample
@@ -213,10 +213,9 @@ def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
     params = chat(max_tokens=40, temperature=0, frequency_penalty=2).model_copy(update={"logit_bias": ((token, 52.0),)})
     plain, card = server.run(params), card_from_folder(llama, "m", "folder")
     child = partial(RunnerProcess, env=blas_environment(llama.parent, 1))
+    fields = {"strategy": strategy, "model_card": card, "draft": "lookup"}
     with ExitStack() as stack:
-        group = RunnerGroup(
-            stack, llama, 2, child=child, precisions=["stored"] * 2, strategy=strategy, model_card=card, draft="lookup"
-        )
+        group = RunnerGroup(stack, llama, 2, child=child, precisions=["stored"] * 2, **fields, **ENCRYPTED)
         group.submit_params("t-1", params)
         usage = group.done("t-1")[0].usage
         assert group.text("t-1") == server.texts[plain.task_id]
