@@ -181,6 +181,7 @@ def _declare_common_options(
     """Declare the shared options, which act through callbacks. `fields` must be first: most commands omit it."""
 
 
+@cache
 def load_builtin_command(name: str, target: str | None = None) -> Any:
     """Import a built-in command and add the common options to it and its subcommands."""
     module, _, attribute = (target or BUILTIN_COMMANDS[name].target).partition(":")
