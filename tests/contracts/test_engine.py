@@ -533,7 +533,7 @@ RESUME_CASES = {
 
 
 @every_real_engine
-@pytest.mark.parametrize("case", RESUME_CASES)
+@pytest.mark.parametrize("case", sample(RESUME_CASES, *RESUME_CASES.keys() - {"strict call"}))
 def test_response_resumes_from_any_point(child, case, monkeypatch):
     monkeypatch.setattr("exo_cli.engine.dataplane.response.random_seed", lambda: 5)
     sampling = {"temperature": 0, "max_tokens": 8, **RESUME_CASES[case].get("sampling", {})}

@@ -95,7 +95,7 @@ def test_logits_match(tmp_path, model_type, style):
 @pytest.mark.parametrize(
     "model_type",
     [
-        pytest.param(name, marks=pytest.mark.long if name in (*QUICK, "glm_moe_dsa", "qwen2") else pytest.mark.accept)
+        pytest.param(name, marks=pytest.mark.long if name in ("gemma3", "llama", "qwen3_moe") else pytest.mark.accept)
         for name in MODEL_TYPES
     ],
 )

@@ -15,6 +15,7 @@ from exo_cli.engine.core.state import Runner
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import ToolCall
 from tests.support.builders import make_card, make_instance, make_state, make_status
+from tests.support.tiers import sample
 
 CHARS_PER_TOKEN = 4
 _numbers = count()
@@ -70,7 +71,7 @@ def chat(cluster):
     return cluster.follow(cluster.follow(cluster.follow([say("system", 500)])))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sample(range(3), 0))
 def test_ordinary_conversations_have_no_misses(cluster, seed):
     """They share system prompts and stock phrases, interleave, fork and retry."""
     rng, systems = random.Random(seed), [say("system", 300), say("system", 1000)]

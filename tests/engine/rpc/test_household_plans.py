@@ -17,6 +17,7 @@ from tests.support import stand_in_node
 from tests.support.builders import make_state
 from tests.support.households import HOUSEHOLDS, WIFI, make_gpu, make_household, make_mac, make_pc, with_speed
 from tests.support.stand_in_node import StandInNode
+from tests.support.tiers import sample
 
 
 def plan(household, model, **params):
@@ -141,7 +142,7 @@ def test_refusal_has_a_command_that_works(household, model, params, change):
 
 
 @pytest.mark.parametrize("options", [{}, {"min_nodes": 2}, {"strategy": "auto"}])
-@pytest.mark.parametrize("household", ["mac-and-pc-rpc-cable", "mac-and-cpu-laptop"])
+@pytest.mark.parametrize("household", sample(["mac-and-pc-rpc-cable", "mac-and-cpu-laptop"], "mac-and-cpu-laptop"))
 def test_every_candidate_is_chosen_or_has_one_reason(household, options):
     items = StandInNode(HOUSEHOLDS[household]()).place("qwen3-14b", dry_run=True, all=True, **options)["items"]
     assert {(item["engine"], item["model"]) for item in items} == {

@@ -8,9 +8,12 @@ from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.state import load
 from tests.support.households import HOUSEHOLDS, make_random_household
 from tests.support.stand_in_node import StandInNode
+from tests.support.tiers import sample
 
 
-@pytest.mark.parametrize("name", HOUSEHOLDS)
+@pytest.mark.parametrize(
+    "name", sample(HOUSEHOLDS, "nvidia-pc", "cpu-laptop", "mac-24", "two-macs", "mac-and-pc-cable")
+)
 def test_place_creates_the_instance_of_its_dry_run(name):
     node = StandInNode(HOUSEHOLDS[name]())
     planned = node.place("qwen3-1.7b", dry_run=True)["item"]

@@ -34,9 +34,9 @@ OPTIONS = (
     {"draft": "none"},
 )
 SEEDS = [
-    pytest.param(range(6), id="quick"),
-    pytest.param(range(6, 24), id="long", marks=pytest.mark.long),
-    pytest.param(range(24, 1000), id="sweep", marks=pytest.mark.accept),
+    pytest.param(range(4), id="quick"),
+    pytest.param(range(4, 20), id="long", marks=pytest.mark.long),
+    pytest.param(range(20, 1000), id="sweep", marks=pytest.mark.accept),
 ]
 
 

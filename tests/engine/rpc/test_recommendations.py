@@ -29,6 +29,7 @@ from tests.support.machines import (
     plan_real_model,
     resolve_engine,
 )
+from tests.support.tiers import sample
 
 ENGINES = ("mlx", "llamacpp", "mlx-embedding")
 
@@ -87,7 +88,7 @@ def place(state, command_line, capability):
     return plan_placement(state, select_context(state, command))
 
 
-@pytest.mark.parametrize("cluster", CLUSTERS)
+@pytest.mark.parametrize("cluster", sample(CLUSTERS, "mac16", "pc", "laptop", "mac16 other16"))
 def test_each_command_places_with_the_advertised_context(cluster):
     assert list(best(cluster)) == list(PURPOSES)
     for purpose, item in best(cluster).items():

@@ -8,6 +8,7 @@ import pytest
 
 from exo_cli.engine.runner import blas
 from exo_cli.engine.system.node_options import CPU_KERNELS_ENV
+from tests.support.tiers import sample
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="MLX uses Accelerate on macOS")
 
@@ -62,7 +63,7 @@ def test_mlx_uses_preloaded_library(cache):
     assert run_python(MATMUL_SCRIPT, env=environment) == "True 1"
 
 
-@pytest.mark.parametrize("name", ["My Models", "a:b", "$LIB"])
+@pytest.mark.parametrize("name", sample(["My Models", "a:b", "$LIB"], "My Models"))
 def test_library_is_preloaded_from_any_path(cache, tmp_path, name):
     (tmp_path / name).symlink_to(cache)
     assert run_python(MATMUL_SCRIPT, env=blas.blas_environment(tmp_path / name, 2)) == "True 1"

@@ -52,6 +52,7 @@ from tests.support.builders import (
     make_status,
     wall_time,
 )
+from tests.support.tiers import sample
 
 RELEASED_RECORDINGS = sorted((Path(__file__).parents[3] / "data" / "compat").glob("*/recordings/*"))
 VERSION, NEXT_VERSION = "7.0.0", "7.0.1"
@@ -235,7 +236,7 @@ def rerun(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("patch_planner", PLANNERS)
+@pytest.mark.parametrize("patch_planner", sample(PLANNERS, plan_differently, rest=pytest.mark.accept))
 def test_released_recordings_rerun_with_any_planner(patch_planner, monkeypatch):
     patch_planner(monkeypatch)
     items = {file: debug_modes.rerun_recording(str(file))["item"] for file in RELEASED_RECORDINGS}

@@ -63,6 +63,7 @@ from tests.engine.core.protocol.test_serialization import (
     drop_none,
 )
 from tests.support.builders import make_node_facts, wall_time
+from tests.support.tiers import sample
 
 CANARY = "xylophone-canary-4711"
 NOW = Now(1.5, wall_time(2.0))
@@ -112,8 +113,9 @@ def is_equivalent(left: object, right: object) -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Start, *get_args(Input)], ids=lambda kind: kind.__name__)
-def test_input_round_trips(kind):
-    @settings(max_examples=40, deadline=None, database=None)
+@pytest.mark.parametrize("examples", sample([15, 40], 15, rest=pytest.mark.accept))
+def test_input_round_trips(kind, examples):
+    @settings(max_examples=examples, deadline=None, database=None)
     @given(build_dataclass_strategy(kind), TIMES, st.floats(0, 1e9), st.none() | st.integers(0, 99))
     def check(step_input, timestamp, seconds, streams):
         line = encode_step(step_input, Now(seconds, timestamp), streams, {}, ReplyHandleIds())
@@ -140,8 +142,9 @@ def test_input_round_trips(kind):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", list_effect_types(), ids=lambda kind: kind.__name__)
-def test_effects_serialize_to_equal_json_only_if_equal(kind):
-    @settings(max_examples=25, deadline=None, database=None)
+@pytest.mark.parametrize("examples", sample([10, 25], 10, rest=pytest.mark.accept))
+def test_effects_serialize_to_equal_json_only_if_equal(kind, examples):
+    @settings(max_examples=examples, deadline=None, database=None)
     @given(build_dataclass_strategy(kind), build_dataclass_strategy(kind))
     def check(left, right):
         handle_ids = ReplyHandleIds()

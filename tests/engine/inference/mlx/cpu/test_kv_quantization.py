@@ -54,7 +54,7 @@ def check(bits, key_width, value_width, group_size):
 SHAPES = [(4, 96, 32, 3), (8, 64, 64, 1), (8, 192, 128, 2), (4, 128, 128, 8), (8, 512, 512, 4)]
 
 
-@pytest.mark.parametrize("shape", sample(SHAPES, *SHAPES[:2]), ids=str)
+@pytest.mark.parametrize("shape", sample(SHAPES, SHAPES[0]), ids=str)
 def test_prefill_matches_numpy_and_decode_has_its_bits(shape):
     check(*shape)
 
