@@ -13,7 +13,15 @@ from exo_cli.engine.inference.mlx.generation.sampler import Sampler, make_logits
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"top_k": 20}, {"top_p": 0.9}, {"min_p": 0.05}, {"repetition_penalty": 2, "presence_penalty": 1}]
+    "options",
+    [
+        {},
+        {"top_k": 20},
+        {"top_k": 20, "top_p": 0.9},
+        {"top_p": 0.9},
+        {"min_p": 0.05},
+        {"repetition_penalty": 2, "presence_penalty": 1},
+    ],
 )
 def test_a_seed_gives_the_same_tokens_on_every_device(monkeypatch, options):
     logits, sampling = mx.random.normal((1, 501), key=mx.random.key(7)) * 4, Sampling(temperature=1.5, **options)

@@ -129,9 +129,8 @@ class Sampler:
         sampling = sampling.with_defaults(DEFAULT_SAMPLING)
         temperature = sampling.temperature or 0.0
         self._temperature = temperature if temperature >= MIN_SAMPLING_VALUE else 0.0
+        self._top_k = sampling.top_k
         self._filters: list[LogitsProcessor] = []
-        if top_k := sampling.top_k:
-            self._filters.append(lambda logprobs: _apply_top_k(logprobs, top_k))
         if (top_p := sampling.top_p or 1.0) < 1:
             self._filters.append(lambda logprobs: _apply_top_p(logprobs, max(top_p, MIN_SAMPLING_VALUE)))
         if min_p := sampling.min_p:
@@ -162,22 +161,40 @@ class Sampler:
             return logits.argmax(axis=-1)
         # The filters and the noise need log probabilities only up to a constant. This one avoids underflow.
         logprobs = logits - logits.max(axis=-1, keepdims=True)
+        vocab_size = logprobs.shape[-1]
+        token_ids = None
+        if self._top_k and self._top_k < vocab_size:
+            logprobs, token_ids = _apply_top_k(logprobs, self._top_k)
         for apply_filter in self._filters:
             logprobs = apply_filter(logprobs)
         # Use the Gumbel-max trick. MLX's sampler uses cumulative sums, where rounding differences between batch sizes
         # change about one token in a hundred.
-        return sampling_ops.gumbel_argmax(logprobs * (1 / self._temperature), (self._seed << 32) + position)
+        scores = logprobs * (1 / self._temperature)
+        return sampling_ops.gumbel_argmax(scores, (self._seed << 32) + position, vocab_size, token_ids)
 
 
 def _mask_below(logprobs: Array, threshold: Array) -> Array:
     return namespace(logprobs).where(logprobs < threshold, _NEG_INF, logprobs)
 
 
-def _apply_top_k(logprobs: Array, count: int) -> Array:
-    """Mask all but the `count` most likely tokens, keeping ties."""
-    if (rank := logprobs.shape[-1] - count) <= 0:
-        return logprobs
-    return _mask_below(logprobs, namespace(logprobs).partition(logprobs, rank, axis=-1)[:, rank : rank + 1])
+def _apply_top_k(logprobs: Array, count: int) -> tuple[Array, Array | None]:
+    """Keep the `count` most likely tokens, and any ties. MLX masks the others.
+
+    NumPy removes them and also returns the IDs that remain, so that later filters do not sort the whole vocabulary.
+    """
+    if isinstance(logprobs, mx.array):
+        return _mask_below(logprobs, _find_kth_largest(logprobs, count)), None
+    # The threshold of a sample is a lower bound, and two small partitions are much faster than a large one.
+    sample = logprobs[:, :: math.isqrt(logprobs.shape[-1] // count)]
+    token_ids = np.flatnonzero(~(logprobs < _find_kth_largest(sample, count)))
+    logprobs = logprobs[:, token_ids]
+    columns = np.flatnonzero(~(logprobs < _find_kth_largest(logprobs, count)))
+    return logprobs[:, columns], token_ids[columns]
+
+
+def _find_kth_largest(logprobs: Array, count: int) -> Array:
+    rank = logprobs.shape[-1] - count
+    return namespace(logprobs).partition(logprobs, rank, axis=-1)[:, rank : rank + 1]
 
 
 def _apply_top_p(logprobs: Array, top_p: float) -> Array:

@@ -59,16 +59,20 @@ def logsumexp(x: Array) -> Array:
     return maximum + np.log(np.exp(x - maximum).sum(axis=-1, keepdims=True))
 
 
-def gumbel_argmax(scores: Array, seed: int) -> Array:
-    """Add Gumbel noise to scores [1, V] and return the best token [1]. All devices agree on a seed, up to rounding."""
+def gumbel_argmax(scores: Array, seed: int, vocab_size: int, token_ids: Array | None = None) -> Array:
+    """Add Gumbel noise to scores [1, V] and return the best token [1]. All devices agree on a seed, up to rounding.
+
+    In NumPy, the scores may be those of `token_ids` only.
+    """
     if isinstance(scores, mx.array):
         return mx.argmax(scores + mx.random.gumbel(scores.shape, key=mx.random.key(seed)), axis=-1)
     [row] = scores
-    candidates = np.flatnonzero(~(row < row.max() - SAMPLING_RANGE))
+    columns = np.flatnonzero(~(row < row.max() - SAMPLING_RANGE))
+    candidates = columns if token_ids is None else token_ids[columns]
     if device.has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.random_kernel import uniform_at
 
-        uniform = uniform_at(seed, len(row), candidates)
+        uniform = uniform_at(seed, vocab_size, candidates)
     else:
-        uniform = localize(mx.random.uniform(shape=row.shape, key=mx.random.key(seed)))[candidates]
-    return candidates[np.argmax(row[candidates] - np.log(-np.log(uniform)), keepdims=True)]
+        uniform = localize(mx.random.uniform(shape=(vocab_size,), key=mx.random.key(seed)))[candidates]
+    return candidates[np.argmax(row[columns] - np.log(-np.log(uniform)), keepdims=True)]
