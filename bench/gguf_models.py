@@ -27,7 +27,9 @@ from pathlib import Path
 from bench.architectures import LLAMACPP, build_llamacpp, parse_peer
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import EXO, Completion
+from bench.throughput import measure_bandwidth
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
+from exo_cli.engine.store.inventory import read_gguf
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.models import reference
@@ -38,7 +40,8 @@ from tests.support.ports import free_port
 SIZES, PRESETS, PARTS = ("1.7b", "3b"), ("Q4_K_M", "Q3_K_M", "IQ4_XS"), ("speed", "start", "kl")
 GRANITE_SIZES = ("granite-moe", "granite-2b")
 ROUNDS, PROMPT_TOKENS, DECODE_TOKENS, KL_TOKENS, KL_CANDIDATES = 3, 512, 64, 64, 20
-TARGETS = {"prefill": 1.5, "decode": 1.2, "start": 1.5, "kl": 1.0, "weights": 1.05}
+TARGETS = {"prefill": 1.6, "decode": 1.25, "start": 1.5, "kl": 1.0, "weights": 1.05}
+DENSE_BANDWIDTH_TARGET, EXPERTS_BANDWIDTH_TARGET = 0.85, 0.65
 KL_PROMPT = "Write an essay on the history of the printing press."
 Endpoint = tuple[str, str]
 """A server's URL, and its name for the model."""
@@ -104,6 +107,23 @@ def evict(file: Path, node: Node) -> None:
         os.posix_fadvise(stream.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def compare_with_bandwidth(file: Path, rates: Sequence[float], bandwidths: Sequence[float]) -> Iterator[Measurement]:
+    """Compare the weights that decode reads per second with the bandwidth of the same round, ignoring the KV cache."""
+    headers = read_gguf(file, file.stem)[1]
+    metadata = headers[0].metadata
+    prefix = metadata["general.architecture"]
+    used_fraction = metadata.get(f"{prefix}.expert_used_count", 0) / (metadata.get(f"{prefix}.expert_count") or 1)
+    sizes = {tensor.name: tensor.size_bytes for header in headers for tensor in header.tensors}
+    if "output.weight" in sizes:  # Otherwise the embeddings are also the output head.
+        del sizes["token_embd.weight"]
+    step_bytes = sum(size * used_fraction if "_exps." in name else size for name, size in sizes.items())
+    share = step_bytes * median_ratio(rates, bandwidths)
+    target = EXPERTS_BANDWIDTH_TARGET if used_fraction else DENSE_BANDWIDTH_TARGET
+    yield Measurement("weights per token", step_bytes / 1e6, unit="MB")
+    yield Measurement("memory bandwidth", statistics.median(bandwidths) / 1e9, unit="GB/s")
+    yield Measurement("decode / memory bandwidth", share, target, spread=relative_spread(bandwidths))
+
+
 def measure_times(
     file: Path,
     node: Node,
@@ -116,6 +136,7 @@ def measure_times(
     samples = defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))
     with sides["exo"]() as endpoint:  # This compiles the kernels.
         request(endpoint, prompt_tokens=PROMPT_TOKENS, max_tokens=2)
+    bandwidths = list[float]()
     for index in range(rounds):
         for side in list(sides)[:: -1 if index % 2 else 1]:
             for state in ("cold", "warm") if "start" in parts else ("warm",):
@@ -131,6 +152,10 @@ def measure_times(
                         timed = request(endpoint, prompt_tokens=PROMPT_TOKENS, max_tokens=DECODE_TOKENS + 1)
                         samples["prefill"][side].append(PROMPT_TOKENS / (timed.first_token - timed.start))
                         samples["decode"][side].append(timed.decode_rate)
+            if side == "exo" and "speed" in parts:
+                bandwidths.append(measure_bandwidth())
+    if bandwidths:
+        yield from compare_with_bandwidth(file, samples["decode"]["exo"], bandwidths)
     for label, by_side in samples.items():
         is_rate, ours = "start" not in label, by_side.pop("exo")
         yield Measurement(label, statistics.median(ours), unit="tok/s" if is_rate else "s")
