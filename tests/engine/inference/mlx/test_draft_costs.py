@@ -1,5 +1,6 @@
 """Drafts follow measured costs, on a simulated clock."""
 
+import itertools
 import math
 import random
 from types import SimpleNamespace
@@ -108,7 +109,7 @@ def test_first_pass_is_ignored_and_another_context_is_measured_again():
         costs.record_step(seconds)
     for seconds in (30, 0.75):
         costs.record_window(1, seconds, 0.5)
-    assert costs.estimate_windows(explore=False) == {1: (1.5, 1), 3: (2.5, 2.5), 7: (4.5, 4.5)}
+    assert costs.estimate_windows(explore=False) == {1: (1.5, 1), 3: (2.5, pytest.approx(2.5 / 1.5)), 7: (4.5, 3)}
     for _ in range(2):
         costs.record_window(7, 0.9375, 0.5)
     assert costs.estimate_windows(explore=False)[1].latency == 1.125, "the longer draft suggests another try"
@@ -116,6 +117,26 @@ def test_first_pass_is_ignored_and_another_context_is_measured_again():
     assert costs.estimate_windows(explore=False)[1].latency == 1.5
     costs.set_context(30_000)
     assert costs.estimate_windows(explore=True) == {}
+
+
+def test_pipeline_overlaps_a_length_before_it_has_run_alone_and_times_it_by_its_stage(monkeypatch):
+    monkeypatch.setattr(speculation, "time", SimpleNamespace(perf_counter=itertools.count(1, 9).__next__))
+    costs = DraftCosts()
+    costs.set_context(len(PROMPT))
+    for _ in range(3):
+        costs.record_step(1)
+        costs.record_window(1, 1, 0.5)
+    request = SimpleNamespace(prompt=PROMPT, output_tokens=[], remaining_tokens=100)
+    drafter = Drafter(request, SpeculationConfig(costs))
+    request.output_tokens += PROMPT[:50]
+    unverified = drafter.propose()
+    for _ in range(4):
+        unverified += drafter.propose_window(unverified, 1)
+        assert len(unverified) == 15
+        request.output_tokens += unverified[:8]
+        del unverified[:8]
+        drafter.record_verification(8, 0, 0.75)
+    assert costs.estimate_windows(explore=False)[7] == (1.5, 0.75)
 
 
 @pytest.mark.parametrize(("latency", "stage", "depth"), [(2, 2, 1), (2, 1.05, 2), (3, 1.05, 3), (5, 0.5, 4)])

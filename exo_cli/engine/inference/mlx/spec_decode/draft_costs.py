@@ -52,7 +52,7 @@ class DraftCosts:
         self._count_pass()
 
     def record_window(self, length: int, seconds: float, stage_seconds: float) -> float:
-        """Record a verification that had the model to itself, and return what to charge for it."""
+        """Record a verification that shared the model with no other request, and return what to charge for it."""
         # If a window seemed faster than a step, even rejected drafts would pay, and no step would be timed again.
         step_seconds = min(median_low(self._step_seconds), seconds)
         samples = self._windows.setdefault(length, deque(maxlen=_MAX_SAMPLES))
@@ -62,6 +62,19 @@ class DraftCosts:
         if len(samples) < _MIN_SAMPLES:
             return min(samples[0].latency, length + 1)
         return median_low(each.latency for each in samples)
+
+    def estimate_latency_seconds(self, stage_seconds: float) -> float:
+        """Return how long a window with this slowest stage would have taken if no other had followed it."""
+        return stage_seconds / self._stage_fraction
+
+    @property
+    def _stage_fraction(self) -> float:
+        """The slowest stage's share of the latency of the longest measured draft. It is 1 without a pipeline."""
+        lengths = [length for length, samples in self._windows.items() if len(samples) >= _MIN_SAMPLES]
+        if not lengths:
+            return 1.0
+        samples = self._windows[max(lengths)]
+        return median_low(cost.stage for cost in samples) / median_low(cost.latency for cost in samples)
 
     def record_draft_token(self, seconds: float) -> None:
         """Record the time that the draft model took per token."""
@@ -93,7 +106,9 @@ class DraftCosts:
             latencies = {length: 1 + per_token * length for length in _DRAFT_LENGTHS}
         if explore and MAX_DRAFT_TOKENS not in measured:
             latencies[MAX_DRAFT_TOKENS] = _UNMEASURED_COST
-        costs = {length: WindowCost(latency, latency) for length, latency in latencies.items()}
+        # A longer draft overlaps as a measured one does. Timing each length alone would idle stages for a whole edit.
+        stage_fraction = self._stage_fraction
+        costs = {length: WindowCost(latency, latency * stage_fraction) for length, latency in latencies.items()}
         for length, cost in measured.items():
             # A length that looks expensive gets one more try, in case a compilation and a pause were its only samples.
             latency = cost.latency if len(self._windows[length]) > _MIN_SAMPLES else latencies[length]

@@ -51,6 +51,8 @@ class Drafter:
         self._windows: dict[int, WindowCost] = {}
         self._length = 0
         self._start_time = 0.0
+        self._later_lengths: list[int] = []
+        """The draft lengths of the windows in flight behind the one that `propose` began."""
         self._budget.start_request()
 
     def is_promising(self) -> bool:
@@ -63,6 +65,7 @@ class Drafter:
         length, model = self._plan()
         draft = self._lookup.propose(length) if model is None else self._run_model(model, length)
         self._length, self._start_time = len(draft), time.perf_counter()
+        self._later_lengths.clear()
         if draft:
             self._budget.charge_window(self._windows[length])
         elif model is None:
@@ -72,7 +75,8 @@ class Drafter:
     def propose_window(self, unverified: Sequence[int], n_in_flight: int) -> list[int]:
         """Return a window to send behind the `unverified` tokens, if it would keep an idle pipeline stage busy."""
         self._update()
-        # A length has no stage time until it has run alone, which the window in flight may be doing now.
+        del self._later_lengths[n_in_flight - bool(self._start_time) :]  # A window may have found no memory.
+        # There are no stage times until some length has run alone, which the window in flight may be doing now.
         windows = {length: cost for length, cost in self._windows.items() if cost.stage < cost.latency}
         start = len(unverified) + 1
         tokens = self._lookup.propose(start + MAX_DRAFT_TOKENS)
@@ -87,7 +91,7 @@ class Drafter:
         if not _is_worth_pipelining(windows[length], prod(rates[:start]), n_in_flight):
             return []
         self._budget.charge_pipelined_window(windows[length])
-        self._start_time = 0.0
+        self._later_lengths.append(length)
         return tokens[start - 1 : start + length]
 
     def record_verification(self, n_accepted: int, n_recomputed: int, stage_seconds: float | None) -> None:
@@ -102,8 +106,15 @@ class Drafter:
         start_time = self._start_time
         self._start_time = 0.0
         if start_time and stage_seconds is not None:
-            latency = self.costs.record_window(self._length, time.perf_counter() - start_time, stage_seconds)
+            seconds = time.perf_counter() - start_time
+            if self._later_lengths:  # This rank ran its stage of the later windows before it read the result.
+                seconds = min(seconds, self.costs.estimate_latency_seconds(stage_seconds))
+            latency = self.costs.record_window(self._length, seconds, stage_seconds)
             self._budget.settle_window(cost, latency)
+        elif not start_time and self._later_lengths:
+            length = self._later_lengths.pop(0)
+            if stage_seconds is not None:
+                self.costs.record_window(length, self.costs.estimate_latency_seconds(stage_seconds), stage_seconds)
 
     def _run_model(self, model: ModelProposer, length: int) -> list[int]:
         start_time = time.perf_counter()
