@@ -85,7 +85,7 @@ def test_repeated_load_failures_have_bounded_log_growth(new_home, scripts, recor
     before = (len(home.records()), home.log_bytes())
     item = home.call("place", model="m", engine=f"scripted:{scripts['broken']}")["item"]
     for _ in range(REPETITIONS // 5):
-        wait_status(home, item["instance_id"], "failed")
+        wait_status(home, item["instance_id"], "failed", 120)  # Five starts, each after a backoff of up to 10 s.
         [runner] = home.runners()
         assert (runner["status"], runner["failures"]) == ("RunnerFailed", 5)
         assert "tensor 7 is missing" in runner["error"]
