@@ -29,11 +29,13 @@ class AccessPolicy:
         Raises:
             AuthError: with code `foreign_page`, if either header is not allowed.
         """
-        if not self.keys and not is_loopback(host := headers.get("host", "localhost")):
+        host = headers.get("host", "localhost")
+        if not self.keys and not is_loopback(host):
             raise AuthError(
                 f"host {host!a} is not a loopback address", "exo serve --api-key-file FILE", code="foreign_page"
             )
-        if (origin := headers.get("origin")) is None:
+        origin = headers.get("origin")
+        if origin is None:
             return {}
         if self.origins.isdisjoint({origin, "*"}):
             raise AuthError(f"origin {origin!a} is not allowed", "exo serve --allow-origin URL", code="foreign_page")
@@ -48,22 +50,26 @@ class AccessPolicy:
         """Validate the request's API key. Raises AuthError with code `no_key` or `wrong_key`."""
         if not self.keys:
             return
-        if not (client_key := read_client_key(headers)):
+        client_key = read_client_key(headers)
+        if not client_key:
             raise AuthError("an API key is required", code="no_key")
         # Compare every key, so that timing does not reveal which one matched.
-        if not sum(hmac.compare_digest(client_key, key.encode()) for key in self.keys):
+        n_matches = sum(hmac.compare_digest(client_key, key.encode()) for key in self.keys)
+        if not n_matches:
             raise AuthError("invalid API key", code="wrong_key")
 
 
 def read_client_key(headers: Headers) -> bytes:
     """Return the API key that a request presents, which is empty if there is none."""
     scheme, _, token = headers.get("authorization", "").partition(" ")
-    return (token if scheme.lower() == "bearer" else headers.get("x-api-key", "")).encode("latin-1").strip()
+    key = token if scheme.lower() == "bearer" else headers.get("x-api-key", "")
+    return key.encode("latin-1").strip()
 
 
 def is_loopback(address: str) -> bool:
     """Return whether `HOST` or `HOST:PORT` is a loopback IP or `localhost`, without a DNS lookup."""
-    host = address.rpartition(":")[0] if address.count(":") == 1 or "]:" in address else address
+    has_port = address.count(":") == 1 or "]:" in address  # A bare IPv6 address has colons too.
+    host = address.rpartition(":")[0] if has_port else address
     host = host.strip("[]")
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -81,7 +87,8 @@ def read_keys(path: Path) -> tuple[str, ...]:
     try:
         with path.open("rb") as stream:
             content = stream.read(MAX_KEY_FILE_BYTES + 1)
-        mode, lines = path.stat().st_mode, decode_text_file(content, path).splitlines()
+        mode = path.stat().st_mode
+        lines = decode_text_file(content, path).splitlines()
     except BadDataError as error:
         if len(content) > MAX_KEY_FILE_BYTES:
             raise
@@ -90,7 +97,8 @@ def read_keys(path: Path) -> tuple[str, ...]:
         raise UsageError(f"cannot read API key file {path}: {error}", f"ls -l {quote(path)}") from None
     if mode & 0o077:
         raise UsageError(f"API key file {path} is accessible to other users", f"chmod 600 {quote(path)}")
-    keys = tuple(key for line in lines if (key := line.strip()) and not key.startswith("#"))
+    stripped_lines = (line.strip() for line in lines)
+    keys = tuple(line for line in stripped_lines if line and not line.startswith("#"))
     if not keys:
         raise UsageError(f"{path} contains no API keys", f"openssl rand -hex 24 >> {quote(path)}")
     return keys

@@ -13,14 +13,16 @@ _SALT = os.urandom(32)
 
 
 def identify_client(request: Request, body: object) -> rpc.RoutingParams:
-    """Return the account (an API key, or else an address) and its user (a name, or else a program at an address)."""
+    """Return digests that identify a request's account and user.
+
+    The account is the API key, or else the address. The user is the name in the body, or else the program and address.
+    """
     address = request.client.host if request.client else ""
     key = read_client_key(request.headers)
     user = _find_user(body)
-    return {
-        "account_id": _digest(("key", key) if key else ("address", address)),
-        "user_id": _digest(("user", user) if user else ("program", address, request.headers.get("user-agent"))),
-    }
+    account_identity = ("key", key) if key else ("address", address)
+    user_identity = ("user", user) if user else ("program", address, request.headers.get("user-agent"))
+    return {"account_id": _digest(account_identity), "user_id": _digest(user_identity)}
 
 
 def _find_user(body: object) -> object:

@@ -60,7 +60,7 @@ class ServerContext:
         request = body.to_node_request(self.aliases.get(body.model, body.model))
         if not self.may_place(body.model):
             return request
-        return NodeRequest(request.method, [{**choice, **rpc.RoutingParams(place=True)} for choice in request.choices])
+        return request.with_params(rpc.RoutingParams(place=True))
 
     @contextmanager
     def open_generation(self, id_prefix: str, request: NodeRequest) -> Iterator[Generation]:

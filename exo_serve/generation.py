@@ -84,20 +84,20 @@ class Generation:
 
     def start(self, nursery: trio.Nursery) -> None:
         self._heard_at = trio.current_time()
-        pending = iter(range(len(self.request.choices)))
+        pending = iter(range(len(self.request.choices)))  # The tasks share it as a work queue.
         with self._send:
             for scope in self._scopes:
                 nursery.start_soon(self._stream_choices, pending, scope, self._send.clone())
 
     @property
     def wait_reason(self) -> str:
-        """Why there is no output, as one line. It is empty if nobody has said yet, or if this is no inference."""
+        """Why an inference has no output, as one line. It is empty if no reason is known, and for other requests."""
         if not self.request.is_inference:
             return ""
-        seconds = trio.current_time() - self._heard_at
-        return (
-            f"no response from the exo node ({seconds:.0f} s)" if seconds >= NODE_SILENCE_SECONDS else self._wait_reason
-        )
+        silent_seconds = trio.current_time() - self._heard_at
+        if silent_seconds >= NODE_SILENCE_SECONDS:
+            return f"no response from the exo node ({silent_seconds:.0f} s)"
+        return self._wait_reason
 
     def abort(self, error: ExoError) -> bool:
         """Cancel all choices, keeping the first error. Return False, with no effect, if all have already finished."""
@@ -127,6 +127,7 @@ class Generation:
         return []
 
     async def _stream_choice(self, choice: int, send: "trio.MemorySendChannel[GenerationEvent]") -> None:
+        """Run one choice's RPC, and send its deltas and then its result. Status events only update the wait reason."""
         origin = {"client": CLIENT_NAME} if self.request.is_inference else {}
         request = self.request.method(**{**origin, **self.request.choices[choice]})
         async with self._node.stream(request) as events:
@@ -153,6 +154,7 @@ class Generation:
     async def _stream_choices(
         self, pending: Iterator[int], scope: trio.CancelScope, send: "trio.MemorySendChannel[GenerationEvent]"
     ) -> None:
+        """Run choices from the shared queue until it is empty. Any error aborts the whole generation."""
         with scope, send:
             try:
                 for choice in pending:

@@ -40,12 +40,12 @@ async def _fetch_instances(context: ServerContext) -> list[rpc.Instance]:
 async def check_health(context: ServerContext, exchange: Exchange) -> None:
     """Respond with 200 if any model is ready, otherwise with 503 and the reason."""
     try:
-        ready = sorted(
-            {instance["model"] for instance in await _fetch_instances(context) if instance["status"] == "ready"}
-        )
+        instances = await _fetch_instances(context)
+        ready = sorted({instance["model"] for instance in instances if instance["status"] == "ready"})
         reason = None if ready else "no model is ready"
     except ExoError as error:
-        ready, reason = [], error.message
+        ready = []
+        reason = error.message
     await exchange.reply(200 if ready else 503, {"status": reason or "ready", "models": ready})
 
 
@@ -91,7 +91,8 @@ async def follow_events(context: ServerContext, exchange: Exchange) -> None:
     """Stream committed log records as server-sent events, resuming from `Last-Event-ID` if present."""
     query = exchange.request.query_params.multi_items()
     if last_event_id := exchange.request.headers.get("last-event-id"):
-        query = [*(item for item in query if item[0] != "after"), ("after", last_event_id)]
+        query = [(name, value) for name, value in query if name != "after"]
+        query.append(("after", last_event_id))
     after = parse_query(query, EventsQuery).after
     await exchange.read_body()
     if exchange.request.method == "HEAD":  # the stream would never end

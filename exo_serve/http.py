@@ -103,7 +103,8 @@ class Exchange:
             self.nursery.start_soon(self._discard_input)
         self.status = status
         encoded_headers = [(name.encode(), value.encode("latin-1")) for name, value in all_headers.items()]
-        self._unsent = {"type": "http.response.start", "status": status, "headers": encoded_headers}, data
+        start: Message = {"type": "http.response.start", "status": status, "headers": encoded_headers}
+        self._unsent = (start, data)
 
     async def write(self, data: bytes) -> None:
         await self._send_body(data, more_body=True)
@@ -112,8 +113,10 @@ class Exchange:
         await self._send_body(data, more_body=False)
 
     async def _send_body(self, data: bytes, *, more_body: bool) -> None:
+        """Send a chunk of the body, preceded by what `start_response` has queued."""
         if self._unsent is not None:
-            (start, initial_data), self._unsent = self._unsent, None
+            start, initial_data = self._unsent
+            self._unsent = None
             await self._send(start)
             data = initial_data + data
         await self._send({"type": "http.response.body", "body": data, "more_body": more_body})

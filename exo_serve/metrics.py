@@ -45,7 +45,7 @@ class Metrics:
         self._lost_tokens = Counter(
             "exo_prefix_cache_lost_tokens", "Prompt tokens that were prefilled again", ["cause"], registry=registry
         )
-        for cause in _MISS_CAUSES:
+        for cause in _MISS_CAUSES:  # Create each series now, so that it is exported as 0.
             self._misses.labels(cause)
             self._lost_tokens.labels(cause)
         self._call_issues = Counter(
@@ -85,21 +85,25 @@ class Metrics:
         self._requests.labels(path, str(status)).inc()
 
     def record_usage(self, results: Sequence[ChoiceResult]) -> None:
+        """Record the cache misses, token counts, tool call issues and timings of finished choices."""
         for result in results:
             if miss := result.item.get("cache_miss"):
                 self._misses.labels(miss["cause"]).inc()
                 self._lost_tokens.labels(miss["cause"]).inc(miss["lost_tokens"])
-        for usage in (result.item["usage"] for result in results):
+        for result in results:
+            usage = result.item["usage"]
             self._tokens.labels("prompt").inc(usage["prompt_tokens"])
             self._tokens.labels("generated").inc(usage["tokens"])
             self._cached_tokens.inc(usage.get("cached_tokens", 0))
             for issue, count in usage.get("call_issues", {}).items():
                 self._call_issues.labels(issue).inc(count)
             first_token_seconds = usage["first_token_seconds"]
-            if first_token_seconds is not None:
-                self._first_token_seconds.observe(first_token_seconds)
-                if usage["tokens"] > 1 and usage["seconds"] > first_token_seconds:
-                    self._token_rate.observe((usage["tokens"] - 1) / (usage["seconds"] - first_token_seconds))
+            if first_token_seconds is None:
+                continue
+            self._first_token_seconds.observe(first_token_seconds)
+            decode_tokens = usage["tokens"] - 1  # The first token comes from the prefill.
+            if decode_tokens > 0 and usage["seconds"] > first_token_seconds:
+                self._token_rate.observe(decode_tokens / (usage["seconds"] - first_token_seconds))
 
     def record_runners(self, runners: Sequence[rpc.Runner]) -> None:
         """Replace the cache gauges with those of the cluster's current runners."""

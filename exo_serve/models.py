@@ -29,7 +29,8 @@ from exo_serve.validation import chat_params, parse_body
 
 async def list_models(context: ServerContext, exchange: Exchange) -> None:
     """List models, presets and aliases in OpenAI format."""
-    data = [_format_model(*entry) for entry in (await _fetch_models_by_name(context)).items()]
+    models = await _fetch_models_by_name(context)
+    data = [_format_model(name, instance) for name, instance in models.items()]
     await exchange.reply(200, {"object": "list", "data": data, "has_more": False})
 
 
@@ -42,30 +43,31 @@ async def show_model(context: ServerContext, exchange: Exchange) -> None:
 def _format_model(name: str, instance: rpc.Instance | None) -> JsonObject:
     """Add an instance's context length under the names that clients of OpenRouter, vLLM and Anthropic read."""
     entry = openai.format_model_entry(name, instance or {"instance_id": ""})
-    if instance and (context_tokens := instance.get("context_tokens")):
+    context_tokens = instance.get("context_tokens") if instance else None
+    if context_tokens:
         return entry | dict.fromkeys(("context_length", "max_model_len", "max_input_tokens"), context_tokens)
     return entry
 
 
 async def list_tags(context: ServerContext, exchange: Exchange) -> None:
     """List models, presets and aliases in Ollama format. A catalog model appears only under its short name."""
-    models = [
-        ollama_models.format_tag(name, await _fetch_model_info(context, name, instance, brief=instance is None))
-        for name, instance in (await _fetch_models_by_name(context)).items()
-        if catalog_name(name) == name or name in context.aliases
-    ]
+    instances_by_name = await _fetch_models_by_name(context)
+    models = list[JsonObject]()
+    for name, instance in instances_by_name.items():
+        if catalog_name(name) == name or name in context.aliases:
+            info = await _fetch_model_info(context, name, instance, brief=instance is None)
+            models.append(ollama_models.format_tag(name, info))
     await exchange.reply(200, {"models": models})
 
 
 async def list_running(context: ServerContext, exchange: Exchange) -> None:
     """List ready instances in the format of Ollama's `/api/ps`."""
-    models = [
-        ollama_models.format_running_model(
-            catalog_name(instance["model"]), instance, await _fetch_model_info(context, instance["model"], instance)
-        )
-        for instance in (await context.node.call(rpc.instances()))["items"]
-        if instance["status"] == "ready"
-    ]
+    instances = (await context.node.call(rpc.instances()))["items"]
+    models = list[JsonObject]()
+    for instance in instances:
+        if instance["status"] == "ready":
+            info = await _fetch_model_info(context, instance["model"], instance)
+            models.append(ollama_models.format_running_model(catalog_name(instance["model"]), instance, info))
     await exchange.reply(200, {"models": models})
 
 
@@ -83,7 +85,7 @@ async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
     body = parse_body(await exchange.read_body(), ollama_models.ShowRequest)
     name = body.requested_model
     if not context.may_place(name) or await find_instances(context, name):
-        await find_model(context, name)
+        await find_model(context, name)  # Nothing is downloaded, but a model that is not placed is an error.
     else:
         request = NodeRequest(rpc.pull_model, [{"model": context.aliases.get(name, name)}])
         with context.open_generation("pull-", request) as generation:
@@ -110,9 +112,10 @@ async def _remove_download(context: ServerContext, name: str) -> None:
     try:
         await context.node.call(rpc.remove_download(model=name))
     except NotFoundError as error:
-        if error.details.get("full_name") != name.replace(":", "-"):  # Accept Ollama's spelling, but no abbreviation.
+        exo_name = name.replace(":", "-")
+        if error.details.get("full_name") != exo_name:  # Accept Ollama's spelling, but no abbreviation.
             raise
-        await context.node.call(rpc.remove_download(model=name.replace(":", "-")))
+        await context.node.call(rpc.remove_download(model=exo_name))
 
 
 async def load_or_unload(
@@ -132,9 +135,11 @@ async def load_or_unload(
         # Counting tokens waits for a ready instance, as any request does.
         count = chat_params(messages=[{"role": "user", "content": "."}], raw=True, count_only=True)
         async with apply_placement_options(context, body) as request:
-            with context.open_generation("load-", NodeRequest(rpc.chat, [{**request.choices[0], **count}])) as loading:
-                await collect_deltas(exchange, loading)
-    await exchange.reply(200, ollama.build_document(body, [], done=True, done_reason="unload" if unloads else "load"))
+            count_request = NodeRequest(rpc.chat, [{**request.choices[0], **count}])
+            with context.open_generation("load-", count_request) as generation:
+                await collect_deltas(exchange, generation)
+    done_reason = "unload" if unloads else "load"
+    await exchange.reply(200, ollama.build_document(body, [], done=True, done_reason=done_reason))
 
 
 def _read_only_error(context: ServerContext, action: str, name: str, command: str) -> UsageError:
@@ -148,7 +153,7 @@ async def find_model(context: ServerContext, name: str) -> rpc.Instance | None:
         return max(instances, key=lambda item: item.get("context_tokens", 0))
     target = context.aliases.get(name, name)
     if context.may_place(name):
-        await context.node.call(rpc.model_info(model=target, brief=True))
+        await context.node.call(rpc.model_info(model=target, brief=True))  # Raises if the model is unknown.
         return None
     hint = f"exo place {quote(target or 'MODEL')}"
     if ":" in target and "/" not in target:  # An Ollama tag, which may mean nothing to exo.
@@ -169,12 +174,19 @@ async def _fetch_model_info(
 async def _fetch_models_by_name(context: ServerContext) -> dict[str, rpc.Instance | None]:
     """Map each name that clients can use to its instance, or to None if the model is only stored."""
     models = dict[str, rpc.Instance | None]()
-    for instance in (await context.node.call(rpc.instances()))["items"]:
+    instances = (await context.node.call(rpc.instances()))["items"]
+    for instance in instances:
         names = (instance["model"], *instance.get("presets", ()), catalog_name(instance["model"]))
-        models |= {name: instance for name in names if name not in models}
-    for stored in (await context.node.call(rpc.models()))["items"] if context.auto_place else ():
-        # The files of a converted GGUF model are listed too, but cannot be placed by that name.
-        if stored.get("state") == "complete" and stored.get("source") != "cache":
-            models.setdefault(catalog_name(stored["model"]), None)
-    aliases = context.aliases.items()
-    return models | {alias: models.get(name) for alias, name in aliases if name in models or context.auto_place}
+        for name in names:
+            models.setdefault(name, instance)
+    if context.auto_place:
+        stored_models = (await context.node.call(rpc.models()))["items"]
+        for stored in stored_models:
+            # The files of a converted GGUF model are listed too, but cannot be placed by that name.
+            if stored.get("state") == "complete" and stored.get("source") != "cache":
+                models.setdefault(catalog_name(stored["model"]), None)
+    aliased = dict[str, rpc.Instance | None]()
+    for alias, name in context.aliases.items():
+        if name in models or context.auto_place:
+            aliased[alias] = models.get(name)
+    return models | aliased

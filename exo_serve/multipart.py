@@ -32,7 +32,8 @@ def parse_multipart_form(data: bytes, content_type: str) -> dict[str, str | byte
         is_complete = True
 
     try:
-        boundary = parse_options_header(content_type)[1].get(b"boundary")
+        _, header_options = parse_options_header(content_type)
+        boundary = header_options.get(b"boundary")
         config = {"MAX_MEMORY_FILE_SIZE": math.inf}  # the body is already in memory
         parser = FormParser("multipart/form-data", parts.append, parts.append, on_end, boundary, config=config)
         parser.write(data)

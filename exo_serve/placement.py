@@ -51,16 +51,18 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
         yield request
         return
     instances = await find_instances(context, body.model)
-    context_tokens = body.num_ctx and await _clamp_context(context, body.model, instances, body.num_ctx)
+    context_tokens = None
+    if body.num_ctx:
+        context_tokens = await _clamp_context(context, body.model, instances, body.num_ctx)
     smaller = [item for item in instances if item["context_tokens"] < (context_tokens or 0)]
     adequate = [item for item in instances if item not in smaller]
     replaces = bool(smaller) and not any(item["status"] == "ready" for item in adequate)
     options = _build_options(smaller, context_tokens, seconds)
     if seconds:
-        await _update_keep_alive(context, _prefer_staying(adequate), max(0, seconds))
+        node_seconds = max(0, seconds)  # For the node, 0 means forever.
+        await _update_keep_alive(context, _prefer_staying(adequate), node_seconds)
     try:
-        placement = rpc.RoutingParams(placement=options)
-        yield NodeRequest(request.method, [{**choice, **placement} for choice in request.choices])
+        yield request.with_params(rpc.RoutingParams(placement=options))
     finally:
         with suppress(ExoError):  # The response is complete, and the node may be gone.
             await _release(context, body.model, context_tokens if replaces else None, unloads=seconds == 0)
@@ -68,7 +70,8 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
 
 async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:
     """Limit a context to the model's maximum. For a path or a missing model, the node does that when it places it."""
-    target = (instances[0].get("placement_id") if instances else None) or context.aliases.get(name, name)
+    placement_id = instances[0].get("placement_id") if instances else None
+    target = placement_id or context.aliases.get(name, name)
     with suppress(NotFoundError, UsageError):
         info = (await context.node.call(rpc.model_info(model=target, brief=True)))["item"]
         return min(context_tokens, info["context_length"])
@@ -89,32 +92,37 @@ def _build_options(smaller: list[rpc.Instance], context_tokens: int | None, seco
     if context_tokens:
         options |= {"context_tokens": context_tokens, "context_is_minimum": True}
     if seconds:
-        options["keep_alive_seconds"] = max(0, seconds)
+        options["keep_alive_seconds"] = max(0, seconds)  # For the node, 0 means forever.
     return options
 
 
 def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
-    """Return the options for a replacement. The idle timeout of a retiring instance only serves to remove it."""
+    """Return the placement options that a replacement takes over from the largest of these instances."""
     instance = max(_prefer_staying(instances), key=lambda item: item["context_tokens"])
-    options = {key: value for key in _INHERITED_OPTIONS if (value := instance.get(key)) is not None}
-    keep_alive = {} if _is_retiring(instance) else {"keep_alive_seconds": instance["keep_alive_seconds"] or 0}
-    return options | {"engine": instance["engine"], **keep_alive}
+    options: JsonObject = {key: instance.get(key) for key in _INHERITED_OPTIONS if instance.get(key) is not None}
+    options["engine"] = instance["engine"]
+    if not _is_retiring(instance):  # The idle timeout of a retiring instance only serves to remove it.
+        options["keep_alive_seconds"] = instance["keep_alive_seconds"] or 0
+    return options
 
 
 async def _release(context: ServerContext, name: str, context_tokens: int | None, *, unloads: bool) -> None:
     """Let a model's instances expire once idle: all if it `unloads`, else those that a larger one has replaced."""
-    instances = await find_instances(context, name) if unloads or context_tokens else []
-    replacements = [
-        item for item in instances if item["status"] == "ready" and item["context_tokens"] >= (context_tokens or 0)
-    ]
+    if not unloads and not context_tokens:
+        return
+    instances = await find_instances(context, name)
+    min_tokens = context_tokens or 0
+    has_replacement = any(item["status"] == "ready" and item["context_tokens"] >= min_tokens for item in instances)
     for item in instances:
-        if unloads or (replacements and item["context_tokens"] < (context_tokens or 0)):
+        is_replaced = has_replacement and item["context_tokens"] < min_tokens
+        if unloads or is_replaced:
             await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
 
 
 async def unload_model(context: ServerContext, name: str) -> None:
     """Delete a model's instances. One that has running requests is unloaded after them."""
-    busy_ids = {task["instance_id"] for task in (await context.node.call(rpc.tasks()))["items"]}
+    tasks = (await context.node.call(rpc.tasks()))["items"]
+    busy_ids = {task["instance_id"] for task in tasks}
     for item in await find_instances(context, name):
         if item["instance_id"] in busy_ids:
             await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
@@ -124,7 +132,7 @@ async def unload_model(context: ServerContext, name: str) -> None:
 
 
 async def _update_keep_alive(context: ServerContext, instances: list[rpc.Instance], seconds: int) -> None:
-    """Set the idle timeout of the instances that have another one. 0 means forever."""
+    """Set the instances' idle timeout to `seconds`, where it differs. 0 means forever."""
     for item in instances:
         if (item["keep_alive_seconds"] or 0) != seconds:
             await _set_keep_alive(context, item, seconds)

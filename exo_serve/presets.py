@@ -53,7 +53,7 @@ class CopyRequest(RequestModel):
 
 
 async def create_preset(context: ServerContext, exchange: Exchange) -> None:
-    """Create or replace a preset. What it cannot hold is reported in the status lines."""
+    """Create or replace a preset. The response warns of the settings that a preset does not support."""
     body = parse_body(await exchange.read_body(), CreateRequest)
     settings, ignored = _convert_request(body)
     await _add_preset(context, body.model or body.name, body.source, settings)
@@ -62,11 +62,12 @@ async def create_preset(context: ServerContext, exchange: Exchange) -> None:
         await exchange.reply(200, {"status": "success"} | drop_none(exo_warning="; ".join(warnings) or None))
         return
     exchange.start_response(200, {"content-type": "application/x-ndjson"})
-    await exchange.end("".join(json.dumps({"status": line}) + "\n" for line in (*warnings, "success")).encode())
+    lines = [json.dumps({"status": status}) + "\n" for status in (*warnings, "success")]
+    await exchange.end("".join(lines).encode())
 
 
 def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
-    """Return the preset's settings, and the names of what it cannot hold. Raises UsageError."""
+    """Return the preset's settings, and the names of the unsupported ones that were ignored. Raises UsageError."""
     if body.files or body.adapters:
         raise _upload_error()
     if body.quantize:
@@ -79,7 +80,8 @@ def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
         raise field_error("parameters", str(error)) from None
     messages = [{"role": message.role, "content": message.content} for message in body.messages or ()]
     settings |= drop_none(system=body.system or None, messages=messages or None)
-    return settings, ignored + [name.upper() for name in _IGNORED_FIELDS if getattr(body, name)]
+    ignored_instructions = [name.upper() for name in _IGNORED_FIELDS if getattr(body, name)]
+    return settings, ignored + ignored_instructions
 
 
 async def copy_model(context: ServerContext, exchange: Exchange) -> None:
@@ -102,7 +104,8 @@ def _upload_error() -> UsageError:
 async def _add_preset(context: ServerContext, name: str, source: str, settings: JsonObject) -> None:
     name = name.removesuffix(":latest")
     source = source.removesuffix(":latest")
-    if not (context.may_place(name) and context.may_place(source)) or name in context.aliases:
+    may_create = context.may_place(name) and context.may_place(source) and name not in context.aliases
+    if not may_create:
         raise UsageError(f"cannot create {name}: {context.refusal_reason}", "exo create --help")
     params: JsonObject = {**settings, "name": name, "from": context.aliases.get(source, source), "replace": True}
     if previous := await find_preset(context, name):
@@ -118,10 +121,13 @@ async def remove_preset(context: ServerContext, preset: rpc.Model) -> None:
 
 async def find_preset(context: ServerContext, name: str) -> rpc.Model | None:
     """Return the preset that is called exactly `name`, if clients may manage it."""
-    if name and context.may_place(name):
-        with suppress(NotFoundError, UsageError):
-            items = (await context.node.call(rpc.models(model=name)))["items"]
-            return next((item for item in items if item.get("source") == "preset" and item["model"] == name), None)
+    if not name or not context.may_place(name):
+        return None
+    with suppress(NotFoundError, UsageError):
+        items = (await context.node.call(rpc.models(model=name)))["items"]
+        for item in items:
+            if item.get("source") == "preset" and item["model"] == name:
+                return item
     return None
 
 

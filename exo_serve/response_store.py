@@ -39,4 +39,5 @@ class ResponseStore:
         self._entries[key] = data
         self._size_bytes += len(data) + _ENTRY_OVERHEAD_BYTES
         while self._size_bytes > self._max_bytes:
-            self._size_bytes -= len(self._entries.popitem(last=False)[1]) + _ENTRY_OVERHEAD_BYTES
+            _, evicted = self._entries.popitem(last=False)
+            self._size_bytes -= len(evicted) + _ENTRY_OVERHEAD_BYTES

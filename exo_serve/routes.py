@@ -39,7 +39,8 @@ def build_openapi_document() -> JsonObject:
     references, schemas = models_json_schema(bodies, ref_template="#/components/schemas/{model}")
     paths = dict[str, JsonObject]()
     for route in ROUTES:
-        operation = paths.setdefault(route.path, {})[route.method.lower()] = _build_openapi_operation(route)
+        operation = _build_openapi_operation(route)
+        paths.setdefault(route.path, {})[route.method.lower()] = operation
         if route.body is not None:
             content = {route.body.media_type: {"schema": references[route.body, mode]}}
             operation["requestBody"] = {"required": True, "content": content}
@@ -102,19 +103,19 @@ def _generation_route(
 async def _open_generation(
     context: ServerContext, exchange: Exchange, id_prefix: str, body: Any
 ) -> AsyncIterator[Generation]:
+    """Create a body's generation, tagged with its client. Ollama's placement options apply around the block."""
     is_ollama = "keep_alive" in type(body).model_fields
-    async with (
-        apply_placement_options(context, body) if is_ollama else nullcontext(context.build_node_request(body))
-    ) as request:
-        with context.open_generation(
-            id_prefix, request.with_params(identify_client(exchange.request, body))
-        ) as generation:
+    build = apply_placement_options(context, body) if is_ollama else nullcontext(context.build_node_request(body))
+    async with build as request:
+        client_params = identify_client(exchange.request, body)
+        with context.open_generation(id_prefix, request.with_params(client_params)) as generation:
             yield generation
 
 
 async def _generate(
     context: ServerContext, exchange: Exchange, body: Any, make_serializer: SerializerFactory, id_prefix: str
 ) -> None:
+    """Run a generation and respond with its output, streamed or whole. Then record its usage and log its warnings."""
     async with _open_generation(context, exchange, id_prefix, body) as generation:
         exchange.headers["x-request-id"] = generation.generation_id
         serializer = make_serializer(generation.generation_id, body)
@@ -149,11 +150,12 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
         await body.prepare()
         async with _open_generation(context, exchange, "embd-", body) as generation:
             exchange.headers["x-request-id"] = generation.generation_id
-            if not generation.request.choices:
+            if not generation.request.choices:  # Without inputs, only check that the model exists.
                 await models.find_model(context, body.model)
             await collect_deltas(exchange, generation)
-        context.metrics.record_usage(results := generation.results)
-        merged = embeddings.merge_results(generation.generation_id, results, trio.current_time() - started_at)
+        context.metrics.record_usage(generation.results)
+        seconds = trio.current_time() - started_at
+        merged = embeddings.merge_results(generation.generation_id, generation.results, seconds)
         truncated = {"truncated": merged.truncated} if merged.truncated else {}
         await exchange.reply(200, body.build_response(merged) | truncated)
 
@@ -186,7 +188,9 @@ async def cancel_generation(context: ServerContext, exchange: Exchange) -> None:
     """Abort a running generation by ID. Its client receives a `cancelled` error."""
     generation_id = exchange.request.path_params["id"]
     generation = context.running.get(generation_id)
-    if generation is None or not generation.abort(BadStateError("the request was cancelled", code="cancelled")):
+    error = BadStateError("the request was cancelled", code="cancelled")
+    was_running = generation is not None and generation.abort(error)
+    if not was_running:
         raise NotFoundError(f"no running request with ID {generation_id!a}")
     await exchange.reply(200, {"id": generation_id, "status": "cancelled"})
 
@@ -265,14 +269,12 @@ def create_app(context: ServerContext) -> routing.Router:
     routes_by_path = dict[str, dict[str, Route]]()
     for route in ROUTES:
         routes_by_path.setdefault(route.path, {})[route.method] = route
-    return routing.Router(
-        [
-            routing.Route(path.replace("{id}", "{id:id}"), Endpoint(partial(_handle_request, context, routes)))
-            for path, routes in routes_by_path.items()
-        ],
-        redirect_slashes=False,
-        default=Endpoint(partial(_handle_request, context, {})),
-    )
+    app_routes = list[routing.Route]()
+    for path, routes in routes_by_path.items():
+        endpoint = Endpoint(partial(_handle_request, context, routes))
+        app_routes.append(routing.Route(path.replace("{id}", "{id:id}"), endpoint))
+    not_found = Endpoint(partial(_handle_request, context, {}))
+    return routing.Router(app_routes, redirect_slashes=False, default=not_found)
 
 
 async def _handle_request(context: ServerContext, routes: Mapping[str, Route], exchange: Exchange) -> None:
@@ -280,10 +282,12 @@ async def _handle_request(context: ServerContext, routes: Mapping[str, Route], e
     try:
         await _dispatch(context, exchange, routes)
     finally:
-        context.metrics.record_request(next((route.path for route in routes.values()), "other"), exchange.status)
+        path_template = next((route.path for route in routes.values()), "other")
+        context.metrics.record_request(path_template, exchange.status)
 
 
 async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[str, Route]) -> None:
+    """Check the origin and API key, call the handler for the method, and send any error in the API's format."""
     request = exchange.request
     format_error = _select_error_formatter(exchange.request["path"], routes)
     try:
@@ -303,7 +307,7 @@ async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[
         raise
     except Exception as error:
         internal_error = report_internal_error(error)
-        if not exchange.status:
+        if not exchange.status:  # The response has not started.
             await send_error(exchange, internal_error, format_error)
 
 

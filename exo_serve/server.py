@@ -45,7 +45,10 @@ def run_supervised_server(host: Host, listen: str, context: ServerContext, api_k
         _run(host, listen, context, follow_node)
     except ConflictError as error:
         _, port = parse_listen_address(listen)
-        other = listen.removesuffix(str(port)) + str(port % 65535 + 1) if "in use" in error.message else "8000"
+        other = "8000"
+        if "in use" in error.message:
+            next_port = port % 65535 + 1
+            other = listen.removesuffix(str(port)) + str(next_port)
         error.hints = (Hint(f"exo node start --serve {quote(other)}", "or free that address"),)
         raise
     except UsageError as error:
@@ -64,8 +67,11 @@ def _run(host: Host, listen: str, context: ServerContext, on_listening: _OnListe
 
 def parse_listen_address(listen: str) -> tuple[str, int]:
     """Split `[HOST:]PORT` into host and port. Raises UsageError."""
-    address, _, port = listen.rpartition(":") if ":" in listen else ("127.0.0.1", "", listen)
-    if not address or not (port.isascii() and port.isdecimal()) or int(port) > 65535:
+    address, separator, port = listen.rpartition(":")
+    if not separator:
+        address = "127.0.0.1"
+    is_number = port.isascii() and port.isdecimal()
+    if not address or not is_number or int(port) > 65535:
         raise UsageError(f"invalid --listen {listen!a}: expected HOST:PORT", "exo serve --listen 127.0.0.1:8000")
     return address.strip("[]"), int(port)
 
@@ -97,6 +103,7 @@ async def serve(context: ServerContext, listeners: list[trio.SocketListener], st
 
 
 async def _handle_signals(signals: AsyncIterator[int], host: Host, stopping: trio.Event) -> None:
+    """Stop the server gracefully on the first signal, and exit at once on the second."""
     async for signum in signals:
         if stopping.is_set():
             os._exit(128 + signum)
@@ -116,7 +123,8 @@ async def _listen(host: Host, address: str, port: int) -> list[trio.SocketListen
 
 def _format_url(listener: trio.SocketListener) -> str:
     address, port = listener.socket.getsockname()[:2]
-    return f"http://{f'[{address}]' if ':' in address else address}:{port}"
+    url_host = f"[{address}]" if ":" in address else address
+    return f"http://{url_host}:{port}"
 
 
 async def _report_startup(host: Host, context: ServerContext, urls: list[str], _stopping: trio.Event) -> None:

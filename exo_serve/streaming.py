@@ -108,7 +108,8 @@ def get_http_status(error: ExoError) -> int:
 def format_error_message(error: ExoError) -> str:
     """Format an error's message and hints as one string. The help of a command does not apply to HTTP."""
     message = _describe_overflow(error.message) if error.code == "context_overflow" else error.message
-    return "\n".join([message, *(f"try: {hint}" for hint in error.hints if not hint.endswith("--help"))])
+    hints = [f"try: {hint}" for hint in error.hints if not hint.endswith("--help")]
+    return "\n".join([message, *hints])
 
 
 def _describe_overflow(message: str) -> str:
@@ -116,8 +117,9 @@ def _describe_overflow(message: str) -> str:
     match = _OVERFLOW.search(message)
     if match is None:
         return message if "prompt is too long" in message else f"prompt is too long: {message}"
-    counts = f": {match[1]} tokens > {match[2]} maximum" if match[1] else ""
-    return f"prompt is too long{counts}. This model's maximum context length is {match[2]} tokens.\n{message}"
+    prompt_tokens, context_tokens = match.groups()
+    counts = f": {prompt_tokens} tokens > {context_tokens} maximum" if prompt_tokens else ""
+    return f"prompt is too long{counts}. This model's maximum context length is {context_tokens} tokens.\n{message}"
 
 
 def join_delta_text(deltas: Sequence[ChoiceDelta], choice: int = 0, kind: str = "chunk") -> str:
@@ -138,13 +140,15 @@ def has_content(event: rpc.GenerationEvent) -> bool:
 def merge_content_blocks(deltas: Sequence[ChoiceDelta]) -> list[rpc.GenerationEvent]:
     """Convert deltas to ordered content blocks, merging adjacent text of the same type."""
     blocks = list[rpc.GenerationEvent]()
-    for kind, group in groupby(filter(has_content, (delta.event for delta in deltas)), key=lambda event: event["type"]):
+    content_events = (delta.event for delta in deltas if has_content(delta.event))
+    for event_type, group in groupby(content_events, key=lambda event: event["type"]):
         events = list(group)
-        if kind == "call":
+        if event_type == "call":
             blocks += events
         else:
             logprobs = [entry for event in events for entry in event.get("logprobs", ())]
-            blocks.append({"type": kind, "text": "".join(event["text"] for event in events), "logprobs": logprobs})
+            text = "".join(event["text"] for event in events)
+            blocks.append({"type": event_type, "text": text, "logprobs": logprobs})
     return blocks
 
 
@@ -169,7 +173,8 @@ def _start_generation(exchange: Exchange, generation: Generation) -> None:
 async def collect_deltas(exchange: Exchange, generation: Generation) -> list[ChoiceDelta]:
     """Run a generation to its end and return its incremental output. Raises the ExoError that aborted it.
 
-    A long wait is explained in the server's log: common clients reject interim responses, and a body fixes the status.
+    The reason for a long wait goes to the server's log, because the client cannot be told yet: common clients reject
+    interim responses, and starting the body would commit to a status.
     """
     _start_generation(exchange, generation)
     deltas = list[ChoiceDelta]()
@@ -195,8 +200,10 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
     try:
         while events is not None:
             now = trio.current_time()
-            follows_result = isinstance(events[-1], ChoiceResult) if events else follows_result
-            if data := b"".join(_serialize_event(serializer, event) for event in events):
+            if events:
+                follows_result = isinstance(events[-1], ChoiceResult)
+            data = b"".join(_serialize_event(serializer, event) for event in events)
+            if data:
                 last_output_at = now
             elif now >= keep_alive_at:
                 reason = generation.wait_reason
@@ -211,7 +218,8 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
     except ClientDisconnectedError:
         raise
     except Exception as error:
-        final_frame = serializer.serialize_error(error if isinstance(error, ExoError) else report_internal_error(error))
+        client_error = error if isinstance(error, ExoError) else report_internal_error(error)
+        final_frame = serializer.serialize_error(client_error)
     await exchange.end(final_frame)
 
 

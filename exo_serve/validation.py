@@ -86,9 +86,12 @@ def field_error(param: str, reason: str) -> UsageError:
 
 
 def _allow_null(schema: dict[str, Any]) -> None:
+    """Edit a model's JSON schema so that every optional field also accepts null."""
     null = {"type": "null"}
     for name, field in schema["properties"].items():
-        if name not in schema.get("required", ()) and null not in field.get("anyOf", ()):
+        is_optional = name not in schema.get("required", ())
+        accepts_null = null in field.get("anyOf", ())
+        if is_optional and not accepts_null:
             schema["properties"][name] = {"anyOf": [field, null]}
 
 
@@ -116,9 +119,11 @@ class GenerationRequest(RequestModel):
     def model_post_init(self, context: object, /) -> None:
         """Raise UsageError for an unknown field that would constrain the answer."""
         for name, value in (self.model_extra or {}).items():
-            if name in _UNSUPPORTED_CONSTRAINTS and value and value != -1:
+            is_in_use = value and value != -1  # -1 selects the default.
+            if name in _UNSUPPORTED_CONSTRAINTS and is_in_use:
                 raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
             match name, value:
+                # These two take effect even when they are empty or 0.
                 case ("web_search_options", dict()) | ("prompt_logprobs", 0) if value is not False:
                     raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
                 case "text" | "output_config", {"format": {"type": "json_object" | "json_schema"}}:
@@ -146,15 +151,19 @@ class ByType:
     def __get_pydantic_core_schema__(self, union: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
         """Build a tagged union, so that errors come only from the selected member."""
         members = get_args(union)
-        names = {tag: member.__name__ for member in members for tag in get_args(member.model_fields["type"].annotation)}
+        names_by_tag = dict[str, str]()
+        for member in members:
+            for tag in get_args(member.model_fields["type"].annotation):
+                names_by_tag[tag] = member.__name__
 
         def select(value: object) -> str:
             tag = value.get("type") if isinstance(value, dict) else getattr(value, "type", None)
-            return str(names.get(tag, members[-1].__name__) if isinstance(tag, str) else members[0].__name__)
+            if not isinstance(tag, str):
+                return str(members[0].__name__)
+            return names_by_tag.get(tag, str(members[-1].__name__))
 
-        return core_schema.tagged_union_schema(
-            {member.__name__: handler.generate_schema(member) for member in members}, select
-        )
+        schemas = {member.__name__: handler.generate_schema(member) for member in members}
+        return core_schema.tagged_union_schema(schemas, select)
 
     def __get_pydantic_json_schema__(
         self, schema: core_schema.CoreSchema, handler: GetJsonSchemaHandler
@@ -194,7 +203,9 @@ def parse_body(data: bytes, body_type: type[Body], content_type: str = "") -> Bo
 
 def _replace_lone_surrogates(data: bytes) -> bytes:
     """Replace unpaired surrogates with U+FFFD. JavaScript clients send them when they cut a string inside an emoji."""
-    return _ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], data) if _SURROGATE.search(data) else data
+    if not _SURROGATE.search(data):
+        return data
+    return _ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], data)
 
 
 def parse_query(query: Sequence[tuple[str, str]], query_type: type[Body]) -> Body:
@@ -211,18 +222,23 @@ def parse_query(query: Sequence[tuple[str, str]], query_type: type[Body]) -> Bod
 
 
 def _to_usage_error(error: ValidationError) -> UsageError:
+    """Convert pydantic's errors to one message about the first invalid top-level field."""
     errors = error.errors(include_url=False, include_input=False)
-    # Of the branches of a union, report the one that matched furthest.
-    branches = [detail for detail in errors if detail["loc"][:1] == errors[0]["loc"][:1]]
+    first_field = errors[0]["loc"][:1]
+    branches = [detail for detail in errors if detail["loc"][:1] == first_field]
+    # Of the branches of a union, report the one that matched furthest, preferring a bad value to a wrong type.
     best = max(branches, key=lambda detail: (len(detail["loc"]), not detail["type"].endswith("_type")))
-    param = ".".join(str(part) for part in best["loc"] if not _UNION_BRANCH_PATTERN.match(str(part)))
+    location = [str(part) for part in best["loc"]]
+    param = ".".join(part for part in location if not _UNION_BRANCH_PATTERN.match(part))
     message = best["msg"].removeprefix("Value error, ").replace("Input should", "should")
     return field_error(param, message[:1].lower() + message[1:])
 
 
 def normalize_stops(stops: Stops | None) -> list[str]:
     """Return the non-empty stop sequences as a list."""
-    return [stop for stop in ([stops] if isinstance(stops, str) else stops or ()) if stop]
+    if isinstance(stops, str):
+        stops = [stops]
+    return [stop for stop in stops or () if stop]
 
 
 def drop_none(**fields: Any) -> dict[str, Any]:

@@ -46,7 +46,8 @@ async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], stopping
     config.keep_alive_timeout = IDLE_TIMEOUT_SECONDS
     config.keep_alive_max_requests = sys.maxsize
     config.include_date_header = config.include_server_header = False
-    wrapper, context = ASGIWrapper(cast("ASGIFramework", app)), WorkerContext(max_requests=None)
+    wrapper = ASGIWrapper(cast("ASGIFramework", app))
+    context = WorkerContext(max_requests=None)
 
     async def serve_connection(stream: trio.SocketStream) -> None:
         try:
@@ -71,10 +72,11 @@ class _Http1Protocol(H11Protocol):
         """Ignore requests to switch to HTTP/2."""
 
     async def _create_stream(self, request: h11.Request) -> None:
+        """Reject oversized or ambiguous headers, or else start the request without its Upgrade header."""
         headers = request.headers.raw_items()
         names = {name.lower() for name, _ in headers}
-        # h11 applies its size limit only while the headers are incomplete.
-        if len(request.target) + sum(len(name) + len(value) for name, value in headers) > MAX_HEADER_BYTES:
+        header_bytes = len(request.target) + sum(len(name) + len(value) for name, value in headers)
+        if header_bytes > MAX_HEADER_BYTES:  # h11 applies its size limit only while the headers are incomplete.
             await self._reject(431)
         elif names >= {b"content-length", b"transfer-encoding"}:
             # Prevent request smuggling: an upstream proxy may have honored the other header.
@@ -132,7 +134,8 @@ class _Connection(TCPServer):
             self._read_scope.cancel()  # keeps the idle timer from restarting
             await self.idle_task.stop()
         del self.protocol  # break the reference cycle, so that buffers are freed at once
-        if protocol.connection.their_state in {h11.SEND_BODY, h11.ERROR}:
+        may_have_unread_input = protocol.connection.their_state in {h11.SEND_BODY, h11.ERROR}
+        if may_have_unread_input:
             await self._linger()
 
     async def protocol_send(self, event: Event) -> None:
@@ -147,10 +150,12 @@ class _Connection(TCPServer):
             await super().protocol_send(event)
 
     async def _write(self, data: bytes) -> None:
+        """Send all of `data`. If that fails or times out, close the connection and raise ClientDisconnectedError."""
         if not self.send_lock.locked():
             # The socket buffer usually has room. A non-blocking write saves a timer and two checkpoints per token.
             with suppress(OSError):
-                data = data[os.write(self.stream.socket.fileno(), data) :]
+                n_written = os.write(self.stream.socket.fileno(), data)
+                data = data[n_written:]
             if not data:
                 return
         with trio.move_on_after(WRITE_TIMEOUT_SECONDS), suppress(trio.BrokenResourceError, trio.ClosedResourceError):

@@ -102,7 +102,9 @@ class ResultBlock(RequestModel):
     @property
     def loaded_tools(self) -> list[str]:
         """The names of the tools that a tool search found."""
-        parts = () if isinstance(self.content, str) else (part.model_dump() for part in self.content)
+        if isinstance(self.content, str):
+            return []
+        parts = (part.model_dump() for part in self.content)
         return [str(part.get("tool_name")) for part in parts if part.get("type") == "tool_reference"]
 
     def to_parts(self, definitions: Mapping[str, str]) -> Parts:
@@ -113,7 +115,9 @@ class ResultBlock(RequestModel):
         parts = convert_content(self.content)
         parts += [definitions[name] for name in self.loaded_tools if name in definitions]
         says_error = any(isinstance(part, str) and "error" in part[:64].lower() for part in parts)
-        return ["Error:", *parts] if self.is_error and not says_error else parts
+        if self.is_error and not says_error:
+            return ["Error:", *parts]
+        return parts
 
 
 AnyBlock = Annotated[TextPart | ThinkingBlock | CallBlock | ResultBlock | OpaqueItem, ByType()]
@@ -149,9 +153,9 @@ class Message(RequestModel):
         content = convert_content(parts, "placeholder" if results else fallback)
         if results and not content and not calls:
             return results
-        # A user message would end the turn, after which templates drop its reasoning.
-        is_reminder = results and _has_only_reminders(content)
-        role = "system" if is_reminder and self.role == "user" and not calls else self.role
+        role = self.role
+        if role == "user" and results and not calls and _has_only_reminders(content):
+            role = "system"  # A user message would end the turn, after which templates drop its reasoning.
         return [*results, build_message(role, content, self.reasoning, calls)]
 
 
@@ -190,7 +194,8 @@ class ToolChoice(RequestModel):
 
     def to_node_params(self, tools: list[JsonObject], hosted: Sequence[str]) -> JsonObject:
         mode = "required" if self.type in {"any", "tool"} else self.type
-        params = build_tool_params(tools, mode, [self.name or ""] if self.type == "tool" else None, hosted)
+        allowed = [self.name or ""] if self.type == "tool" else None
+        params = build_tool_params(tools, mode, allowed, hosted)
         return params | chat_params(several_calls=not self.disable_parallel_tool_use)
 
 
@@ -225,7 +230,8 @@ class MessagesRequest(GenerationRequest):
     def _convert_messages(self, definitions: Mapping[str, str]) -> list[JsonObject]:
         system = _BILLING_HEADER.sub("", flatten_content(self.system or ""))
         # An explicitly empty system prompt replaces the default of the template or preset.
-        messages = [build_message("system", system)] if system or self.system in ("", []) else []
+        is_explicitly_empty = self.system in ("", [])
+        messages = [build_message("system", system)] if system or is_explicitly_empty else []
         fallbacks = choose_fallbacks([message.role for message in self.messages])
         for message, fallback in zip(self.messages, fallbacks, strict=True):
             messages += message.to_node_messages(fallback, definitions)
@@ -233,9 +239,10 @@ class MessagesRequest(GenerationRequest):
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         definitions = self._define_loaded_tools()
-        sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
-            top_k=self.top_k, max_tokens=self.max_tokens or None
-        )
+        sampling = build_sampling_params(self.temperature, self.top_p)
+        sampling |= drop_none(top_k=self.top_k, max_tokens=self.max_tokens or None)
+        is_count_only = self.max_tokens == 0
+        streams_calls = bool(self.stream and self.tools)
         output = self.output_config or OutputConfig()
         params = chat_params(
             model=model,
@@ -246,9 +253,9 @@ class MessagesRequest(GenerationRequest):
             reasoning_budget=self.thinking.budget_tokens if self.thinking else None,
             reasoning_effort=str(output.effort) if output.effort else None,
             **build_schema_params(output.format or self.output_format),
-            count_only=self.max_tokens == 0 or None,
+            count_only=is_count_only or None,
             report_prompt=self.stream or None,
-            stream_calls=bool(self.stream and self.tools) or None,
+            stream_calls=streams_calls or None,
         )
         params |= build_template_params(None, self.chat_template_kwargs)
         return NodeRequest(rpc.chat, [params | self._build_tool_params(definitions)])
@@ -259,19 +266,22 @@ class MessagesRequest(GenerationRequest):
         It belongs in that result: in the list of tools, it would invalidate the cache of the whole conversation.
         """
         loaded = {name for message in self.messages for result in message.results for name in result.loaded_tools}
-        return {
-            tool.name: json.dumps(build_tool(tool.name, tool.description, tool.input_schema), ensure_ascii=False)
-            for tool in self.tools or ()
-            if isinstance(tool, Tool) and tool.defer_loading and tool.name in loaded
-        }
+        definitions = dict[str, str]()
+        for tool in self.tools or ():
+            if isinstance(tool, Tool) and tool.defer_loading and tool.name in loaded:
+                definition = build_tool(tool.name, tool.description, tool.input_schema)
+                definitions[tool.name] = json.dumps(definition, ensure_ascii=False)
+        return definitions
 
     def _build_tool_params(self, definitions: Mapping[str, str]) -> JsonObject:
-        tools = [
-            build_tool(tool.name, tool.description, tool.input_schema, strict=tool.strict)
-            | drop_none(deferred=tool.name in definitions or None)
-            for tool in self.tools or ()
-            if isinstance(tool, Tool)
-        ]
+        tools = list[JsonObject]()
+        for tool in self.tools or ():
+            if not isinstance(tool, Tool):
+                continue
+            node_tool = build_tool(tool.name, tool.description, tool.input_schema, strict=tool.strict)
+            if tool.name in definitions:
+                node_tool["deferred"] = True
+            tools.append(node_tool)
         hosted = [] if self.max_tokens == 0 else list_hosted_tools(self.tools or ())  # A token count needs no results.
         if self.tool_choice:
             return self.tool_choice.to_node_params(tools, hosted)
@@ -315,8 +325,9 @@ class MessageSerializer(ResponseSerializer):
 
     def serialize_empty_event(self) -> bytes:
         """Encode an empty delta for the open block, or for the block that is likely to come first."""
-        kind = self._open_block_type or ("reasoning" if self._includes_thinking else "chunk")
-        empty: rpc.GenerationEvent = {"type": "arguments" if kind == "call" else kind, "text": ""}
+        likely_first: _BlockType = "reasoning" if self._includes_thinking else "chunk"
+        block_type = self._open_block_type or likely_first
+        empty: rpc.GenerationEvent = {"type": "arguments" if block_type == "call" else block_type, "text": ""}
         return self._start_message(empty) + self._encode_content(empty)
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
@@ -326,7 +337,7 @@ class MessageSerializer(ResponseSerializer):
         return self._start_message(piece.event) + self._encode_content(piece.event)
 
     def _start_message(self, counts: rpc.Usage | rpc.GenerationEvent) -> bytes:
-        """Encode the `message_start` event once. It waits for the prompt's token count."""
+        """Encode the `message_start` event with the prompt's token counts, unless it was already sent."""
         if self._has_started:
             return b""
         self._has_started = True
@@ -339,8 +350,10 @@ class MessageSerializer(ResponseSerializer):
         start_events = b""
         if output["type"] == "reasoning" and not self._displays_thinking:
             self._hidden_reasoning.append(output["text"])
-            if not self._includes_thinking or (output["text"] and self._open_block_type == "reasoning"):
+            if not self._includes_thinking:
                 return b""
+            if output["text"] and self._open_block_type == "reasoning":
+                return b""  # The block is already open, and its signature will carry this text.
             output = {"type": "reasoning", "text": ""}
         if output["type"] in {"call_start", "arguments", "call"}:
             if self._last_call is None or not self._last_call.is_continued_by(output):
@@ -383,14 +396,18 @@ class MessageSerializer(ResponseSerializer):
             if output["type"] != "reasoning":
                 blocks.append(_format_block(output))
             elif self._includes_thinking:
-                shown, hidden = (output["text"], "") if self._displays_thinking else ("", output["text"])
+                shown = output["text"] if self._displays_thinking else ""
+                hidden = "" if self._displays_thinking else output["text"]
                 blocks.append({"type": "thinking", "thinking": shown, "signature": encode_reasoning(hidden)})
-        blocks = blocks or [_format_block({"type": "chunk", "text": ""})]
-        stop_fields = _format_stop_reason(end, has_tool_calls=any(block["type"] == "call" for block in outputs))
+        if not blocks:  # Even an empty message needs one content block.
+            blocks.append(_format_block({"type": "chunk", "text": ""}))
+        has_tool_calls = any(output["type"] == "call" for output in outputs)
+        stop_fields = _format_stop_reason(end, has_tool_calls=has_tool_calls)
         usage = _format_final_usage(end.item["usage"])
         return {**self._common_fields, "content": blocks, **stop_fields, "usage": usage, **format_warning(end.item)}
 
     def _start_block(self, kind: _BlockType, call_id: str = "", name: str = "") -> bytes:
+        """Close the open content block, and encode the start of an empty one of this kind."""
         stop_event = self._close_block()
         self._open_block_type = kind
         self._block_index += 1
@@ -398,13 +415,16 @@ class MessageSerializer(ResponseSerializer):
         return stop_event + _encode_event("content_block_start", index=self._block_index, content_block=block)
 
     def _close_block(self) -> bytes:
-        was_open = self._open_block_type
+        """Encode the end of the open block, if there is one. A thinking block first gets its signature."""
+        block_type = self._open_block_type
+        if block_type is None:
+            return b""
         self._open_block_type = None
         signature = b""
-        if was_open == "reasoning":
+        if block_type == "reasoning":
             delta = {"type": "signature_delta", "signature": self._pop_signature()}
             signature = _encode_event("content_block_delta", index=self._block_index, delta=delta)
-        return signature + _encode_event("content_block_stop", index=self._block_index) if was_open else b""
+        return signature + _encode_event("content_block_stop", index=self._block_index)
 
     def _pop_signature(self) -> str:
         """Return the signature of a thinking block. Clients discard a block that has none, even if it has text."""
@@ -434,8 +454,10 @@ def _format_block(output: rpc.GenerationEvent) -> JsonObject:
 def _format_stop_reason(end: ChoiceResult, *, has_tool_calls: bool) -> JsonObject:
     reason = _STOP_REASONS[end.item["finish_reason"]]
     stop = end.item.get("stopped_by")
-    if reason == "end_turn" and (stop or has_tool_calls):
-        reason = "stop_sequence" if stop else "tool_use"
+    if reason == "end_turn" and stop:
+        reason = "stop_sequence"
+    elif reason == "end_turn" and has_tool_calls:
+        reason = "tool_use"
     return {"stop_reason": reason, "stop_sequence": stop}
 
 

@@ -103,7 +103,8 @@ def build_schema_params(response_format: TextFormat | ObjectFormat | SchemaForma
     named = response_format.json_schema if isinstance(response_format, SchemaFormat) else response_format
     schema = to_json_schema(named)
     is_strict = isinstance(named, NamedSchema) and named.strict
-    return chat_params(json_schema=schema, relax_schema=None if schema is None or is_strict else True)
+    may_relax = schema is not None and not is_strict
+    return chat_params(json_schema=schema, relax_schema=may_relax or None)
 
 
 TokenId = Annotated[str, Field(pattern=r"^[0-9]{1,9}$")]
@@ -161,15 +162,16 @@ class SamplingRequest(GenerationRequest):
             repetition_penalty=self.repetition_penalty,
             max_tokens=max_tokens or None,
         )
-        biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()] or None
-        constraints = chat_params(logit_bias=biases) | build_schema_params(self.response_format)
-        chat = chat_params(model=model, stop=normalize_stops(self.stop)) | constraints | extra_params
+        biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()]
+        constraints = chat_params(logit_bias=biases or None) | build_schema_params(self.response_format)
+        shared = chat_params(model=model, stop=normalize_stops(self.stop)) | constraints | extra_params
         choices = []
         for index in range(self.n):
             if self.seed is None:  # The node may have a preset's seed.
-                choices.append(chat | chat_params(sampling=sampling, choice_index=index or None))
+                choices.append(shared | chat_params(sampling=sampling, choice_index=index or None))
             else:
-                choices.append(chat | chat_params(sampling=sampling | {"seed": (self.seed + index) % SEED_LIMIT}))
+                seed = (self.seed + index) % SEED_LIMIT
+                choices.append(shared | chat_params(sampling=sampling | {"seed": seed}))
         return NodeRequest(rpc.chat, choices)
 
 
@@ -275,23 +277,27 @@ def build_tool_params(
         raise field_error("tools", f"{reason}; define a function that the client runs")
     for tool_type in hosted:
         warn_ignored("tool of type", tool_type)
-    if mode == "required" and not enabled:
+    is_required = mode == "required"
+    if is_required and not enabled:
         raise field_error("tool_choice", "does not match any tool (hosted tools such as web search are not supported)")
-    if mode == "required" and allowed and len(allowed) == 1 and allowed[0] not in get_args(ToolChoiceMode):
-        return chat_params(tools=tools, tool_choice=allowed[0])
-    has_excluded = 0 < len(enabled) < len(tools) and mode != "required"
+    if is_required and allowed and len(allowed) == 1:
+        [name] = allowed
+        # `tool_choice` is either a mode or a tool's name, so it cannot select a tool that is named like a mode.
+        if name not in get_args(ToolChoiceMode):
+            return chat_params(tools=tools, tool_choice=name)
+    has_excluded = 0 < len(enabled) < len(tools) and not is_required
     return chat_params(tools=enabled or None, tool_choice=mode, only_offered_tools=has_excluded or None)
 
 
 def convert_tool_params(tools: Sequence[AnyTool], choice: ToolChoice | None) -> JsonObject:
     """Convert OpenAI or Ollama `tools` and `tool_choice` to the node's parameters."""
     hosted = list_hosted_tools(tools)
+    node_tools = _convert_tools(tools)
     if choice is None or isinstance(choice, str):
-        return build_tool_params(_convert_tools(tools), choice, hosted=hosted)
+        return build_tool_params(node_tools, choice, hosted=hosted)
     subset = choice.allowed_tools if isinstance(choice, AllowedTools) else ToolSubset(mode="required", tools=[choice])
-    return build_tool_params(
-        _convert_tools(tools), subset.mode, [tool["name"] for tool in _convert_tools(subset.tools)], hosted
-    )
+    allowed_names = [tool["name"] for tool in _convert_tools(subset.tools)]
+    return build_tool_params(node_tools, subset.mode, allowed_names, hosted)
 
 
 def list_hosted_tools(tools: Iterable[object]) -> list[str]:
@@ -300,11 +306,14 @@ def list_hosted_tools(tools: Iterable[object]) -> list[str]:
 
 
 def _convert_tools(tools: Iterable[AnyTool]) -> list[JsonObject]:
-    return [
-        (tool.function if isinstance(tool, FunctionTool) else tool.custom).to_node_tool()
-        for tool in tools
-        if not isinstance(tool, OpaqueItem)
-    ]
+    """Convert function and custom tools to the node's format, skipping hosted tools."""
+    node_tools = list[JsonObject]()
+    for tool in tools:
+        if isinstance(tool, FunctionTool):
+            node_tools.append(tool.function.to_node_tool())
+        elif isinstance(tool, CustomTool):
+            node_tools.append(tool.custom.to_node_tool())
+    return node_tools
 
 
 class CalledFunction(RequestModel):
@@ -350,21 +359,22 @@ class Message(RequestModel):
 
     def to_node_calls(self, message_index: int) -> list[JsonObject]:
         """Convert the tool calls, deriving missing IDs from their position."""
-        return [
-            build_tool_call(
-                str(call.id) or f"{message_index}.{call_index}",
-                function.name,
-                function.arguments if function.input is None else {"input": function.input},
-            )
-            for call_index, call in enumerate(self.tool_calls or [Call(function=self.function_call)])
-            if (function := call.function or call.custom)
-        ]
+        calls = self.tool_calls or [Call(function=self.function_call)]  # `function_call` is OpenAI's older field.
+        node_calls = list[JsonObject]()
+        for call_index, call in enumerate(calls):
+            function = call.function or call.custom
+            if function is None:
+                continue
+            call_id = str(call.id) or f"{message_index}.{call_index}"
+            arguments = function.arguments if function.input is None else {"input": function.input}
+            node_calls.append(build_tool_call(call_id, function.name, arguments))
+        return node_calls
 
 
 def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
     """Convert messages to the node's format. A tool result without an ID answers the first matching open call."""
     converted = list[JsonObject]()
-    open_calls = dict[str, str]()
+    open_calls = dict[str, str]()  # The tool's name, by call ID.
     fallbacks = choose_fallbacks([message.role for message in messages])
     for index, message in enumerate(messages):
         content = message.to_parts(fallbacks[index])
@@ -378,9 +388,8 @@ def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
             calls = message.to_node_calls(index)
             open_calls |= {call["id"]: call["name"] for call in calls}
             reasoning = message.reasoning_content or message.reasoning or message.thinking
-            converted.append(
-                build_message(message.role, content, reasoning if isinstance(reasoning, str) else None, calls)
-            )
+            reasoning_text = reasoning if isinstance(reasoning, str) else None
+            converted.append(build_message(message.role, content, reasoning_text, calls))
     return converted
 
 
@@ -438,13 +447,17 @@ def build_template_params(
     reasoning: Reasoning | bool | str | None, template_kwargs: Mapping[str, Any] | None
 ) -> JsonObject:
     """Build the node's reasoning and template parameters. A switch in `template_kwargs` overrides `reasoning`."""
-    if not isinstance(reasoning, Reasoning):
-        reasoning = Reasoning(effort=reasoning) if isinstance(reasoning, str) else Reasoning(enabled=reasoning)
+    if isinstance(reasoning, str):
+        reasoning = Reasoning(effort=reasoning)
+    elif not isinstance(reasoning, Reasoning):
+        reasoning = Reasoning(enabled=reasoning)
     effort = reasoning.effort
     variables = drop_none(**(template_kwargs or {}))
-    think = variables.pop("enable_thinking", variables.get("thinking", reasoning.enabled))
-    if not isinstance(think, bool):
-        think = effort not in {"none", "minimal"} if effort else None
+    think = variables.get("thinking", reasoning.enabled)
+    if "enable_thinking" in variables:
+        think = variables.pop("enable_thinking")
+    if not isinstance(think, bool):  # Without a switch, the effort decides.
+        think = (effort not in {"none", "minimal"}) if effort else None
     return chat_params(
         think=think,
         reasoning_effort=effort or None,

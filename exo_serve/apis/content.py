@@ -48,10 +48,15 @@ def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
     Only the latest user message is rejected. Clients resend history, so rejecting that would block every later turn.
     """
     latest = max((index for index, role in enumerate(roles) if role == "user"), default=None)
-    return [
-        "reject" if index == latest else "placeholder" if role in {"user", "tool", "function"} else "skip"
-        for index, role in enumerate(roles)
-    ]
+    fallbacks = list[Fallback]()
+    for index, role in enumerate(roles):
+        if index == latest:
+            fallbacks.append("reject")
+        elif role in {"user", "tool", "function"}:
+            fallbacks.append("placeholder")
+        else:
+            fallbacks.append("skip")
+    return fallbacks
 
 
 def flatten_content(content: Content) -> str:
@@ -64,7 +69,8 @@ def convert_content(content: str | Sequence[TextPart | OpaqueItem], fallback: Fa
     """Return the non-empty texts and the images, in order. Raises UsageError for a rejected part."""
     if isinstance(content, str):
         return _texts(content)
-    return _render([part.text if isinstance(part, TextPart) else part.model_dump() for part in content], fallback)
+    raw_parts = [part.text if isinstance(part, TextPart) else part.model_dump() for part in content]
+    return _render(raw_parts, fallback)
 
 
 def convert_image(source: object, fallback: Fallback) -> Parts:
@@ -86,24 +92,29 @@ def build_content_fields(content: str | Parts) -> dict[str, Any]:
     images = list[dict[str, Any]]()
     length = 0
     separator = ""
-    for part in [content] if isinstance(content, str) else content:
+    parts = [content] if isinstance(content, str) else content
+    for part in parts:
         if isinstance(part, str):
             texts.append(separator + part)
-            length = length + len(texts[-1])
+            length += len(separator) + len(part)
             separator = "\n"
         else:
             images.append({"data": part.data, "offset": length, "optional": part.optional})
             separator = ""
-    return {"content": "".join(texts), **({"images": images} if images else {})}
+    fields: dict[str, Any] = {"content": "".join(texts)}
+    if images:
+        fields["images"] = images
+    return fields
 
 
 def _render(part: Any, fallback: Fallback) -> Parts:
+    """Convert the JSON of a content part in any API, or a list of parts, to texts and images."""
     match part:
         case {"type": "image_url" | "input_image" | "image"}:
             source = part.get("image_url") or part.get("source") or part
-            return convert_image(
-                source.get("url") or source.get("data") if isinstance(source, dict) else source, fallback
-            )
+            if isinstance(source, dict):
+                source = source.get("url") or source.get("data")
+            return convert_image(source, fallback)
         case {"type": "document", "source": {"type": "text", "data": body} | {"type": "content", "content": body}}:
             return _texts(part.get("title"), part.get("context")) + _render(body, fallback)
         case {"type": "compaction", "content": str(summary)}:
@@ -127,6 +138,7 @@ def _texts(*texts: object) -> Parts:
 
 
 def _decode_text_file(url: str) -> str | None:
+    """Return the content of a base64 data URL that holds text or JSON, or None for any other URL."""
     header, _, data = url.partition(";base64,")
     if not header.startswith(("data:text/", "data:application/json")):
         return None
@@ -138,9 +150,10 @@ def _decode_text_file(url: str) -> str | None:
 
 def _replace_unsupported(part_type: str, fallback: Fallback) -> str:
     """Return the text that stands in for an unsupported part. Raises UsageError if it is rejected."""
-    kind = part_type.removeprefix("input_").removesuffix("_url")[:64]
-    kind = f"non-text {kind}" if kind in {"document", "file"} else kind
+    label = part_type.removeprefix("input_").removesuffix("_url")[:64]
+    if label in {"document", "file"}:
+        label = f"non-text {label}"
     if fallback == "reject":
-        raise UsageError(f"{kind} input is not supported: send text or images", code="unsupported")
+        raise UsageError(f"{label} input is not supported: send text or images", code="unsupported")
     warn_ignored("content of type", part_type)
-    return f"[{kind} omitted: not supported]" if fallback == "placeholder" else ""
+    return f"[{label} omitted: not supported]" if fallback == "placeholder" else ""

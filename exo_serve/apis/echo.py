@@ -18,13 +18,14 @@ def locate_tokens(text: str, logprobs: Sequence[rpc.Logprob]) -> list[int]:
     What the tokenizer adds to a text, such as BOS or a leading space, is at its start and has offset 0.
     """
     character_ends = list(accumulate(len(character.encode()) for character in text))
-    *starts, total_bytes = accumulate((len(_get_bytes(entry)) for entry in logprobs), initial=0)
+    token_sizes = [len(_get_bytes(entry)) for entry in logprobs]
+    *byte_offsets, total_bytes = accumulate(token_sizes, initial=0)
     added_bytes = max(0, total_bytes - len(text.encode()))
-    return [bisect_right(character_ends, start - added_bytes) for start in starts]
+    return [bisect_right(character_ends, offset - added_bytes) for offset in byte_offsets]
 
 
 def require_prompt_logprobs(logprobs: Sequence[rpc.Logprob]) -> None:
-    """Raise UsageError if the request for them was ignored, as plugins and older nodes do."""
+    """Raise UsageError if the prompt has no logprobs. Plugins and older nodes ignore the request for them."""
     if not logprobs:
         message = "echo: this model's engine or node does not report prompt logprobs"
         raise UsageError(message, "exo place MODEL --engine mlx", code="unsupported", details={"param": "echo"})

@@ -42,8 +42,9 @@ def merge_results(request_id: str, results: Sequence[ChoiceResult], seconds: flo
     truncated = list[int]()
     decoded = list[int]()
     for result in sorted(results, key=lambda result: result.choice):
-        truncated += [len(vectors) + index for index in result.item["truncated"]]
-        decoded += [len(vectors) + index for index in result.item.get("decoded", ())]
+        first_index = len(vectors)  # A task's indexes count from its own first input.
+        truncated += [first_index + index for index in result.item["truncated"]]
+        decoded += [first_index + index for index in result.item.get("decoded", ())]
         vectors += result.item["vectors"]
     tokens = sum(result.item["usage"]["prompt_tokens"] for result in results)
     return EmbeddingResult(request_id, vectors, truncated, tokens, seconds, decoded)
@@ -90,7 +91,7 @@ class EmbeddingRequest(EmbeddingBody):
     @field_validator("input", mode="before")
     @classmethod
     def _check_count(cls, value: object) -> object:
-        """Name the limit, where the union would report that a text is no token ID."""
+        """Reject too many inputs by naming the limit. The union's own error would be that a text is not a token ID."""
         if isinstance(value, list) and len(value) > MAX_INPUTS and not isinstance(value[0], int):
             raise ValueError(f"should have at most {MAX_INPUTS} items")
         return value
@@ -111,8 +112,10 @@ class EmbeddingRequest(EmbeddingBody):
         if not self.token_inputs:
             return self._build_tasks(cast("str | list[str]", self.input), **options)
         options |= embedding_params(truncate=self.truncate)
+        # Size the groups by the token IDs as text, then fill them with the prepared inputs.
+        group_sizes = [len(group) for group in split_inputs(map(str, self.token_inputs))]
         inputs = iter(self._node_inputs)
-        groups = [list(islice(inputs, len(group))) for group in split_inputs(map(str, self.token_inputs))]
+        groups = [list(islice(inputs, size)) for size in group_sizes]
         return NodeRequest(rpc.embed, [options | embedding_params(inputs=group) for group in groups])
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
@@ -194,14 +197,15 @@ class RerankRequest(EmbeddingBody):
         return self._build_tasks(self.texts, model=model, query=self.query)
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
-        logits, texts = [decode_vector(vector)[0] for vector in result.vectors], self.texts
-        results = [
-            {
-                "index": index,
-                "relevance_score": (1 + math.tanh(logits[index] / 2)) / 2,  # the sigmoid, without overflow
-                **({"document": {"text": texts[index]}} if self.return_documents else {}),
-            }
-            for index in sorted(range(len(logits)), key=lambda index: -logits[index])[: self.top_n]
-        ]
+        logits = [decode_vector(vector)[0] for vector in result.vectors]
+        texts = self.texts
+        ranking = sorted(range(len(logits)), key=lambda index: -logits[index])
+        results = list[JsonObject]()
+        for index in ranking[: self.top_n]:
+            score = (1 + math.tanh(logits[index] / 2)) / 2  # the sigmoid, without overflow
+            entry: JsonObject = {"index": index, "relevance_score": score}
+            if self.return_documents:
+                entry["document"] = {"text": texts[index]}
+            results.append(entry)
         usage = {"prompt_tokens": result.tokens, "total_tokens": result.tokens}
         return {"id": result.request_id, "model": self.model, "results": results, "usage": usage}

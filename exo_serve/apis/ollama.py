@@ -91,7 +91,10 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
 
     @property
     def num_ctx(self) -> int | None:
-        return max(0, self.options.num_ctx or 0) or None if self.options else None
+        context_tokens = self.options.num_ctx if self.options else None
+        if context_tokens is None or context_tokens < 1:
+            return None
+        return context_tokens
 
     @field_validator("model")
     @classmethod
@@ -99,10 +102,27 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
         return model.removesuffix(":latest")
 
     def _build_chat_request(self, turns: Sequence[JsonObject], **extra_params: Unpack[rpc.ChatRequest]) -> NodeRequest:
+        """Build the `chat` RPC request for these messages, with the fields that chat and generate requests share."""
         options = self.options or Options()
         for name in ("format", "grammar", "json_schema"):
             if (options.model_extra or {}).get(name) and not self.format:
                 raise field_error(f"options.{name}", "not supported; use the top-level format field")
+        sampling = self._build_sampling(options)
+        response_format = None
+        if self.format not in (None, ""):
+            schema = self.format if isinstance(self.format, dict) else None
+            response_format = ObjectFormat(type="json_object", schema=schema)
+        system = [{"role": "system", "content": self.system}] if self.system else []
+        stops = normalize_stops(options.stop) + normalize_stops(self.stop)
+        params = chat_params(messages=[*system, *turns], sampling=sampling, stop=stops)
+        params |= build_schema_params(response_format)
+        if self.logprobs or self.top_logprobs:
+            params |= chat_params(top_logprobs=self.top_logprobs or 0)
+        params |= build_template_params(self.think, self.chat_template_kwargs)
+        params |= self.build_budget_params()
+        return NodeRequest(rpc.chat, [params | chat_params(**extra_params)])
+
+    def _build_sampling(self, options: Options) -> JsonObject:
         limit = options.num_predict or options.max_tokens or self.max_tokens
         sampling = build_sampling_params(options.temperature, options.top_p) | drop_none(
             top_k=options.top_k,
@@ -116,16 +136,7 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
         if options.repeat_last_n is not None:
             settings, _ = convert_ollama_parameters({"repeat_last_n": options.repeat_last_n})
             sampling |= settings["sampling"]
-        schema = self.format if isinstance(self.format, dict) else None
-        response_format = ObjectFormat(type="json_object", schema=schema) if self.format not in (None, "") else None
-        system = [{"role": "system", "content": self.system}] if self.system else []
-        stops = normalize_stops(options.stop) + normalize_stops(self.stop)
-        chat = chat_params(messages=[*system, *turns], sampling=sampling, stop=stops) | build_schema_params(
-            response_format
-        )
-        chat |= chat_params(top_logprobs=(self.top_logprobs or 0) if self.logprobs or self.top_logprobs else None)
-        reasoning = build_template_params(self.think, self.chat_template_kwargs) | self.build_budget_params()
-        return NodeRequest(rpc.chat, [chat | reasoning | chat_params(**extra_params)])
+        return sampling
 
 
 class ChatRequest(_BaseRequest):
@@ -180,9 +191,8 @@ class GenerateRequest(_BaseRequest):
         if self.suffix and self.system:
             raise field_error("suffix", "cannot be combined with system")
         messages = convert_messages([Message(role="user", content=self.prompt, images=self.images)])
-        return self._build_chat_request(
-            messages, model=model, raw=bool(self.raw or self.suffix) or None, suffix=self.suffix or None
-        )
+        is_raw = bool(self.raw or self.suffix)
+        return self._build_chat_request(messages, model=model, raw=is_raw or None, suffix=self.suffix or None)
 
 
 def format_ollama_error(_status: int, error: ExoError) -> JsonObject:
@@ -229,7 +239,8 @@ def build_document(body: ChatRequest | GenerateRequest, pieces: Sequence[ChoiceD
         for call in collect_tool_calls(pieces)
     ]
     text = join_delta_text(pieces)
-    extras = drop_none(thinking=join_delta_text(pieces, kind="reasoning") or None, tool_calls=calls or None)
+    reasoning = join_delta_text(pieces, kind="reasoning")
+    extras = drop_none(thinking=reasoning or None, tool_calls=calls or None)
     if isinstance(body, ChatRequest):
         content: JsonObject = {"message": {"role": "assistant", "content": text, **extras}}
     else:

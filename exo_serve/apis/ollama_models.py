@@ -101,8 +101,10 @@ def parse_keep_alive(value: float | str | None) -> int | None:
     elif re.fullmatch(f"[+-]?(?:{_NUMBER})", value):
         seconds = float(value)
     elif re.fullmatch(f"[+-]?(?:{_DURATION_PART})+", value):
-        seconds = sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in re.findall(_DURATION_PART, value))
-        seconds *= -1 if value.startswith("-") else 1
+        parts = re.findall(_DURATION_PART, value)
+        seconds = sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
+        if value.startswith("-"):
+            seconds = -seconds
     else:
         raise field_error("keep_alive", "should be a number of seconds or a duration such as 10m")
     return math.ceil(seconds) if 0 <= seconds < _FOREVER_SECONDS else -1
@@ -132,7 +134,10 @@ class PullSerializer(StreamSerializer):
         return _encode_line(self._line)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
-        return _encode_line(self._line | {"completed": self._line["total"]}) if "total" in self._line else b""
+        """Report the layer as complete, if any progress was reported."""
+        if "total" not in self._line:
+            return b""
+        return _encode_line(self._line | {"completed": self._line["total"]})
 
     def serialize_done(self) -> bytes:
         return _encode_line({"status": "success"})

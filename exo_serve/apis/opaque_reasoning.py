@@ -16,7 +16,10 @@ def encode_reasoning(text: str) -> str:
 
 def decode_reasoning(value: object) -> str:
     """Return the reasoning in a string from `encode_reasoning`, and "" for anything else, such as a provider's own."""
+    if not isinstance(value, str):
+        return ""
     with suppress(ValueError):
-        if isinstance(value, str) and (data := base64.b64decode(value)).startswith(_PREFIX):
+        data = base64.b64decode(value)
+        if data.startswith(_PREFIX):
             return data.removeprefix(_PREFIX).decode()
     return ""

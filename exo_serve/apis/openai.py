@@ -86,11 +86,13 @@ class ChatRequest(SamplingRequest, ThinkingBudget):
         max_tokens = self.max_tokens if self.max_completion_tokens is None else self.max_completion_tokens
         if max_tokens == 0:
             raise field_error("max_tokens", "should be greater than or equal to 1")
+        top_logprobs = self.top_logprobs or 0
+        streams_calls = bool(self.stream and self.tools)
         params = chat_params(
             messages=convert_messages(self.messages),
-            top_logprobs=(self.top_logprobs or 0) if self.logprobs else None,
+            top_logprobs=top_logprobs if self.logprobs else None,
             several_calls=self.parallel_tool_calls,
-            stream_calls=bool(self.stream and self.tools) or None,
+            stream_calls=streams_calls or None,
         )
         params |= self.build_budget_params()
         params |= convert_tool_params(self.tools or (), self.tool_choice)
@@ -135,7 +137,12 @@ class _ChoicesSerializer(ResponseSerializer):
         return encode_stream_error(error)
 
     def _find_open_choice(self) -> int:
-        return min(set(range(len(self._results) + 1)) - {result.choice for result in self._results})
+        """Return the first choice that has not finished."""
+        finished = {result.choice for result in self._results}
+        choice = 0
+        while choice in finished:
+            choice += 1
+        return choice
 
     def _encode_choices(self, choices: list[JsonObject], **fields: object) -> bytes:
         return encode_sse({**self._common_fields, "object": self.chunk_object, "choices": choices, **fields})
@@ -174,14 +181,18 @@ class ChatSerializer(_ChoicesSerializer):
         """Format the next part of a call. Only the first has the ID, type and name, which clients would concatenate."""
         call = self._last_calls.get(choice)
         header = {}
-        name = {}
+        payload = {}
         if call is None or not call.is_continued_by(event):
-            call = self._last_calls[choice] = StreamedCall(event, is_custom=event["name"] in self._custom_tools)
+            call = StreamedCall(event, is_custom=event["name"] in self._custom_tools)
+            self._last_calls[choice] = call
             self._n_calls[choice] += 1
             header = {"id": event["id"], "type": "custom" if call.is_custom else "function"}
-            name = {"name": event["name"]}
-        kind, field = ("custom", "input") if call.is_custom else ("function", "arguments")
-        return {"index": self._n_calls[choice] - 1, **header, kind: {**name, field: call.add_event(event)}}
+            payload = {"name": event["name"]}
+        index = self._n_calls[choice] - 1
+        text = call.add_event(event)
+        if call.is_custom:
+            return {"index": index, **header, "custom": {**payload, "input": text}}
+        return {"index": index, **header, "function": {**payload, "arguments": text}}
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         self._results.append(end)
@@ -229,7 +240,8 @@ def _format_message(pieces: Sequence[ChoiceDelta], choice: int, custom_tools: se
     text = join_delta_text(pieces, choice)
     calls = [_format_tool_call(tool_call, custom_tools) for tool_call in collect_tool_calls(pieces, choice)]
     reasoning = join_delta_text(pieces, choice, "reasoning")
-    message = {"role": "assistant", "content": text or None if calls else text, "refusal": None}
+    has_only_calls = bool(calls) and not text
+    message = {"role": "assistant", "content": None if has_only_calls else text, "refusal": None}
     return message | drop_none(reasoning_content=reasoning or None, tool_calls=calls or None)
 
 
@@ -251,7 +263,8 @@ def aggregate_usage(results: Sequence[ChoiceResult], choices_per_prompt: int) ->
     """Sum token usage over all choices. Each prompt counts once, with its lowest cached token count."""
     by_prompt = dict[int, list[rpc.Usage]]()
     for result in results:
-        by_prompt.setdefault(result.choice // choices_per_prompt, []).append(result.item["usage"])
+        prompt_index = result.choice // choices_per_prompt
+        by_prompt.setdefault(prompt_index, []).append(result.item["usage"])
     prompt_tokens = sum(max(usage["prompt_tokens"] for usage in group) for group in by_prompt.values())
     cached_tokens = sum(min(usage["cached_tokens"] for usage in group) for group in by_prompt.values())
     tokens = sum(result.item["usage"]["tokens"] for result in results)
@@ -260,7 +273,8 @@ def aggregate_usage(results: Sequence[ChoiceResult], choices_per_prompt: int) ->
         "completion_tokens": tokens,
         "total_tokens": prompt_tokens + tokens,
     }
-    if reasoning_tokens := sum(result.item["usage"].get("reasoning_tokens", 0) for result in results):
+    reasoning_tokens = sum(result.item["usage"].get("reasoning_tokens", 0) for result in results)
+    if reasoning_tokens:
         totals["completion_tokens_details"] = {"reasoning_tokens": reasoning_tokens}
     return {**totals, "prompt_tokens_details": {"cached_tokens": cached_tokens}}
 
@@ -310,15 +324,17 @@ class CompletionRequest(SamplingRequest):
         max_tokens = DEFAULT_COMPLETION_TOKENS if self.max_tokens is None else self.max_tokens
         choices = list[Mapping[str, object]]()
         for prompt in self.prompts:
-            text, token_ids = (prompt, None) if isinstance(prompt, str) else ("", prompt)
+            text = prompt if isinstance(prompt, str) else ""
+            token_ids = None if isinstance(prompt, str) else prompt
+            n_candidates = self.logprobs or 0
             params = chat_params(
                 messages=[{"role": "user", "content": text}],
                 raw=True,
                 prompt_token_ids=token_ids,
                 suffix=self.suffix or None,
                 top_logprobs=self.logprobs,
-                prompt_logprobs=(self.logprobs or 0) if self.needs_scoring(prompt) else None,
-                count_only=max_tokens == 0 or None,
+                prompt_logprobs=n_candidates if self.needs_scoring(prompt) else None,
+                count_only=True if max_tokens == 0 else None,
             )
             choices += self.build_chat_requests(model, max_tokens, params).choices
         return NodeRequest(rpc.chat, choices)
@@ -351,7 +367,10 @@ class CompletionSerializer(_ChoicesSerializer):
     def __init__(self, generation_id: str, body: CompletionRequest) -> None:
         super().__init__(generation_id, body)
         self._body = body
-        self._unsent_echoes = dict(enumerate(prompt for prompt in body.prompts for _ in range(body.n) if body.echo))
+        self._unsent_echoes = dict[int, str | list[int]]()
+        if body.echo:
+            prompt_of_each_choice = (prompt for prompt in body.prompts for _ in range(body.n))
+            self._unsent_echoes.update(enumerate(prompt_of_each_choice))
         self._prompt_logprobs = defaultdict[int, list[rpc.Logprob]](list)
         self._text_lengths = Counter[int]()
         """Characters sent so far, by choice."""
@@ -371,29 +390,31 @@ class CompletionSerializer(_ChoicesSerializer):
         parts = {end.choice: list[_CompletionPart]() for end in ends}
         for piece in pieces:
             parts[piece.choice] += self._add_delta(piece)
-        choices = [
-            _format_completion_choice(
-                end.choice, *_join_parts(parts[end.choice] + self._pop_echo(end.choice)), end.item["finish_reason"]
-            )
-            for end in sorted(ends, key=lambda end: end.choice)
-        ]
+        choices = list[JsonObject]()
+        for end in sorted(ends, key=lambda end: end.choice):
+            unsent_echo = self._pop_echo(end.choice)  # It remains if the choice had no output.
+            text, logprobs = _join_parts(parts[end.choice] + unsent_echo)
+            choices.append(_format_completion_choice(end.choice, text, logprobs, end.item["finish_reason"]))
         usage = aggregate_usage(ends, self._n_choices)
         return {**self._common_fields, "object": "text_completion", "choices": choices, "usage": usage}
 
     def _add_delta(self, piece: ChoiceDelta) -> list[_CompletionPart]:
-        """Return what an event adds to its choice. An echo waits until the whole prompt is scored."""
+        """Return the parts that an event adds to its choice. An echo is held back until the whole prompt is scored."""
         logprobs = piece.event.get("logprobs", [])
         if piece.event["type"] == "prompt_logprobs":
             self._prompt_logprobs[piece.choice] += logprobs
             return []
         echo = self._pop_echo(piece.choice)
         text = piece.event["text"]
-        offsets = accumulate((len(entry["token"]) for entry in logprobs[:-1]), initial=self._text_lengths[piece.choice])
+        token_lengths = (len(entry["token"]) for entry in logprobs[:-1])
+        token_offsets = list(accumulate(token_lengths, initial=self._text_lengths[piece.choice]))
         self._text_lengths[piece.choice] += len(text)
-        return [*echo, (text, _format_completion_logprobs(logprobs, list(offsets)))]
+        return [*echo, (text, _format_completion_logprobs(logprobs, token_offsets))]
 
     def _pop_echo(self, choice: int) -> list[_CompletionPart]:
-        if (prompt := self._unsent_echoes.pop(choice, None)) is None:
+        """Return a choice's echoed prompt as one part, or no part if it was already sent or not requested."""
+        prompt = self._unsent_echoes.pop(choice, None)
+        if prompt is None:
             return []
         logprobs = self._prompt_logprobs.pop(choice, [])
         if self._body.needs_scoring(prompt):
@@ -415,11 +436,13 @@ def _format_completion_choice(choice: int, text: str, logprobs: JsonObject | Non
 
 
 def _join_parts(parts: Sequence[_CompletionPart]) -> _CompletionPart:
+    """Concatenate the texts of the parts, and each of their parallel lists of logprobs."""
     columns = defaultdict[str, list[object]](list)
     for _, logprobs in parts:
         for name, values in (logprobs or {}).items():
             columns[name] += values
-    return "".join(text for text, _ in parts), dict(columns) or None
+    full_text = "".join(text for text, _ in parts)
+    return full_text, dict(columns) or None
 
 
 def _format_completion_logprobs(logprobs: Sequence[rpc.Logprob], offsets: list[int]) -> JsonObject | None:
@@ -515,10 +538,9 @@ class ImageSerializer(ResponseSerializer):
         fields: JsonObject = {"b64_json": piece.event["data"], "created_at": now_seconds(), "output_format": "png"}
         if not piece.event["partial"]:
             return encode_sse({"type": f"{self._event_name}.completed", **fields})
+        index = self._n_partial
         self._n_partial += 1
-        return encode_sse(
-            {"type": f"{self._event_name}.partial_image", "partial_image_index": self._n_partial - 1, **fields}
-        )
+        return encode_sse({"type": f"{self._event_name}.partial_image", "partial_image_index": index, **fields})
 
     def serialize_done(self) -> bytes:
         return DONE

@@ -139,8 +139,11 @@ class ReasoningTurn(_Item):
     @property
     def text(self) -> str:
         """The reasoning, from whichever field the client kept. Proxies move it to the summary."""
-        content, summary = ("\n".join(part.text for part in parts or ()) for parts in (self.content, self.summary))
-        return content or (decode_reasoning(self.encrypted_content) if self.encrypted_content else summary)
+        if content := "\n".join(part.text for part in self.content or ()):
+            return content
+        if self.encrypted_content:
+            return decode_reasoning(self.encrypted_content)
+        return "\n".join(part.text for part in self.summary or ())
 
 
 class ToolsTurn(_Item):
@@ -169,7 +172,9 @@ class _ItemLoader:
         self._remaining_bytes = MAX_BODY_BYTES
 
     def load(self, key: str, param: str, code: str) -> list[InputItem]:
-        if (data := self._store.get_items(key)) is None:
+        """Return the items stored under an ID. Raises UsageError for the field `param`, with `code` if not found."""
+        data = self._store.get_items(key)
+        if data is None:
             reason = "the server keeps only recent responses, until it restarts; resend the full history"
             raise UsageError(f"{param}: {key[:128]!a} not found: {reason}", code=code, details={"param": param})
         self._remaining_bytes -= len(data)
@@ -205,19 +210,24 @@ def _convert_input(items: Sequence[InputItem]) -> list[JsonObject]:
     """Convert input items to node messages, merging consecutive assistant reasoning, text and tool calls."""
     messages = list[JsonObject]()
     fallbacks = choose_fallbacks([item.role if isinstance(item, Turn) else "" for item in items])
-    for message in filter(None, map(_convert_item, items, fallbacks)):
-        previous = messages[-1] if messages else message
-        if (
-            message["role"] == previous["role"] == "assistant"
-            and previous is not message
-            and not (message["content"] and previous["content"])
-        ):
+    for item, fallback in zip(items, fallbacks, strict=True):
+        message = _convert_item(item, fallback)
+        if message is None:
+            continue
+        if messages and _can_merge(messages[-1], message):
+            previous = messages[-1]
             calls = [*previous.get("calls", ()), *message.get("calls", ())]
             reasoning = previous.get("reasoning", "") + message.get("reasoning", "")
             messages[-1] = build_message("assistant", previous["content"] + message["content"], reasoning, calls)
         else:
             messages.append(message)
     return messages
+
+
+def _can_merge(first: JsonObject, second: JsonObject) -> bool:
+    """Whether both messages are the assistant's, and at most one of them has text."""
+    both_have_text = bool(first["content"] and second["content"])
+    return bool(first["role"] == second["role"] == "assistant") and not both_have_text
 
 
 class TextOptions(RequestModel):
@@ -283,7 +293,10 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         if self.previous_response_id:
             items += loader.load(self.previous_response_id, "previous_response_id", "previous_response_not_found")
         for item in self.items:
-            items += loader.load(item.id, "input", "item_not_found") if isinstance(item, ItemReference) else [item]
+            if isinstance(item, ItemReference):
+                items += loader.load(item.id, "input", "item_not_found")
+            else:
+                items.append(item)
         return self.model_copy(update={"input": items})
 
     def to_node_request(self, model: str | None) -> NodeRequest:
@@ -298,15 +311,17 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         )
         # This API has no prefill: a final assistant message is a finished turn.
         variables = {"add_generation_prompt": True} if messages[-1]["role"] == "assistant" else {}
-        has_logprobs = self.top_logprobs or "message.output_text.logprobs" in (self.include or ())
+        top_logprobs = self.top_logprobs or 0
+        has_logprobs = top_logprobs > 0 or "message.output_text.logprobs" in (self.include or ())
+        streams_calls = bool(self.stream and self.flatten_tools())
         params = chat_params(
             model=model,
             messages=messages,
             sampling=sampling,
             stop=normalize_stops(self.stop),
             several_calls=self.parallel_tool_calls,
-            top_logprobs=(self.top_logprobs or 0) if has_logprobs else None,
-            stream_calls=bool(self.stream and self.flatten_tools()) or None,
+            top_logprobs=top_logprobs if has_logprobs else None,
+            stream_calls=streams_calls or None,
             **build_schema_params(self.text.format if self.text else None),
         )
         params |= self._build_tool_params() | self.build_budget_params()
@@ -322,12 +337,16 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         }
 
     def _list_tools(self) -> list[tuple[str | None, Tool | FreeformTool | OpaqueItem]]:
+        """Return each tool with its namespace, including the tools that input items add."""
         added = [tool for item in self.input if isinstance(item, ToolsTurn) for tool in item.tools]
-        return [
-            (entry.name if isinstance(entry, Namespace) else None, tool)
-            for entry in (self.tools or []) + added
-            for tool in (entry.tools if isinstance(entry, Namespace) else [entry])
-        ]
+        entries = (self.tools or []) + added
+        tools = list[tuple[str | None, Tool | FreeformTool | OpaqueItem]]()
+        for entry in entries:
+            if isinstance(entry, Namespace):
+                tools += [(entry.name, tool) for tool in entry.tools]
+            else:
+                tools.append((None, entry))
+        return tools
 
     def _build_tool_params(self) -> JsonObject:
         tools = [tool.to_node_tool() | {"name": name} for name, (_, tool) in self.flatten_tools().items()]
@@ -335,8 +354,10 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         hosted = list_hosted_tools(tool for _, tool in self._list_tools())
         if choice is None or isinstance(choice, str):
             return build_tool_params(tools, choice, hosted=hosted)
-        mode, chosen = (choice.mode, choice.tools) if isinstance(choice, ChosenTools) else ("required", [choice])
-        return build_tool_params(tools, mode, [_qualify(tool.namespace, tool.name) for tool in chosen], hosted)
+        if isinstance(choice, ChosenTools):
+            allowed_names = [_qualify(tool.namespace, tool.name) for tool in choice.tools]
+            return build_tool_params(tools, choice.mode, allowed_names, hosted)
+        return build_tool_params(tools, "required", [_qualify(choice.namespace, choice.name)], hosted)
 
 
 _EMPTY_TEXT: rpc.GenerationEvent = {"type": "chunk", "text": ""}
@@ -363,11 +384,7 @@ class ResponsesApiSerializer(ResponseSerializer):
             "top_p": body.top_p,
             "parallel_tool_calls": body.parallel_tool_calls is not False,
             "tool_choice": body.model_dump(include={"tool_choice"}, exclude_none=True).get("tool_choice", "auto"),
-            "tools": [
-                ({"strict": False} if isinstance(tool, Tool) else {}) | tool.model_dump(exclude_unset=True)
-                for tool in body.tools or ()
-                if not isinstance(tool, OpaqueItem)
-            ],
+            "tools": [_format_tool(tool) for tool in body.tools or () if not isinstance(tool, OpaqueItem)],
             "store": self._store is not None,
             "previous_response_id": body.previous_response_id,
             "error": None,
@@ -400,15 +417,15 @@ class ResponsesApiSerializer(ResponseSerializer):
         if self._open_block is None or self._open_block["type"] != block["type"]:
             start_events = self._close_item("completed") + self._start_text_item(block)
         self._text_deltas.append(block["text"])
-        self._logprobs += (logprobs := block.get("logprobs", []))
+        logprobs = block.get("logprobs", [])
+        self._logprobs += logprobs
         return start_events + self._encode_text_event("delta", logprobs, delta=block["text"])
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         """Close the last output item and encode the final event, which repeats the whole response."""
         # Even an empty response needs one output item.
-        start_events = (
-            b"" if self._open_block or self._open_call or self._output else self._start_text_item(_EMPTY_TEXT)
-        )
+        has_item = self._open_block or self._open_call or self._output
+        start_events = b"" if has_item else self._start_text_item(_EMPTY_TEXT)
         close_events = self._close_item(_response_status(end.item))
         response = self._finish_response(end.item, self._output)
         return start_events + close_events + self._encode_event(f"response.{response['status']}", response=response)
@@ -424,17 +441,17 @@ class ResponsesApiSerializer(ResponseSerializer):
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         [end] = ends
         blocks = merge_content_blocks(pieces) or [_EMPTY_TEXT]
-        last = len(blocks) - 1
-        status = _response_status(end.item)
-        output = [
-            self._format_item(index, block, status if index == last and block["type"] != "call" else "completed")
-            for index, block in enumerate(blocks)
-        ]
+        output = list[JsonObject]()
+        for index, block in enumerate(blocks):
+            may_be_truncated = index == len(blocks) - 1 and block["type"] != "call"
+            status = _response_status(end.item) if may_be_truncated else "completed"
+            output.append(self._format_item(index, block, status))
         return self._finish_response(end.item, output)
 
     # -- items --------------------------------------------------------------------------------------------------------
 
     def _start_text_item(self, block: rpc.GenerationEvent) -> bytes:
+        """Open a message or reasoning item, and encode the events that add it and its empty content part."""
         self._open_block = block
         self._text_deltas = []
         self._logprobs = []
@@ -447,17 +464,18 @@ class ResponsesApiSerializer(ResponseSerializer):
         )
 
     def _close_item(self, status: str) -> bytes:
-        """Close the open text item with `status`. A call that is still open was truncated or malformed."""
-        if (call := self._open_call) is not None:
+        """Encode the end of the open item. Text gets `status`; a call that is still open was truncated or malformed."""
+        call = self._open_call
+        if call is not None:
             self._open_call = None
             return self._finish_item(self._format_call(call, "incomplete"))
         if self._open_block is None:
             return b""
         text = "".join(self._text_deltas)
         block: rpc.GenerationEvent = {"type": self._open_block["type"], "text": text, "logprobs": self._logprobs}
-        done = self._encode_text_event("done", self._logprobs, text=text) + self._encode_event(
-            "response.content_part.done", **self._open_item_location, part=_format_content_part(block)
-        )
+        done = self._encode_text_event("done", self._logprobs, text=text)
+        part = _format_content_part(block)
+        done += self._encode_event("response.content_part.done", **self._open_item_location, part=part)
         self._open_block = None
         return done + self._finish_item(self._format_item(len(self._output), block, status))
 
@@ -468,19 +486,22 @@ class ResponsesApiSerializer(ResponseSerializer):
         if call is None or not call.is_continued_by(event):
             data = self._close_item("completed")
             _, tool = self._tools.get(event["name"], (None, None))
-            call = self._open_call = StreamedCall(event, is_custom=isinstance(tool, FreeformTool))
+            call = StreamedCall(event, is_custom=isinstance(tool, FreeformTool))
+            self._open_call = call
             item = self._format_call(call, "in_progress")
             data += self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
         delta = call.add_event(event)
-        item = self._format_call(call, "completed" if event["type"] == "call" else "in_progress")
+        is_complete = event["type"] == "call"
+        item = self._format_call(call, "completed" if is_complete else "in_progress")
         field = "input" if call.is_custom else "arguments"
-        name = f"response.{item['type']}_{field}"
+        event_prefix = f"response.{item['type']}_{field}"
         location = {"item_id": item["id"], "output_index": len(self._output)}
-        data += self._encode_event(f"{name}.delta", **location, delta=delta) if delta else b""
-        if event["type"] != "call":
+        if delta:
+            data += self._encode_event(f"{event_prefix}.delta", **location, delta=delta)
+        if not is_complete:
             return data
         self._open_call = None
-        done = self._encode_event(f"{name}.done", **location, name=item["name"], **{field: item[field]})
+        done = self._encode_event(f"{event_prefix}.done", **location, name=item["name"], **{field: item[field]})
         return data + done + self._finish_item(item)
 
     def _format_call(self, call: StreamedCall, status: str) -> JsonObject:
@@ -500,7 +521,10 @@ class ResponsesApiSerializer(ResponseSerializer):
         return {"item_id": item_id, "output_index": index, "content_index": 0}
 
     def _format_item(self, index: int, block: rpc.GenerationEvent, status: str) -> JsonObject:
-        id_suffix = str(self._response["id"]).removeprefix("resp_") + (f"_{index}" if index else "")
+        """Format a block as the output item at `index`: a tool call, reasoning or a message."""
+        id_suffix = str(self._response["id"]).removeprefix("resp_")
+        if index:
+            id_suffix += f"_{index}"
         match block["type"]:
             case "call":
                 namespace, tool = self._tools.get(block["name"], (None, None))
@@ -521,6 +545,7 @@ class ResponsesApiSerializer(ResponseSerializer):
                 return message | {"content": [_format_content_part(block)]}
 
     def _finish_response(self, item: rpc.Generation, output: Sequence[JsonObject]) -> JsonObject:
+        """Build the final response object, and store the conversation unless the request opted out."""
         if self._store is not None:
             history = [turn.model_dump(exclude_none=True, warnings=False) for turn in self._input]
             self._store.add_response(self._response["id"], history, output)
@@ -558,6 +583,12 @@ class ResponsesApiSerializer(ResponseSerializer):
         return encode_sse({"type": name, "sequence_number": self._n_events - 1, **fields}, name)
 
 
+def _format_tool(tool: Tool | FreeformTool | Namespace) -> JsonObject:
+    """Return a tool as the request defined it. A function always has `strict`."""
+    defaults: JsonObject = {"strict": False} if isinstance(tool, Tool) else {}
+    return defaults | tool.model_dump(exclude_unset=True)
+
+
 def _response_status(item: rpc.Generation) -> str:
     return "incomplete" if item["finish_reason"] == "length" else "completed"
 
@@ -571,8 +602,10 @@ def _format_content_part(block: rpc.GenerationEvent) -> JsonObject:
 
 def _format_logprobs(logprobs: Sequence[rpc.Logprob]) -> list[JsonObject]:
     """Format logprobs for this API, in which `bytes` cannot be null."""
-    return [
-        {"token": entry["token"], "logprob": entry["logprob"], "bytes": entry["bytes"] or []}
-        | ({"top_logprobs": _format_logprobs(entry["top_logprobs"])} if "top_logprobs" in entry else {})
-        for entry in logprobs
-    ]
+    formatted = list[JsonObject]()
+    for entry in logprobs:
+        fields: JsonObject = {"token": entry["token"], "logprob": entry["logprob"], "bytes": entry["bytes"] or []}
+        if "top_logprobs" in entry:
+            fields["top_logprobs"] = _format_logprobs(entry["top_logprobs"])
+        formatted.append(fields)
+    return formatted

@@ -38,16 +38,19 @@ class _Vocabulary:
         self._failure = ""
 
     async def load(self) -> "Encoding":
-        """Raise _UnavailableError if it is not on disk, and cannot or may not be downloaded."""
-        if self._encoding is None and (variable := _find_offline_variable()) and not _is_cached():
-            raise _UnavailableError(f"it is not in tiktoken's cache, and {variable} forbids downloading it")
-        if self._encoding is None and time.monotonic() >= self._retry_at:
+        """Return the vocabulary. Raises _UnavailableError if it is not on disk, and cannot or may not be downloaded."""
+        if self._encoding is not None:
+            return self._encoding
+        offline_variable = _find_offline_variable()
+        if offline_variable and not _is_cached():
+            raise _UnavailableError(f"it is not in tiktoken's cache, and {offline_variable} forbids downloading it")
+        if time.monotonic() >= self._retry_at:
             try:
                 with trio.fail_after(_DOWNLOAD_TIMEOUT_SECONDS):
                     self._encoding = await trio.to_thread.run_sync(_get_encoding, abandon_on_cancel=True)
             except (OSError, ValueError, trio.TooSlowError) as error:
-                # The error's message may have a proxy's credentials.
-                self._retry_at, self._failure = time.monotonic() + _RETRY_SECONDS, type(error).__name__
+                self._retry_at = time.monotonic() + _RETRY_SECONDS
+                self._failure = type(error).__name__  # The error's message may have a proxy's credentials.
                 _LOG.warning("warning: cannot download cl100k_base, so its token IDs are refused: %s", self._failure)
         if self._encoding is None:
             raise _UnavailableError(f"its download failed with {self._failure}")
@@ -58,7 +61,7 @@ _vocabulary = _Vocabulary()
 
 
 async def decode_openai_tokens(inputs: Sequence[list[int]]) -> list[JsonObject]:
-    """Return the node's inputs: the IDs, with any text that encodes to them, or the reason why that is unknown."""
+    """Build the node's inputs. Each has its token IDs, and their text or the reason why decoding is impossible."""
     try:
         encoding = await _vocabulary.load()
     except _UnavailableError as error:
@@ -69,11 +72,14 @@ async def decode_openai_tokens(inputs: Sequence[list[int]]) -> list[JsonObject]:
 
 
 def _find_offline_variable() -> str | None:
-    return next((name for name in _OFFLINE_VARIABLES if os.environ.get(name, "").strip().lower() in _TRUE_VALUES), None)
+    for name in _OFFLINE_VARIABLES:
+        if os.environ.get(name, "").strip().lower() in _TRUE_VALUES:
+            return name
+    return None
 
 
 def _is_cached() -> bool:
-    """Look where tiktoken would, because it has no offline mode."""
+    """Whether the vocabulary is in tiktoken's cache. tiktoken has no offline mode in which to try loading it."""
     default = os.environ.get("DATA_GYM_CACHE_DIR", Path(tempfile.gettempdir(), "data-gym-cache"))
     directory = os.environ.get("TIKTOKEN_CACHE_DIR", default)
     return bool(directory) and os.access(Path(directory, _CACHE_FILE), os.R_OK)
@@ -86,7 +92,10 @@ def _get_encoding() -> "Encoding":
 
 
 def _decode(encoding: "Encoding", token_ids: list[int]) -> str | None:
-    """Decode and check by encoding again. A long input may be a slice of a document, cut inside a word or character."""
+    """Return the text of the token IDs, or None if encoding it again does not give the same IDs.
+
+    A long input may be a slice of a document, cut inside a word or character.
+    """
     try:
         text = encoding.decode(token_ids, errors="ignore")
         encoded = encoding.encode_ordinary(text)
@@ -94,7 +103,9 @@ def _decode(encoding: "Encoding", token_ids: list[int]) -> str | None:
         return None
     if len(token_ids) < _MIN_CUT_TOKENS:
         return text if encoded == token_ids else None
+    # The tokens next to a cut may encode differently, so look only for the interior, near its original position.
     interior = token_ids[_EDGE_TOKENS:-_EDGE_TOKENS]
-    return (
-        text if any(encoded[start : start + len(interior)] == interior for start in range(2 * _EDGE_TOKENS)) else None
-    )
+    for start in range(2 * _EDGE_TOKENS):
+        if encoded[start : start + len(interior)] == interior:
+            return text
+    return None

@@ -19,9 +19,9 @@ class StreamedCall:
 
     def is_continued_by(self, event: rpc.GenerationEvent) -> bool:
         """Whether `event` extends or completes this call."""
-        return event["type"] == "arguments" or (
-            (self.header["type"], event["type"]) == ("call_start", "call") and event["id"] == self.header["id"]
-        )
+        if event["type"] == "arguments":
+            return True
+        return self.header["type"] == "call_start" and event["type"] == "call" and event["id"] == self.header["id"]
 
     def add_event(self, event: rpc.GenerationEvent) -> str:
         """Return the text that `event` adds."""
@@ -37,7 +37,9 @@ class StreamedCall:
 
 
 def _extract_partial_input(arguments: str) -> str:
+    """Return the `input` string, as far as it goes, from the incomplete JSON of a custom tool's arguments."""
     with suppress(ValueError):
-        if isinstance(text := from_json(arguments, allow_partial="trailing-strings").get("input"), str):
+        text = from_json(arguments, allow_partial="trailing-strings").get("input")
+        if isinstance(text, str):
             return text
     return ""

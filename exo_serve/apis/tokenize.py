@@ -90,7 +90,8 @@ class TokenizeRequest(TemplateRequest):
     return_token_strs: bool = False
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        if [self.content, self.prompt, self.messages or None].count(None) != 2:
+        inputs = [value for value in (self.content, self.prompt, self.messages or None) if value is not None]
+        if len(inputs) != 1:
             raise field_error("", "exactly one of content, prompt and messages is required")
         if not self.parse_special:
             raise field_error("parse_special", "false is not supported")

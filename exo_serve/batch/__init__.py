@@ -116,9 +116,10 @@ def batch(
         if template is not None:
             raise UsageError("--template cannot be used with --template-file", HELP_HINT)
         template = "\n".join(text for _, text in read_lines(template_file)).strip()
+    capability = "embedding" if embed else "completion"
     builder = RequestBuilder(
         model=model and normalize_model_name(model),
-        find_default_model=cache(partial(_find_placed_model, host, "embedding" if embed else "completion")),
+        find_default_model=cache(partial(_find_placed_model, host, capability)),
         embeds=embed,
         system=chat_options.read_system_prompt(ctx),
         chat_defaults=_build_chat_defaults(ctx, host.console.info),
@@ -149,7 +150,10 @@ def _build_chat_defaults(ctx: typer.Context, warn: Callable[[str], None]) -> Jso
 
 
 def _find_placed_model(host: Host, capability: str) -> str:
-    """Return the only placed model with a capability. A job is too long to guess one. Raises UsageError."""
+    """Return the only placed model with a capability.
+
+    Raises UsageError if there is none or several: a job runs too long to risk a wrong guess.
+    """
     try:
         instances = host.call(rpc.instances())["items"]
     except UnavailableError as error:

@@ -54,7 +54,7 @@ class Dispatcher:
         try:
             trio.run(self._dispatch, model, capability)
         except BaseExceptionGroup as group:
-            error: BaseException = group
+            error: BaseException = group  # Each nursery wraps errors in a group. Raise the first one by itself.
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]
             raise error from None
@@ -62,6 +62,7 @@ class Dispatcher:
             self._console.end_progress()
 
     async def _dispatch(self, model: str, capability: str) -> None:
+        """Start a task for each pending row as soon as the concurrency window has room, and wait for them all."""
         async with trio.open_nursery() as monitors:
             monitors.start_soon(self._monitor, model)
             async with trio.open_nursery() as rows:
@@ -71,16 +72,16 @@ class Dispatcher:
             monitors.cancel_scope.cancel()
 
     async def _monitor(self, model: str) -> None:
-        """Fit the window to the replicas as they come and go, show progress and sync the journal."""
-        heard_at = time.monotonic()
+        """Periodically resize the concurrency window for the ready replicas, show progress and sync the journal."""
+        last_reply_at = time.monotonic()
         while True:
             try:
                 instances = select_matches(await self._node.call(rpc.instances(model=model)))
             except UnavailableError:
-                if time.monotonic() - heard_at > MAX_OUTAGE_SECONDS:
+                if time.monotonic() - last_reply_at > MAX_OUTAGE_SECONDS:
                     raise
             else:
-                heard_at = time.monotonic()
+                last_reply_at = time.monotonic()
                 n_ready = sum(item["status"] == "ready" for item in instances)
                 self._window.total_tokens = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_REPLICA * n_ready))
             self._show_progress()
@@ -93,14 +94,19 @@ class Dispatcher:
         parts = [f"rows: {self.n_done}/{self._index.n_rows}"]
         if self.n_failed:
             parts.append(f"{self.n_failed} failed")
-        if n_finished := self._n_pending - n_left:
-            minutes, seconds = divmod(round((now - self._started_at) * n_left / n_finished), 60)
-            parts.append(f"{minutes // 60}:{minutes % 60:02}:{seconds:02} left")
-        if self._wait_reason and now - self._finished_at > _QUIET_SECONDS:
+        n_done_in_this_run = self._n_pending - n_left
+        if n_done_in_this_run:
+            seconds_left = round((now - self._started_at) * n_left / n_done_in_this_run)
+            minutes, seconds = divmod(seconds_left, 60)
+            hours, minutes = divmod(minutes, 60)
+            parts.append(f"{hours}:{minutes:02}:{seconds:02} left")
+        is_stalled = now - self._finished_at > _QUIET_SECONDS
+        if self._wait_reason and is_stalled:
             parts.append(self._wait_reason)
         self._console.progress(", ".join(parts))
 
     async def _run_row(self, line: int, key: str, request: RowRequest) -> None:
+        """Run a row, append its result or failure to the journal, and free its slot in the concurrency window."""
         try:
             record = await self._retry(key, request)
         except (InternalError, NotFoundError, UnavailableError):
@@ -110,30 +116,36 @@ class Dispatcher:
             self.n_failed += 1
             if self.n_failed <= MAX_REPORTED_ROWS:
                 self._console.info(f"warning: {format_position(self._file, line)}: {error.message}")
-        self._index.add_records([(key, self._journal.append(record))])
+        extent = self._journal.append(record)
+        self._index.add_records([(key, extent)])
         self.n_done += 1
         self._finished_at = time.monotonic()
         self._wait_reason = ""
         self._window.release_on_behalf_of(key)
 
     async def _retry(self, key: str, request: RowRequest) -> JsonObject:
+        """Generate a row's record, retrying after a few crashes, and during an outage until it lasts too long."""
         n_crashes = 0
-        failed_at = math.inf
+        first_failed_at = math.inf
         while True:
             try:
                 return await self._generate(key, request)
             except ExoError as error:
-                failed_at, self._wait_reason = min(failed_at, time.monotonic()), error.message
+                first_failed_at = min(first_failed_at, time.monotonic())
+                self._wait_reason = error.message
+                is_outage = isinstance(error, UnavailableError) or error.code in _OUTAGE_CODES
+                stalled_since = max(first_failed_at, self._finished_at)
                 if error.code in _CRASH_CODES and n_crashes < _MAX_CRASHES:
                     n_crashes += 1
-                elif not isinstance(error, UnavailableError) and error.code not in _OUTAGE_CODES:
+                elif not is_outage:
                     raise
-                elif time.monotonic() - max(failed_at, self._finished_at) > MAX_OUTAGE_SECONDS:
+                elif time.monotonic() - stalled_since > MAX_OUTAGE_SECONDS:
                     message = f"no row could run for {MAX_OUTAGE_SECONDS:g} s: {error.message}"
                     raise UnavailableError(message, *error.hints, code=error.code) from None
             await trio.sleep(_RETRY_SECONDS)
 
     async def _generate(self, key: str, request: RowRequest) -> JsonObject:
+        """Send a row to the node once, and return its record. Raises ExoError."""
         body = request.parse()
         deltas = list[ChoiceDelta]()
         if isinstance(body, EmbeddingRequest):
@@ -146,9 +158,10 @@ class Dispatcher:
                 while (events := await generation.receive_events(_QUIET_SECONDS)) is not None:
                     deltas += (event for event in events if isinstance(event, ChoiceDelta))
                     self._wait_reason = generation.wait_reason or self._wait_reason
-        await generation.receive_events()
+        await generation.receive_events()  # Raises the suppressed error, if there was one.
         for result in generation.results:
-            if (warning := result.item["usage"].get("warning")) and warning not in self._warnings:
+            warning = result.item["usage"].get("warning")
+            if warning and warning not in self._warnings:
                 self._warnings.add(warning)
                 self._console.info(f"warning: {warning}")
         return request.format_result(key, body, deltas, generation.results)

@@ -32,18 +32,20 @@ class RowIndex:
         self._database.close()
 
     def add_row(self, line: int, request: RowRequest) -> None:
-        """Raises UsageError if the `custom_id` is taken."""
+        """Insert a row under a key that is derived from its request. Raises UsageError if its `custom_id` is taken."""
         digest = hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()[:KEY_DIGITS]
         custom_id = None if request.custom_id is None else ascii(request.custom_id)
-        if earlier := self._database.execute("SELECT line FROM rows WHERE custom_id = ?", [custom_id]).fetchone():
-            raise field_error("custom_id", f"{custom_id} is also on line {earlier[0]}")
+        duplicate = self._database.execute("SELECT line FROM rows WHERE custom_id = ?", [custom_id]).fetchone()
+        if duplicate:
+            [earlier_line] = duplicate
+            raise field_error("custom_id", f"{custom_id} is also on line {earlier_line}")
         # Equal rows, such as repeated samples of one prompt, each get a record.
-        [copy] = self._database.execute(
-            "SELECT ifnull(max(copy), 0) + 1 FROM rows WHERE digest = ?", [digest]
-        ).fetchone()
+        next_copy_query = "SELECT ifnull(max(copy), 0) + 1 FROM rows WHERE digest = ?"
+        [copy] = self._database.execute(next_copy_query, [digest]).fetchone()
         key = f"{KEY_PREFIX}{digest}" if copy == 1 else f"{KEY_PREFIX}{digest}_{copy}"
-        group = request.body["model"], get_capability(request)
-        values = line, digest, copy, key, custom_id, *group, request.sort_key, json.dumps(request)
+        model = request.body["model"]
+        capability = get_capability(request)
+        values = (line, digest, copy, key, custom_id, model, capability, request.sort_key, json.dumps(request))
         self._database.execute("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
         self.n_rows += 1
 

@@ -41,16 +41,15 @@ def run_job(
             index = stack.enter_context(closing(RowIndex()))
             is_csv = out.suffix.lower() == ".csv"
             columns = _check_rows(file, rows, builder, index, is_csv=is_csv)
-            is_special = out.exists() and not out.is_file()
-            path = out if is_special else Path(os.path.realpath(out))
+            is_special_file = out.exists() and not out.is_file()  # The journal refuses it.
+            path = out if is_special_file else Path(os.path.realpath(out))
             stack.enter_context(lock_target(path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB))
             journal = stack.enter_context(closing(Journal(path, columns if is_csv else None)))
             index.add_records(journal.recover(host.console.info))
             n_failed = _run_pending(host, file, index, journal, options)
             if orphans := index.list_orphans():
-                host.console.info(
-                    f"moved {len(orphans)} results that match no input row to {journal.set_aside(orphans)}"
-                )
+                old_path = journal.set_aside(orphans)
+                host.console.info(f"moved {len(orphans)} results that match no input row to {old_path}")
             journal.rewrite(index.iter_records())
     except BlockingIOError:
         raise ConflictError(f"another exo batch is writing {out}", f"wc -l {quote(out)}", code="locked") from None
@@ -71,12 +70,13 @@ def _check_rows(
     """Validate and index every row, and return the names of their fields if `is_csv`. Raises BadDataError."""
     errors = list[BadDataError]()
     n_errors = 0
-    columns = dict[str, None]()
+    columns = dict[str, None]()  # An ordered set.
     for row in rows:
         error = row if isinstance(row, BadDataError) else _index_row(file, row, builder, index, is_csv=is_csv)
         if error is not None:
             n_errors += 1
-            errors = [*errors, error][:MAX_REPORTED_ROWS]
+            if len(errors) < MAX_REPORTED_ROWS:
+                errors.append(error)
         elif is_csv and isinstance(row, Row):
             columns.update(dict.fromkeys(row.fields))
     if n_errors == 1:
@@ -90,6 +90,7 @@ def _check_rows(
 
 
 def _index_row(file: str, row: Row, builder: RequestBuilder, index: RowIndex, *, is_csv: bool) -> BadDataError | None:
+    """Build a row's request and add it to the index. Return the row's error if it is invalid."""
     if is_csv and row.prompt is None:
         raise UsageError("OpenAI batch requests have no CSV output", f"exo batch {quote(file)} --out results.jsonl")
     model = builder.select_model(row)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from exo_cli.api import ConflictError, Hint, JsonObject, open_atomic, quote
+from exo_serve.batch.rows import format_value
 
 KEY_PREFIX, KEY_DIGITS = "row_", 24
 _JSONL_START = f'{{"id": "{KEY_PREFIX}'.encode()
@@ -49,14 +50,15 @@ class Journal:
         self._size = 0
 
     def _is_own_file(self) -> bool:
+        """Whether the first line, which may be torn, is one that `exo batch` writes."""
         with self._path.open("rb") as file:
-            first = file.readline(1 << 20)
-        if self._columns is None:
-            # The first record may be torn. A user's own IDs, such as `row_1`, are no digests.
-            start = first[: len(_JSONL_START)]
-            digits = first[len(_JSONL_START) :][:KEY_DIGITS]
-            return _JSONL_START.startswith(start) and re.fullmatch(rb"[0-9a-f]*", digits) is not None
-        return self._header.startswith(first) or first.endswith(_format_csv(_RESULT_COLUMNS))
+            first_line = file.readline(1 << 20)
+        if self._columns is not None:
+            return self._header.startswith(first_line) or first_line.endswith(_format_csv(_RESULT_COLUMNS))
+        prefix = first_line[: len(_JSONL_START)]
+        digits = first_line[len(_JSONL_START) :][:KEY_DIGITS]
+        is_digest = re.fullmatch(rb"[0-9a-f]*", digits) is not None  # Unlike a user's own IDs, such as `row_1`.
+        return _JSONL_START.startswith(prefix) and is_digest
 
     def close(self) -> None:
         self._file.close()
@@ -64,14 +66,17 @@ class Journal:
     def recover(self, warn: Callable[[str], None]) -> Iterator[tuple[str, Extent]]:
         """Yield the key and extent of each result, skipping errors and damage. Then cut off a torn last record."""
         file_size = self._path.stat().st_size
-        if self._header.startswith(self._read(Extent(0, len(self._header)))):
+        stored_header = self._read(Extent(0, len(self._header)))
+        if self._header.startswith(stored_header):
             for record in self._split_records():
                 if key := self._parse_key(record):
                     yield key, Extent(self._size, len(record))
                 self._size += len(record)
         rest = Extent(self._size, file_size - self._size)
-        if self._columns is not None and _CSV_KEY.search(self._read(rest)):
-            warn(f"moved the records that are damaged or have other columns to {self.set_aside([rest])}")
+        rest_has_records = self._columns is not None and _CSV_KEY.search(self._read(rest)) is not None
+        if rest_has_records:
+            old_path = self.set_aside([rest])
+            warn(f"moved the records that are damaged or have other columns to {old_path}")
         self._file.truncate(self._size)
         if not self._size:
             self._write(self._header)
@@ -90,9 +95,12 @@ class Journal:
                     lines.clear()
 
     def _parse_key(self, record: bytes) -> str | None:
+        """Return the key of a record that holds a result, or None if it holds an error or is damaged."""
         if self._columns is not None:
             end = _CSV_END.search(record)
-            return end["key"].decode() if end and end["reason"] != b"error" and b"\0" not in record else None
+            if end is None or end["reason"] == b"error" or b"\0" in record:
+                return None
+            return end["key"].decode()
         try:
             fields = json.loads(record)
             return str(fields["id"]) if fields["error"] is None else None
@@ -100,11 +108,12 @@ class Journal:
             return None
 
     def append(self, record: JsonObject) -> Extent:
+        """Write a record at the end of the file, as JSONL or CSV, and return where it is."""
         if self._columns is None:
             return self._write(f"{json.dumps(record, ensure_ascii=False)}\n".encode(errors="backslashreplace"))
         cells = [record["input"].get(name) for name in self._columns]
         output = record.get("tool_calls") or record["output"]
-        error = record["error"] and record["error"]["message"]
+        error = record["error"]["message"] if record["error"] else None
         return self._write(_format_csv([*cells, output, record["finish_reason"], error, record["id"]]))
 
     def _write(self, data: bytes) -> Extent:
@@ -113,7 +122,8 @@ class Journal:
         remaining = memoryview(data)
         try:
             while remaining:
-                remaining = remaining[self._file.write(remaining) :]
+                n_written = self._file.write(remaining)
+                remaining = remaining[n_written:]
         except OSError:
             self._file.truncate(self._size)
             raise
@@ -150,7 +160,7 @@ def _format_csv(values: Iterable[object]) -> bytes:
     """Format one record. Text that a spreadsheet would evaluate as a formula gets a leading apostrophe."""
     cells = list[str]()
     for value in values:
-        text = value if isinstance(value, str) else "" if value is None else json.dumps(value, ensure_ascii=False)
+        text = format_value(value)
         cells.append(f"'{text}" if _FORMULA.match(text) else text)
     buffer = io.StringIO()
     csv.writer(buffer, quoting=csv.QUOTE_ALL).writerow(cells)

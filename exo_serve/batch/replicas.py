@@ -50,6 +50,7 @@ def provide_replicas(
 
 
 def _spread(host: Host, client: Client, model: str, instances: list[rpc.Instance]) -> Iterator[str]:
+    """Place a replica of the first instance on each available node that has none, and yield the new instance IDs."""
     first = cast("JsonObject", instances[0])
     occupied = {node_id for item in instances for node_id in item["nodes"]}
     params = {name: first[name] for name in _SHARED_OPTIONS if first.get(name) is not None}
@@ -58,7 +59,9 @@ def _spread(host: Host, client: Client, model: str, instances: list[rpc.Instance
     for node in client.call(rpc.nodes())["items"]:
         if node["node_id"] in occupied or node.get("client") or node.get("cordon"):
             continue
+        node_params = cast("rpc.PlaceParams", {**params, "nodes": [node["node_id"]]})
         try:
-            yield host.place(client, cast("rpc.PlaceParams", {**params, "nodes": [node["node_id"]]}))["instance_id"]
+            replica = host.place(client, node_params)
+            yield replica["instance_id"]
         except ExoError as error:
             host.console.info(f"no replica on {node['name']}: {error.message.splitlines()[0]}")

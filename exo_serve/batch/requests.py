@@ -10,7 +10,7 @@ from exo_serve.apis.embeddings import EmbeddingRequest, merge_results
 from exo_serve.apis.openai import ChatRequest, ChatSerializer, CompletionRequest, CompletionSerializer
 from exo_serve.batch.rows import Row
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
-from exo_serve.validation import drop_none, field_error, parse_body
+from exo_serve.validation import SEED_LIMIT, drop_none, field_error, parse_body
 
 CHAT_URL, EMBEDDING_URL = "/v1/chat/completions", "/v1/embeddings"
 Body = ChatRequest | CompletionRequest | EmbeddingRequest
@@ -46,20 +46,24 @@ class RowRequest(NamedTuple):
         return parse_body(json.dumps(self.body).encode(), _BODY_TYPES[self.url])
 
     def to_node_request(self, body: Body) -> NodeRequest:
-        """Raises UsageError."""
+        """Convert the parsed body to a node request, with the command's defaults. Raises UsageError."""
         request = body.to_node_request(body.model)
         choices = [self._apply_defaults(choice) for choice in request.choices]
-        for index, choice in enumerate(choices):
-            if "seed" in self.defaults.get("sampling", ()) and self.body.get("seed") is None:
-                choice["sampling"]["seed"] = (choice["sampling"]["seed"] + index) % 2**32
+        uses_default_seed = "seed" in self.defaults.get("sampling", ()) and self.body.get("seed") is None
+        if uses_default_seed:  # With one seed, all choices would be equal.
+            for index, choice in enumerate(choices):
+                choice["sampling"]["seed"] = (choice["sampling"]["seed"] + index) % SEED_LIMIT
         return NodeRequest(request.method, choices)
 
     def _apply_defaults(self, choice: Mapping[str, Any]) -> JsonObject:
-        params = self.defaults | {name: value for name, value in choice.items() if value != []}
+        """Fill the parameters that a choice omits or leaves empty with the command's options."""
+        given = {name: value for name, value in choice.items() if value != []}
+        params = self.defaults | given
         if "sampling" in choice:
             sampling = self.defaults["sampling"] | choice["sampling"]
-            if self.body.get("max_tokens") is None and self.body.get("max_completion_tokens") is None:
-                sampling |= drop_none(max_tokens=self.defaults["sampling"].get("max_tokens"))  # Not the API's default.
+            has_own_limit = any(self.body.get(name) is not None for name in ("max_tokens", "max_completion_tokens"))
+            if not has_own_limit:  # Then --max-tokens overrides the API's default.
+                sampling |= drop_none(max_tokens=self.defaults["sampling"].get("max_tokens"))
             params["sampling"] = sampling
         return params
 
@@ -78,9 +82,11 @@ class RowRequest(NamedTuple):
         return {"id": key, "input": self.fields, **result, "error": None}
 
     def _format_answer(self, response: JsonObject) -> JsonObject:
+        """Extract the fields of a record from a chat completion. Raises BadStateError if truncation made it useless."""
         message = response["choices"][0]["message"]
         reason = response["choices"][0]["finish_reason"]
-        if reason == "length" and (not message["content"] or {"json_schema", "tools"} & self.defaults.keys()):
+        is_structured = "json_schema" in self.defaults or "tools" in self.defaults
+        if reason == "length" and (is_structured or not message["content"]):
             raise BadStateError("the token limit or the context cut off the answer", code="truncated")
         details = drop_none(reasoning=message.get("reasoning_content"), tool_calls=message.get("tool_calls"))
         return {"output": message["content"], **details, "finish_reason": reason, "usage": response["usage"]}
@@ -116,7 +122,8 @@ class RequestBuilder:
 
     def select_model(self, row: Row) -> str:
         """Return the model under its shortest name, so that another spelling does not change a row."""
-        requested = row.fields["body"].get("model") if row.prompt is None else None
+        is_openai_request = row.prompt is None
+        requested = row.fields["body"].get("model") if is_openai_request else None
         if self.model is None and requested and isinstance(requested, str):
             return catalog_name(normalize_model_name(requested))
         return catalog_name(self.model or self.find_default_model())
@@ -126,7 +133,8 @@ class RequestBuilder:
         url = EMBEDDING_URL if self.embeds else CHAT_URL
         body = {}
         custom_id = None
-        if row.prompt is None:
+        is_openai_request = row.prompt is None
+        if is_openai_request:
             url = row.fields.get("url", url)
             body = row.fields["body"]
             custom_id = row.fields.get("custom_id")
@@ -141,11 +149,13 @@ class RequestBuilder:
         body = {**body, "model": model, **self._add_system_prompt(body)}
         body.pop("stream", None)
         defaults = self.embedding_defaults if url == EMBEDDING_URL else self.chat_defaults
-        request = RowRequest(url, body, defaults, custom_id, None if row.prompt is None else row.fields)
-        request.to_node_request(request.parse())
+        input_fields = None if is_openai_request else row.fields
+        request = RowRequest(url, body, defaults, custom_id, input_fields)
+        request.to_node_request(request.parse())  # Only to validate it.
         return request
 
     def _add_system_prompt(self, body: JsonObject) -> JsonObject:
+        """Return `messages` with the system prompt prepended if they start with a user message, or else no field."""
         match body.get("messages"):
             case [{"role": "user"}, *_] as messages if self.system:
                 return {"messages": [{"role": "system", "content": self.system}, *cast("list[object]", messages)]}

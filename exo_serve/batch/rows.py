@@ -42,6 +42,15 @@ def format_position(file: str, line: int) -> str:
     return f"{'<stdin>' if file == '-' else file}:{line}"
 
 
+def format_value(value: object) -> str:
+    """Return a field's value as text: a string unchanged, nothing for null, and JSON for anything else."""
+    if isinstance(value, str):
+        return value
+    if value is None:
+        return ""
+    return json.dumps(value, ensure_ascii=False)
+
+
 def read_rows(
     file: str, input_format: InputFormat | None, template: str | None, warn: Callable[[str], None]
 ) -> Iterator[Row | BadDataError]:
@@ -49,8 +58,9 @@ def read_rows(
     names = _list_placeholders("{prompt}" if template is None else template)
     if not names:
         raise UsageError("the template has no {NAME}, so all prompts would be equal", HELP_HINT)
-    lines: Iterator[Line] = dropwhile(lambda line: not line[1].strip(), read_lines(file))
-    if not (head := list(islice(lines, _MAX_TITLE_LINES))):
+    lines: Iterator[Line] = dropwhile(_is_blank, read_lines(file))
+    head = list(islice(lines, _MAX_TITLE_LINES))  # A title may precede the header of a CSV file.
+    if not head:
         return
     lines = chain(head, lines)
     input_format = input_format or _FORMAT_BY_SUFFIX.get(Path(file).suffix.lower())
@@ -66,7 +76,16 @@ def read_rows(
         rows = ((number, {"line": text}) for number, text in lines if text.strip())
         template = template or "{line}"
     for row in rows:
-        yield row if isinstance(row, BadDataError) else _build_row(file, *row, template)
+        if isinstance(row, BadDataError):
+            yield row
+        else:
+            number, fields = row
+            yield _build_row(file, number, fields, template)
+
+
+def _is_blank(line: Line) -> bool:
+    _, text = line
+    return not text.strip()
 
 
 def _normalize(name: str) -> str:
@@ -78,26 +97,30 @@ def _list_placeholders(template: str) -> set[str]:
 
 
 def _guess_format(first: Line, names: set[str]) -> InputFormat:
-    if re.match(r'\s*(\{\s*("|$)|\[\s*(\{|$))', first[1]):
+    """Guess the format from the first line and the names of the template's placeholders."""
+    _, text = first
+    starts_like_json = re.match(r'\s*(\{\s*("|$)|\[\s*(\{|$))', text)
+    if starts_like_json:
         return "jsonl"
     has_columns = names not in ({"prompt"}, {"line"})
     return "csv" if has_columns or _find_header([first], names) else "lines"
 
 
 def _build_row(file: str, line: int, fields: JsonObject, template: str | None) -> Row | BadDataError:
+    """Fill the template with a row's fields, or return the row's error. An OpenAI batch request gets no prompt."""
     if template is None and isinstance(fields.get("body"), dict):
         return Row(line, fields, None)
     values = {_normalize(name): value for name, value in fields.items()}
     texts = list[str]()
 
     def substitute(match: re.Match[str]) -> str:
-        if (name := match[1] or match[2]) is None:
+        name = match[1] or match[2]
+        if name is None:  # An escaped brace.
             return "{"
         value = fields[name] if name in fields else values[_normalize(name)]
-        texts.append(
-            value if isinstance(value, str) else "" if value is None else json.dumps(value, ensure_ascii=False)
-        )
-        return texts[-1]
+        text = format_value(value)
+        texts.append(text)
+        return text
 
     try:
         prompt = _PLACEHOLDER.sub(substitute, template or "{prompt}")
@@ -109,11 +132,13 @@ def _build_row(file: str, line: int, fields: JsonObject, template: str | None) -
 
 
 def _read_jsonl(file: str, lines: Iterable[Line]) -> Iterator[tuple[int, JsonObject] | BadDataError]:
+    """Yield each object with its line number, or the line's error. Raises BadDataError for a plain JSON document."""
     is_first = True
     for number, text in lines:
         if not text.strip():
             continue
-        if is_first and (text.lstrip().startswith("[") or text.strip() == "{"):
+        starts_json_document = is_first and (text.lstrip().startswith("[") or text.strip() == "{")
+        if starts_json_document:
             program = quote(".[]" if "[" in text else ".")
             hint = Hint(f"jq -c {program} {quote(file)}", "converts it to JSONL")
             raise row_error(file, number, "expected one JSON object per line", hint)
@@ -123,36 +148,46 @@ def _read_jsonl(file: str, lines: Iterable[Line]) -> Iterator[tuple[int, JsonObj
         except BadDataError as error:
             yield error if "line" in error.details else row_error(file, number, error.message)
             continue
-        yield (
-            (number, cast("JsonObject", row)) if isinstance(row, dict) else row_error(file, number, "not a JSON object")
-        )
+        if isinstance(row, dict):
+            yield number, cast("JsonObject", row)
+        else:
+            yield row_error(file, number, "not a JSON object")
 
 
 def _find_header(head: list[Line], names: set[str]) -> tuple[int, str] | None:
     """Return the line number and delimiter of the first line that has a column for each name."""
     for number, text in head:
-        cells = {delimiter: next(csv.reader([text[:100_000]], delimiter=delimiter), []) for delimiter in _DELIMITERS}
-        matches = [delimiter for delimiter in _DELIMITERS if names <= set(map(_normalize, cells[delimiter]))]
-        if matches:
-            return number, max(matches, key=lambda delimiter: len(cells[delimiter]))
+        n_columns_by_delimiter = dict[str, int]()
+        for delimiter in _DELIMITERS:
+            cells = next(csv.reader([text[:100_000]], delimiter=delimiter), [])
+            if names <= {_normalize(cell) for cell in cells}:
+                n_columns_by_delimiter[delimiter] = len(cells)
+        if n_columns_by_delimiter:
+            return number, max(n_columns_by_delimiter, key=lambda delimiter: n_columns_by_delimiter[delimiter])
     return None
 
 
 def _read_csv(
     file: str, head: list[Line], lines: Iterable[Line], names: set[str]
 ) -> Iterator[tuple[int, JsonObject] | BadDataError]:
-    if (found := _find_header(head, names)) is None:
-        reason = f"no header has the columns {', '.join(sorted(names))}; the first line is: {head[0][1][:200]}"
-        raise row_error(file, head[0][0], reason, Hint("exo batch --template '{COLUMN}'", "names the columns to use"))
+    """Find the header in `head`, then yield the line number and fields of each record after it, or its error."""
+    found = _find_header(head, names)
+    if found is None:
+        number, text = head[0]
+        reason = f"no header has the columns {', '.join(sorted(names))}; the first line is: {text[:200]}"
+        raise row_error(file, number, reason, Hint("exo batch --template '{COLUMN}'", "names the columns to use"))
     header_line, delimiter = found
-    records = _split_records(file, dropwhile(lambda line: line[0] < header_line, lines), header_line, delimiter)
-    header = [name.strip() for name in next(records)[1]]
+    table_lines = ((number, text) for number, text in lines if number >= header_line)
+    records = _split_records(file, table_lines, header_line, delimiter)
+    _, header_cells = next(records)
+    header = [name.strip() for name in header_cells]
     if repeated := [name for name in header if name and header.count(name) > 1]:
         raise row_error(file, header_line, f"the column {repeated[0]!a} appears twice")
     while not header[-1]:
         header.pop()
     for number, cells in records:
-        if any(cell.strip() for cell in cells[len(header) :]):
+        extra_cells = cells[len(header) :]
+        if any(cell.strip() for cell in extra_cells):
             yield row_error(file, number, f"more cells than the header's {len(header)}; quote text with {delimiter!a}")
         elif any(cell.strip() for cell in cells):
             yield number, {name: cell for name, cell in zip(header, cells, strict=False) if name}

@@ -26,7 +26,7 @@ from exo_serve import DEFAULT_LISTEN, require_server_packages
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, find_instances, get_kv_bits, no_model_error, prepare_instance
 from exo_serve.launch.script import format_script
-from exo_serve.launch.settings import LOOPBACK, Backend
+from exo_serve.launch.settings import LOOPBACK, AgentSettings, Backend
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -95,8 +95,10 @@ def _list_other_options(host: Host, print_only: bool, api_key_file: Path | None)
 
 
 def _run_session(host: Host, request: ModelRequest) -> int:
+    """Start a node and place the model if needed, run the agent against a private server, and return its exit code."""
     agent, arguments = request.agent, request.arguments
-    if (program := shutil.which(agent.name)) is None:
+    program = shutil.which(agent.name)
+    if program is None:
         raise NotFoundError(f"{agent.name} is not installed, or not on PATH", agent.install_command)
     # Report invalid settings before a model is downloaded and loaded.
     agent.configure(Backend("", request.model, request.wanted_tokens), arguments, Path())
@@ -105,10 +107,8 @@ def _run_session(host: Host, request: ModelRequest) -> int:
 
     # A node that is started here exits when this connection closes.
     with _connect(host, request, start=True) as client:
-        if not request.model and (choice := host.offer_model(client, "agent")):
-            if choice.options and not (request.context_tokens or request.kv_bits):
-                request = replace(request, **choice.options)
-            request = replace(request, model=choice.name)
+        if not request.model:
+            request = _ask_for_model(host, client, request)
         model, instances = find_instances(client, request)
         item = prepare_instance(host, client, replace(request, model=model), instances)
         is_preset = model == item.get("preset") or model in item.get("presets", ())
@@ -117,11 +117,24 @@ def _run_session(host: Host, request: ModelRequest) -> int:
         backend = _describe_backend(host, name, context_tokens, _fetch_model_info(client, model, item))
         placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(item)}
         server = SessionContext(host.async_client(), aliases={name: model}, model=name, placement=placement)
-        exit_code = run_agent(
-            host, server, program, lambda url, folder: agent.configure(replace(backend, url=url), arguments, folder)
-        )
+
+        def configure(url: str, directory: Path) -> AgentSettings:
+            return agent.configure(replace(backend, url=url), arguments, directory)
+
+        exit_code = run_agent(host, server, program, configure)
         _mention_saved_prefixes(host, client)  # An agent may clear the screen when it starts.
         return exit_code
+
+
+def _ask_for_model(host: Host, client: Client, request: ModelRequest) -> ModelRequest:
+    """Return the request with the model that the user picks, if any. Typed options override the recommended ones."""
+    choice = host.offer_model(client, "agent")
+    if not choice:
+        return request
+    has_typed_options = request.context_tokens or request.kv_bits
+    if choice.options and not has_typed_options:
+        request = replace(request, **choice.options)
+    return replace(request, model=choice.name)
 
 
 def _mention_saved_prefixes(host: Host, client: Client) -> None:
@@ -145,16 +158,19 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
     try:
         with _connect(host, request, start=False) as client:
             model, instances = find_instances(client, request)
-            request, item = replace(request, model=model), request.select_instance(instances)
+            request = replace(request, model=model)
+            item = request.select_instance(instances)
             info = _fetch_model_info(client, model, item)
-            server = client.call(rpc.node())["item"].get("server") if host.endpoint.socket_path else None
+            if host.endpoint.socket_path:  # The node is local.
+                server = client.call(rpc.node())["item"].get("server")
     except UnavailableError:
         if not request.model:
             raise
     url = f"http://{DEFAULT_LISTEN}"
-    commands = list[list[str]]()
+    missing_commands = list[list[str]]()
     if server is None:
-        commands.append(["exo", "serve", *(("--api-key-file", str(api_key_file)) if api_key_file else ())])
+        key_option = ("--api-key-file", str(api_key_file)) if api_key_file else ()
+        missing_commands.append(["exo", "serve", *key_option])
     else:
         url = _get_local_url(server)
         api_key_file = api_key_file or _get_key_file(host, server)
@@ -163,7 +179,7 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
         request.check_context(max_tokens)
         context_tokens = min(request.wanted_tokens, max_tokens or request.wanted_tokens)
         kv_option = ("--kv-bits", str(request.kv_bits)) if request.kv_bits else ()
-        commands.insert(0, ["exo", "place", request.model, "--context", str(context_tokens), *kv_option])
+        missing_commands.insert(0, ["exo", "place", request.model, "--context", str(context_tokens), *kv_option])
     else:
         context_tokens = item["context_tokens"]
     backend = replace(_describe_backend(host, request.model, context_tokens, info), url=url)
@@ -173,8 +189,9 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
 
         backend = replace(backend, api_key=read_keys(api_key_file)[0])
     lines = format_script(request.agent, backend, request.arguments)
-    if commands:
-        host.console.info(f"these settings need: {' && '.join(map(shlex.join, commands))}")
+    if missing_commands:
+        command_line = " && ".join(shlex.join(command) for command in missing_commands)
+        host.console.info(f"these settings need: {command_line}")
     for line in lines:
         host.console.data(line)
 
@@ -195,8 +212,10 @@ def _get_key_file(host: Host, server: rpc.Server) -> Path | None:
 
 
 def _connect(host: Host, request: ModelRequest, *, start: bool) -> Client:
+    """Connect to the node. With `start`, start one if needed, provided that a model is named or can be asked for."""
+    may_start = start and (bool(request.model) or host.console.can_ask)
     try:
-        return host.connect_or_start("session", start=start and (bool(request.model) or host.console.can_ask))
+        return host.connect_or_start("session", start=may_start)
     except UnavailableError as error:
         if not request.model and error.details.get("reason") == "absent":
             raise no_model_error(request) from None
@@ -206,15 +225,15 @@ def _connect(host: Host, request: ModelRequest, *, start: bool) -> Client:
 def _fetch_model_info(client: Client, model: str, item: rpc.Instance | None) -> rpc.ModelInfo:
     """Return a model's size and capabilities, or nothing if it is neither placed nor stored."""
     with suppress(ExoError):
-        request = rpc.model_info(model=item.get("placement_id", item["model"]) if item else model)
-        return client.call(request, deadline_seconds=120)["item"]
+        target = item.get("placement_id", item["model"]) if item else model
+        return client.call(rpc.model_info(model=target), deadline_seconds=120)["item"]
     return {}
 
 
 def _describe_backend(host: Host, name: str, context_tokens: int, info: rpc.ModelInfo) -> Backend:
     capabilities = info.get("capabilities", [])
-    # Every model whose chat template could be read has tools.
-    if "tools" not in capabilities:
+    has_template = "tools" in capabilities  # Every model whose chat template could be read has tools.
+    if not has_template:
         images = "" if capabilities else " and cannot see images"
         host.console.info(f"warning: cannot read the chat template of {name}; assuming that it reasons{images}")
     return Backend(
@@ -222,6 +241,6 @@ def _describe_backend(host: Host, name: str, context_tokens: int, info: rpc.Mode
         name,
         context_tokens,
         has_vision="vision" in capabilities,
-        can_reason="thinking" in capabilities or "tools" not in capabilities,
+        can_reason="thinking" in capabilities or not has_template,
         n_parameters=info.get("parameters"),
     )

@@ -11,6 +11,7 @@ _MIN_DIFF_PARAMETERS = 10**10
 
 
 def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
+    """Point aider at the backend with command-line options, and files for the model and the environment."""
     name = f"openai/{backend.model}"
     url = f"{backend.url}/v1"
     metadata = {
@@ -44,8 +45,9 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
         "timeout": TIMEOUT_SECONDS,
         "max-chat-history-tokens": backend.context_tokens // 4,
     }
+    flags = [f"--{option}={value}" for option, value in options.items()]
     return AgentSettings(
-        arguments=(*(f"--{option}={value}" for option, value in options.items()), *arguments),
+        arguments=(*flags, *arguments),
         files={directory / option: content for option, content in files.items()},
     )
 

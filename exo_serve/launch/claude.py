@@ -13,6 +13,7 @@ _MAX_FILE_TOKENS = 25_000  # Claude Code's default.
 
 
 def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
+    """Point Claude Code at the backend with variables, and a settings file that includes the user's `--settings`."""
     routing = {
         "ANTHROPIC_BASE_URL": backend.url,
         "ANTHROPIC_AUTH_TOKEN": backend.api_key,
@@ -37,15 +38,16 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
         "CLAUDE_ASYNC_AGENT_STALL_TIMEOUT_MS": str(TIMEOUT_MS),
     }
     # Saved settings override the environment, and --settings overrides those. Only the last --settings counts.
-    given, others = _extract_settings(arguments)
+    user_settings, other_arguments = _extract_settings(arguments)
     # Auto mode lets a classifier model approve commands. Without it, Claude Code asks the user.
-    settings = merge_settings({"env": limits, "disableAutoMode": "disable", "permissions": {"deny": []}}, given)
+    defaults: JsonObject = {"env": limits, "disableAutoMode": "disable", "permissions": {"deny": []}}
+    settings = merge_settings(defaults, user_settings)
     settings = merge_settings(settings, {"env": routing})
     settings["permissions"]["deny"] = [*settings["permissions"]["deny"], "WebSearch"]  # It runs on Anthropic's servers.
     path = directory / "settings.json"
     # With this variable, no settings file can select a provider, including those that are not listed above.
     variables = {**routing, **limits, "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1"}
-    return AgentSettings(variables, ("--settings", str(path), *others), {path: json.dumps(settings)})
+    return AgentSettings(variables, ("--settings", str(path), *other_arguments), {path: json.dumps(settings)})
 
 
 def _extract_settings(arguments: Sequence[str]) -> tuple[JsonObject, list[str]]:
@@ -57,21 +59,25 @@ def _extract_settings(arguments: Sequence[str]) -> tuple[JsonObject, list[str]]:
         flag, has_value, value = argument.partition("=")
         if flag == "--settings":
             settings = _load_settings(value if has_value else next(remaining, ""))
+        elif argument == "--":  # Nothing after it is an option.
+            others += [argument, *remaining]
         else:
-            others += [argument, *remaining] if argument == "--" else [argument]
+            others.append(argument)
     return settings, others
 
 
 def _load_settings(source: str) -> JsonObject:
+    """Parse the value of `--settings`: inline JSON or the path of a JSON file. Raises UsageError."""
+    is_inline = source.lstrip().startswith("{")
     try:
-        settings = json.loads(source if source.lstrip().startswith("{") else Path(source).read_bytes())
+        settings = json.loads(source if is_inline else Path(source).read_bytes())
     except (OSError, ValueError) as error:
         raise UsageError(f"--settings: expected JSON or a JSON file: {error}", "claude --help") from None
-    match merge_settings({"permissions": {"deny": []}}, settings) if isinstance(settings, dict) else None:
-        case {"permissions": {"deny": list()}}:
+    if isinstance(settings, dict):
+        permissions = settings.get("permissions", {})
+        if isinstance(permissions, dict) and isinstance(permissions.get("deny", []), list):
             return cast("JsonObject", settings)
-        case _:
-            raise UsageError("--settings: expected an object, in which permissions.deny is a list", "claude --help")
+    raise UsageError("--settings: expected an object, in which permissions.deny is a list", "claude --help")
 
 
 CLAUDE = Agent(

@@ -10,6 +10,7 @@ from exo_cli.api import ConflictError, Hint, JsonObject
 from exo_serve.launch.settings import LOOPBACK, TIMEOUT_MS, Agent, AgentSettings, Backend
 
 _KEY_VARIABLE = "EXO_LAUNCH_API_KEY"
+_ENV_ASSIGNMENT = re.compile(r"^\s*(?:export\s+)?(\w+)\s*=([^#\n]*)", re.MULTILINE)
 _MAX_TOOL_OUTPUT_TOKENS = 10_000  # As for Codex's own models.
 _EFFORTS = {"none": "Answer without reasoning", "low": "Reason briefly", "medium": "Reason", "high": "Reason at length"}
 # A catalog entry must bring its own system prompt. Codex adds the rules for its sandbox and approvals, and AGENTS.md.
@@ -70,13 +71,18 @@ def _describe_model(backend: Backend) -> JsonObject:
 def _check_saved_proxy() -> None:
     """Raise ConflictError if Codex's .env file, which nothing overrides, would send prompts through a proxy."""
     path = Path(os.environ.get("CODEX_HOME") or Path.home() / ".codex", ".env")
-    text = path.read_text(errors="replace") if path.is_file() and os.access(path, os.R_OK) else ""
-    saved = dict(re.findall(r"^\s*(?:export\s+)?(\w+)\s*=([^#\n]*)", text, re.MULTILINE))
+    is_readable = path.is_file() and os.access(path, os.R_OK)
+    text = path.read_text(errors="replace") if is_readable else ""
+    saved = dict(_ENV_ASSIGNMENT.findall(text))
     variables = {**os.environ, **saved}
-    if not any(value.strip("\"' ") for name, value in variables.items() if name.lower() in {"http_proxy", "all_proxy"}):
+    proxies = [value.strip("\"' ") for name, value in variables.items() if name.lower() in {"http_proxy", "all_proxy"}]
+    if not any(proxies):
         return
-    for name, hosts in saved.items():
-        if name.lower() == "no_proxy" and {LOOPBACK, "*"}.isdisjoint(re.split(r"[\s,\"']", hosts)):
+    for name, value in saved.items():
+        if name.lower() != "no_proxy":
+            continue
+        exempt_hosts = re.split(r"[\s,\"']", value)
+        if LOOPBACK not in exempt_hosts and "*" not in exempt_hosts:
             raise ConflictError(
                 f"{path} sets {name} without {LOOPBACK}, so codex would send prompts through your proxy",
                 Hint.advice(f"add {LOOPBACK} to {name} in that file"),
@@ -84,6 +90,7 @@ def _check_saved_proxy() -> None:
 
 
 def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
+    """Point Codex at the backend with `-c` overrides and a catalog file that describes the model."""
     _check_saved_proxy()
     catalog = directory / "models.json"
     settings = {
@@ -102,10 +109,12 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
         "model_providers.exo.stream_idle_timeout_ms": TIMEOUT_MS,
     }
     # Values are TOML, which shares JSON's syntax for strings and integers.
-    pairs = (f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in settings.items())
+    overrides = list[str]()
+    for key, value in settings.items():
+        overrides += ["-c", f"{key}={json.dumps(value, ensure_ascii=False)}"]
     return AgentSettings(
         {_KEY_VARIABLE: backend.api_key},
-        (*(argument for pair in pairs for argument in ("-c", pair)), *arguments),
+        (*overrides, *arguments),
         {catalog: json.dumps({"models": [_describe_model(backend)]})},
     )
 

@@ -15,6 +15,7 @@ _BUILT_IN_AGENTS = ("build", "plan", "general", "explore", "title", "summary", "
 
 
 def _configure(backend: Backend, arguments: Sequence[str], _directory: Path) -> AgentSettings:
+    """Point opencode at the backend with an inline config, merged over the user's own."""
     model = {
         "id": backend.model,
         "name": backend.model,
@@ -41,13 +42,15 @@ def _configure(backend: Backend, arguments: Sequence[str], _directory: Path) -> 
         "disabled_providers": [],
         "share": "disabled",
     }
-    return AgentSettings({_CONFIG_VARIABLE: json.dumps(merge_settings(_load_inline_config(), config))}, (*arguments,))
+    merged = merge_settings(_load_inline_config(), config)
+    return AgentSettings({_CONFIG_VARIABLE: json.dumps(merged)}, tuple(arguments))
 
 
 def _load_inline_config() -> JsonObject:
-    """Return the user's own value of the variable, which may restrict permissions."""
+    """Return the config that the user has put in the environment, which may restrict permissions."""
     with suppress(ValueError):
-        if isinstance(config := json.loads(os.environ.get(_CONFIG_VARIABLE) or "{}"), dict):
+        config = json.loads(os.environ.get(_CONFIG_VARIABLE) or "{}")
+        if isinstance(config, dict):
             return cast("JsonObject", config)
     raise UsageError(f"{_CONFIG_VARIABLE} is not a plain JSON object", f"unset {_CONFIG_VARIABLE}")
 

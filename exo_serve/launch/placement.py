@@ -50,9 +50,14 @@ class ModelRequest:
 
     def format_command(self) -> str:
         options = {"-m": self.model, "--context": self.context_tokens, "--kv-bits": self.kv_bits}
-        words = (str(word) for option in options.items() if option[1] is not None for word in option)
-        arguments = ("--", *self.arguments) if self.arguments else ()
-        return " ".join(map(quote, ["exo", "launch", self.agent.name, *words, *self.other_options, *arguments]))
+        words = ["exo", "launch", self.agent.name]
+        for flag, value in options.items():
+            if value is not None:
+                words += [flag, str(value)]
+        words += self.other_options
+        if self.arguments:
+            words += ["--", *self.arguments]
+        return " ".join(map(quote, words))
 
     def select_instance(self, instances: Sequence[rpc.Instance]) -> rpc.Instance | None:
         """Return the instance with the longest context among those that the agent and the options allow."""
@@ -101,13 +106,13 @@ def _too_small_error(request: ModelRequest, max_tokens: int) -> UsageError:
 
 
 def _suggest_other_agent(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> list[str]:
-    """Return the launch of an agent that can work within one of the limits, if any. It takes other arguments."""
-    return [
-        replace(request, agent=other, arguments=(), **limit).format_command()
-        for limit in limits
-        for other in AGENTS.values()
-        if limit["context_tokens"] >= other.min_context_tokens
-    ][:1]
+    """Return at most one command that launches an agent for which one of the limits is enough."""
+    for limit in limits:
+        for other in AGENTS.values():
+            if limit["context_tokens"] >= other.min_context_tokens:
+                # The arguments were meant for the first agent.
+                return [replace(request, agent=other, arguments=(), **limit).format_command()]
+    return []
 
 
 def find_instances(client: Client, request: ModelRequest) -> tuple[str, list[rpc.Instance]]:
@@ -136,7 +141,9 @@ def prepare_instance(
         item = _place_best(host, client, request, item)
     if not _can_chat(item):
         raise UsageError(f"{request.model} is not a chat model", _FIT_HINT)
-    return item if item.get("status") == "ready" else host.wait_until_ready(client, item, None)
+    if item.get("status") == "ready":
+        return item
+    return host.wait_until_ready(client, item, None)
 
 
 def _can_chat(item: rpc.Instance) -> bool:
@@ -144,13 +151,18 @@ def _can_chat(item: rpc.Instance) -> bool:
 
 
 def _place_best(host: Host, client: Client, request: ModelRequest, placed: rpc.Instance | None) -> rpc.Instance:
-    """Place the wanted context or, unless the user chose it, the best that the model and the memory allow."""
+    """Place the model with the wanted context or, unless the user chose it, with the best one that is possible.
+
+    Return the instance that is already `placed` instead if a new one would not have a much longer context.
+    """
     choice: rpc.ContextLimit = {"context_tokens": request.wanted_tokens, "kv_bits": request.kv_bits}
     while True:  # Each refusal shortens the context or shrinks the cache.
         try:
-            return host.place(client, _build_params(request, _keep_on_gpu(host, client, request, choice)))
+            gpu_choice = _keep_on_gpu(host, client, request, choice)
+            return host.place(client, _build_params(request, gpu_choice))
         except UsageError as error:
-            if not isinstance(max_tokens := error.details.get("context_length"), int):
+            max_tokens = error.details.get("context_length")
+            if not isinstance(max_tokens, int):
                 raise
             if max_tokens < request.agent.min_context_tokens:
                 raise _too_small_error(request, max_tokens) from None
@@ -161,7 +173,8 @@ def _place_best(host: Host, client: Client, request: ModelRequest, placed: rpc.I
             refusal = error
             cause = f"{choice['context_tokens']} tokens of context do not fit in memory"
             limits = cast("rpc.Nearest", error.details.get("nearest") or {}).get("contexts", [])
-        best = None if request.context_tokens else _choose_limit(request, [each for each in limits if each != choice])
+        alternatives = [limit for limit in limits if limit != choice]
+        best = None if request.context_tokens else _choose_limit(request, alternatives)
         if placed and (best is None or best["context_tokens"] < _MIN_GAIN * placed["context_tokens"]):
             host.console.info(f"warning: {cause}; using {placed['instance_id']}, with {placed['context_tokens']}")
             return placed
@@ -183,7 +196,9 @@ def _keep_on_gpu(host: Host, client: Client, request: ModelRequest, limit: rpc.C
     if request.context_tokens:
         return limit
     planned = host.plan(client, _build_params(request, limit))
-    if (best := _choose_limit(request, planned.get("gpu_alternative", {}).get("contexts", []))) is None:
+    gpu_limits = planned.get("gpu_alternative", {}).get("contexts", [])
+    best = _choose_limit(request, gpu_limits)
+    if best is None:
         return limit
     _warn_of_limit(host, f"{limit['context_tokens']} tokens of context do not fit the GPU", best)
     return best
@@ -195,7 +210,10 @@ def _warn_of_limit(host: Host, cause: str, limit: rpc.ContextLimit) -> None:
 
 
 def _choose_limit(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> rpc.ContextLimit | None:
-    """Choose among limits, which have the most precise cache first, or return None if the agent can use none."""
+    """Return the best limit that the agent can work with, or None.
+
+    `limits` has the most precise KV cache first. A less precise one wins only if its context is much longer.
+    """
     best = None
     for limit in limits:
         is_allowed = limit["kv_bits"] in (request.kv_bits, request.kv_bits or _MIN_AUTO_KV_BITS)
@@ -210,17 +228,18 @@ def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rp
     if not limits:
         return error
     agent = request.agent
-    longest = limits[-1]
+    most_precise, longest = limits[0], limits[-1]
     hints = [
         replace(request, **limit).format_command()
         for limit in limits
         if limit["context_tokens"] >= agent.min_context_tokens
     ]
     message = error.message
-    if limits[0]["context_tokens"] < agent.min_context_tokens:
+    if most_precise["context_tokens"] < agent.min_context_tokens:
         message = f"{_describe_minimum(agent)}: {message.removeprefix('--context: ')}"
-    others = _suggest_other_agent(request, (limits[0], longest))
-    return type(error)(message, *hints or [*others, _FIT_HINT], code=error.code, details=error.details)
+    if not hints:
+        hints = [*_suggest_other_agent(request, (most_precise, longest)), _FIT_HINT]
+    return type(error)(message, *hints, code=error.code, details=error.details)
 
 
 def _describe_minimum(agent: Agent) -> str:

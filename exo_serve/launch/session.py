@@ -47,7 +47,7 @@ class SessionContext(ServerContext):
         if body.model != self.model:
             return request
         routing = rpc.RoutingParams(place=True, placement=drop_none(**self.placement))
-        return NodeRequest(request.method, [{**choice, **routing} for choice in request.choices])
+        return request.with_params(routing)
 
 
 def run_agent(host: Host, context: ServerContext, program: str, configure: Callable[[str, Path], AgentSettings]) -> int:
@@ -64,15 +64,19 @@ def run_agent(host: Host, context: ServerContext, program: str, configure: Calla
             host.console.info(f"warning: {message}")
     if isinstance(result, OSError):
         raise FailedError(f"cannot run {program}: {result.strerror}", f"{program} --version")
-    return result if result >= 0 else 128 - result
+    if result < 0:  # The agent was killed by the signal `-result`.
+        return 128 - result
+    return result
 
 
 async def _run(context: ServerContext, program: str, configure: Callable[[str], AgentSettings]) -> int | OSError:
+    """Start the agent and serve it until it exits. Return its return code, or the error that prevented its start."""
     stopping = trio.Event()
     with trio.open_signal_receiver(*_FORWARDED_SIGNALS, *_KEYBOARD_SIGNALS) as signals:
         try:
             listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)
-            settings = configure(f"http://{LOOPBACK}:{listeners[0].socket.getsockname()[1]}")
+            _, port = listeners[0].socket.getsockname()
+            settings = configure(f"http://{LOOPBACK}:{port}")
             for path, content in settings.files.items():
                 await trio.Path(path).write_text(content, encoding="utf-8")
             environment = {**os.environ, **bypass_proxies(), **settings.variables}

@@ -74,8 +74,11 @@ class Agent:
         """Raise ConflictError if an administrator has chosen the agent's server."""
         # One pattern serves JSON, JSON with comments, and TOML.
         assignment = re.compile(rf"""(?:^|[{{,])\s*["']?({self.routing_keys})["']?\s*[:=]""", re.MULTILINE)
-        for path in (path for pattern in self.managed_files for path in sorted(root.glob(pattern))):
-            if os.access(path, os.R_OK) and (match := assignment.search(path.read_text(errors="replace"))):
+        paths = (path for pattern in self.managed_files for path in sorted(root.glob(pattern)))
+        for path in paths:
+            if not os.access(path, os.R_OK):
+                continue
+            if match := assignment.search(path.read_text(errors="replace")):
                 raise ConflictError(
                     f"{path} sets {match[1]}, so {self.name} is meant to use another server",
                     Hint.advice("ask the administrator of this machine to remove that setting"),
@@ -94,4 +97,8 @@ def merge_settings(base: JsonObject, overrides: JsonObject) -> JsonObject:
 def bypass_proxies() -> dict[str, str]:
     """Return variables that exempt the server from the user's HTTP proxy, which would see every prompt."""
     hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
-    return dict.fromkeys(("no_proxy", "NO_PROXY"), hosts if hosts == "*" else ",".join(filter(None, (hosts, LOOPBACK))))
+    if not hosts:
+        hosts = LOOPBACK
+    elif hosts != "*":
+        hosts = f"{hosts},{LOOPBACK}"
+    return {"no_proxy": hosts, "NO_PROXY": hosts}
