@@ -61,7 +61,10 @@ class AnswerWriter:
         return bool(self.text or self.reasoning or self.calls)
 
     def update_progress(self) -> None:
-        """Erase the progress line before new output. A JSON document is written last, so a slow one keeps a line."""
+        """Erase the progress line before new output.
+
+        A JSON document is written only at the end, so a slow response in that format shows its length so far instead.
+        """
         if self.form is AnswerFormat.JSON and time.monotonic() - self._started_at >= _QUIET_SECONDS:
             self.console.progress(f"generating: {len(self.text) + len(self.reasoning)} characters so far")
         else:
@@ -76,7 +79,8 @@ class AnswerWriter:
             self._write_markdown(piece)
         elif self.form is AnswerFormat.TEXT:
             # Update before writing, because Ctrl-C may interrupt the write.
-            self._has_partial_line = not piece.endswith("\n") if piece else self._has_partial_line
+            if piece:
+                self._has_partial_line = not piece.endswith("\n")
             self.console.text(piece)
         elif self.form is AnswerFormat.JSONL:
             self._write_chunk({"role": "assistant", "content": piece}, {"finish_reason": None}, logprobs)
@@ -132,7 +136,8 @@ class AnswerWriter:
             self.console.document(views.item_document("Chat", None, {**item, **content}))
         elif self.form is AnswerFormat.JSONL:
             has_tool_calls = self.calls and item.get("finish_reason") == "stop"
-            self._write_chunk({}, {**item, "finish_reason": "tool_calls"} if has_tool_calls else item)
+            final_item = {**item, "finish_reason": "tool_calls"} if has_tool_calls else item
+            self._write_chunk({}, final_item)
 
     def _write_markdown(self, piece: str) -> None:
         self.console.end_progress()
@@ -145,7 +150,8 @@ class AnswerWriter:
         self._markdown.write(sanitize(piece, PROSE_CONTROLS))
 
     def _end_markdown(self) -> None:
-        if (stream := self._markdown) is not None:
+        stream = self._markdown
+        if stream is not None:
             self._markdown = None
             self.console.end_progress()
             stream.close()
@@ -165,11 +171,14 @@ class AnswerWriter:
 
     def _write_dimmed(self, text: str) -> None:
         err = self.console.err
-        err.write(f"\x1b[2m{text}\x1b[0m" if text and should_use_color(err, self.console.color, os.environ) else text)
+        if text and should_use_color(err, self.console.color, os.environ):
+            text = f"\x1b[2m{text}\x1b[0m"
+        err.write(text)
         err.flush()
         self.console.is_mid_line = self._in_reasoning
 
     def _write_chunk(self, delta: JsonObject, item: views.Item, logprobs: list[rpc.Logprob] | None = None) -> None:
+        """Print an OpenAI chat completion chunk, with the finish reason, usage and seed that `item` has."""
         choice: JsonObject = {"index": 0, "delta": delta, "finish_reason": item.get("finish_reason")}
         if logprobs:
             choice["logprobs"] = {"content": logprobs}

@@ -65,9 +65,10 @@ def sanitize_table(table: Table) -> Table:
 
 
 def _escape_char(character: str) -> str:
-    return {"\n": "\\n", "\t": "\\t", "\r": "\\r"}.get(character) or character.encode(
-        "unicode_escape", "surrogatepass"
-    ).decode()
+    short_escapes = {"\n": "\\n", "\t": "\\t", "\r": "\\r"}
+    if character in short_escapes:
+        return short_escapes[character]
+    return character.encode("unicode_escape", "surrogatepass").decode()
 
 
 def wrap_prose(line: str, columns: int) -> list[str]:
@@ -75,21 +76,31 @@ def wrap_prose(line: str, columns: int) -> list[str]:
 
     A line that suggests a command to copy, or has escape codes, is not wrapped.
     """
-    if not 0 < columns < len(line) or re.search(r"(^ *|: +)exo |\x1b", line):
+    is_too_long = 0 < columns < len(line)
+    if not is_too_long or re.search(r"(^ *|: +)exo |\x1b", line):
         return [line]
     from textwrap import wrap
 
-    prefix = match[0] if (match := re.match(r" +\S.*  (?=\S)| +(\w+: +)?", line[: columns // 2 + 1])) else ""
-    parts = wrap(
-        line.removeprefix(prefix), max(1, columns - len(prefix)), break_long_words=False, break_on_hyphens=False
-    )
-    return [(" " * len(prefix) if index else prefix) + part for index, part in enumerate(parts)] or [line]
+    # In the first half of an indented line, find its leading columns, or else its indent and any `label:`.
+    match = re.match(r" +\S.*  (?=\S)| +(\w+: +)?", line[: columns // 2 + 1])
+    prefix = match[0] if match else ""
+    text_width = max(1, columns - len(prefix))
+    parts = wrap(line.removeprefix(prefix), text_width, break_long_words=False, break_on_hyphens=False)
+    if not parts:
+        return [line]
+    indent = " " * len(prefix)
+    return [prefix + parts[0], *(indent + part for part in parts[1:])]
 
 
 def format_json(value: object, *, indent: int | None = None) -> str:
     """Serialize a value as JSON, keeping non-ASCII text but escaping the same characters as `sanitize`."""
-    text = json.dumps(value, ensure_ascii=False, indent=indent)
-    return _UNSAFE_CHARS.sub(lambda match: "\n" if match[0] == "\n" else json.dumps(match[0])[1:-1], text)
+
+    def escape(match: re.Match[str]) -> str:
+        if match[0] == "\n":  # From `indent`: those in strings are already escaped.
+            return "\n"
+        return json.dumps(match[0]).strip('"')
+
+    return _UNSAFE_CHARS.sub(escape, json.dumps(value, ensure_ascii=False, indent=indent))
 
 
 def should_use_color(stream: TextIO, when: str, environ: Mapping[str, str]) -> bool:
@@ -111,7 +122,8 @@ class Console:
         self.out = sys.stdout
         self.err = sys.stderr
         for stream in (self.out, self.err):
-            if callable(reconfigure := getattr(stream, "reconfigure", None)):
+            reconfigure = getattr(stream, "reconfigure", None)
+            if callable(reconfigure):
                 reconfigure(errors="backslashreplace")
         self.color = "auto"
         self.verbose = False
@@ -162,25 +174,33 @@ class Console:
         self.data(format_json(value, indent=2 if self.on_terminal else None))
 
     def table(self, table: Table, *, headers: bool = True, plain: bool = False) -> None:
-        """Print an aligned table. A terminal gets its labels and, unless `plain`, names and a layout that fits."""
+        """Print an aligned table.
+
+        A terminal shows the table's labels. Unless `plain` is set, it also shows names for IDs and fits its width.
+        """
         if self.on_terminal:
             table = table.with_labels()
         if self.on_terminal and not plain:
-            from exo_cli.ui.rich_console import RichConsole
-            from exo_cli.ui.rich_table import render_table
-
-            if not headers and table.rows and len(table.headers) != len(table.rows[0]):
-                table = replace(table, headers=("",) * len(table.rows[0]))
-            console = RichConsole(self.columns, color=should_use_color(self.out, self.color, os.environ))
-            for row in render_table(console, sanitize_table(self.names.apply(table)), headers=headers):
-                for text in row:
-                    self.data(console.to_ansi(text))
+            self._print_fitted_table(table, headers=headers)
             return
         rows = sanitize_table(table).rows
         lines = align_rows((table.headers, *rows) if headers else rows)
         bold = headers and not plain and should_use_color(self.out, self.color, os.environ)
         for index, line in enumerate(lines):
             self.data(f"\x1b[1m{line}\x1b[0m" if bold and index == 0 else line)
+
+    def _print_fitted_table(self, table: Table, *, headers: bool) -> None:
+        from exo_cli.ui.rich_console import RichConsole
+        from exo_cli.ui.rich_table import render_table
+
+        if not headers and table.rows and len(table.headers) != len(table.rows[0]):
+            # The layout counts the columns by their headers, even if it does not show them.
+            table = replace(table, headers=("",) * len(table.rows[0]))
+        console = RichConsole(self.columns, color=should_use_color(self.out, self.color, os.environ))
+        display_table = sanitize_table(self.names.apply(table))
+        for row_lines in render_table(console, display_table, headers=headers):
+            for line in row_lines:
+                self.data(console.to_ansi(line))
 
     def clear_screen(self) -> None:
         """Clear the screen, if stdout is a terminal that supports it."""
@@ -213,8 +233,10 @@ class Console:
         mode = os.fstat(sys.stdin.fileno()).st_mode
         if beside_argument and not (stat.S_ISFIFO(mode) or stat.S_ISREG(mode)):
             return None
-        if not stat.S_ISREG(mode) and not select.select([sys.stdin], [], [], SLOW_STDIN_SECONDS)[0]:
-            self.info("waiting for input on stdin (use --no-stdin to skip)")
+        if not stat.S_ISREG(mode):
+            readable, _, _ = select.select([sys.stdin], [], [], SLOW_STDIN_SECONDS)
+            if not readable:
+                self.info("waiting for input on stdin (use --no-stdin to skip)")
         try:
             return sys.stdin.buffer.read(max_bytes)
         except OSError as error:
@@ -272,19 +294,28 @@ class Console:
             self.progress_rows([ProgressRow(self.names.substitute(line), "", completed, total, unit)])
             return
         line = sanitize(self.names.substitute(line))
-        if line == self._progress or not (self.can_redraw or self._claim_progress_line(line)):
+        if line == self._progress:
+            return
+        if not self.can_redraw and not self._claim_progress_line(line):
             return
         self._clear_progress()
-        self.err.write(truncate(line, self._terminal_width() - 1) if self.can_redraw else f"{line}\n")
+        if self.can_redraw:
+            self.err.write(truncate(line, self._terminal_width() - 1))
+        else:
+            self.err.write(f"{line}\n")
         self.err.flush()
         self._progress = line
 
     def _claim_progress_line(self, line: str) -> bool:
-        """Decide whether to print a line that cannot be redrawn. Its phase is the text before its first figure."""
+        """Decide whether to print a progress line that cannot be redrawn, and record it if so.
+
+        Each phase, which is the text before the first number, prints at most one line per interval.
+        """
         phase = re.split(r" \d", line, maxsplit=1)[0]
         now = time.monotonic()
         last_line, printed_at = self._printed_phases.get(phase, ("", now))
-        if line == last_line or (last_line and now - printed_at < PIPED_PROGRESS_SECONDS):
+        is_too_soon = last_line and now - printed_at < PIPED_PROGRESS_SECONDS
+        if line == last_line or is_too_soon:
             return False
         self._printed_phases[phase] = line, now
         return True
@@ -317,12 +348,16 @@ class Console:
         self._clear_progress()
         causes = format_causes(error) if self.verbose else []
         if as_json:
-            payload = error_to_dict(error) | ({"causes": causes} if causes else {})
+            payload: dict[str, object] = {**error_to_dict(error)}
+            if causes:
+                payload["causes"] = causes
             print(format_json({"error": payload}), file=self.err, flush=True)
             return
         summary, *details = error.message.split("\n")
         lines = [f"error: {sanitize(summary)}", *(f"  {sanitize(line.removeprefix('  '))}" for line in details)]
-        lines = [part for line in lines for part in wrap_prose(line, self._terminal_width() if self.can_redraw else 0)]
+        if self.can_redraw:
+            width = self._terminal_width()
+            lines = [part for line in lines for part in wrap_prose(line, width)]
         lines[0] = self._colorize("error:", 31) + lines[0].removeprefix("error:")
         lines += [f"{self._colorize('caused by:', 31)} {sanitize(cause)}" for cause in causes]
         lines += [line for hint in error.hints[:2] for line in self._format_hint(hint)]
@@ -338,7 +373,8 @@ class Console:
         lines = [sanitize(line) for line in format_hint(hint)]
         command, explanation = split_hint(hint)
         if explanation and self.can_redraw:
-            lines[bool(command) :] = wrap_prose(lines[-1], self._terminal_width())
+            command_lines = lines[:1] if command else []
+            lines = command_lines + wrap_prose(lines[-1], self._terminal_width())
         return [self._colorize("hint:", 36) + lines[0].removeprefix("hint:"), *lines[1:]]
 
     def _colorize(self, word: str, color: int) -> str:
@@ -360,7 +396,8 @@ class Console:
 
     def _clear_progress(self) -> None:
         self.wait_notice.erase()
-        if (display := self._progress_display) is not None:
+        display = self._progress_display
+        if display is not None:
             self._progress_display = None
             display.stop()
         if self._progress and self.can_redraw:
@@ -370,7 +407,8 @@ class Console:
 
     def _terminal_width(self) -> int:
         try:
-            return os.get_terminal_size(self.out.fileno() if self.out.isatty() else self.err.fileno()).columns or 80
+            terminal = self.out if self.out.isatty() else self.err
+            return os.get_terminal_size(terminal.fileno()).columns or 80
         except (OSError, ValueError):
             return 80
 

@@ -19,8 +19,10 @@ def shorten_model_name(model: str) -> str:
 
     short_name = catalogue.shorten_model_name(model)
     owner, _, name = short_name.partition("/")
-    is_taken = name.lower().partition("@")[0].removesuffix(":latest") in catalogue.load_catalog()
-    return name if owner and name and "/" not in name and not is_taken else short_name
+    base_name = name.lower().partition("@")[0].removesuffix(":latest")
+    is_taken = base_name in catalogue.load_catalog()
+    is_repository = owner and name and "/" not in name
+    return name if is_repository and not is_taken else short_name
 
 
 def _find_catalog_name(repository: str) -> str:
@@ -44,9 +46,12 @@ class DisplayNames:
 
     def substitute(self, text: str) -> str:
         """Replace the node IDs in a text with host names. `ID (NAME)` becomes `NAME`."""
-        if unknown := set(_NODE_ID.findall(text)) - self._hosts.keys():
+        unknown = set(_NODE_ID.findall(text)) - self._hosts.keys()
+        if unknown:
             names = {str(node.get("node_id")): str(node["name"]) for node in self._list_nodes() if node.get("name")}
-            self._hosts = {node_id: node_id for node_id in (*self._hosts, *unknown, *names)} | _drop_ambiguous(names)
+            # A node without a unique name maps to its own ID, so that it is not looked up again.
+            unnamed = {node_id: node_id for node_id in (*self._hosts, *unknown, *names)}
+            self._hosts = unnamed | _drop_ambiguous(names)
         return _LABELED_NODE_ID.sub(self._format_host, text)
 
     def _format_host(self, match: re.Match[str]) -> str:
@@ -59,9 +64,10 @@ class DisplayNames:
         return self.substitute(_REPOSITORY.sub(lambda match: _find_catalog_name(match[0]), text))
 
     def apply(self, table: Table) -> Table:
-        columns = [
-            self._rename(table.roles.get(index), cells) for index, cells in enumerate(zip(*table.rows, strict=True))
-        ]
+        """Return the table with names in its node, model and message columns."""
+        columns = []
+        for index, cells in enumerate(zip(*table.rows, strict=True)):
+            columns.append(self._rename(table.roles.get(index), cells))
         return replace(table, rows=tuple(zip(*columns, strict=True)))
 
     def _rename(self, role: Role | None, cells: Sequence[str]) -> Sequence[str]:
@@ -70,4 +76,6 @@ class DisplayNames:
             return [names.get(cell, cell) for cell in cells]
         if role is Role.MESSAGE:
             return [self.substitute_message(cell) for cell in cells]
-        return [self.substitute(cell) for cell in cells] if role is Role.NODE else cells
+        if role is Role.NODE:
+            return [self.substitute(cell) for cell in cells]
+        return cells

@@ -166,33 +166,46 @@ def install_help(command: Any, path: str) -> Any:
 
 
 def _write_sections(command: Any, path: str, ctx: Any, formatter: Any) -> None:
+    """Write the sections of a command's help: subcommands, arguments, options and examples."""
     if hasattr(command, "list_commands"):
-        children = {name: command.get_command(ctx, name) for name in command.list_commands(ctx)}
-        rows = {name: (name, child.get_short_help_str(200)) for name, child in children.items() if not child.hidden}
-        groups, others = _group_rows(rows, COMMAND_GROUPS.get(path, {}))
-        _write_groups(
-            formatter, {**groups, "Commands" if path else "Plugin commands": others}, max(map(len, rows), default=0)
-        )
+        _write_subcommands(command, path, ctx, formatter)
     if not path:
         from exo_cli.completion.command_table import ALIASES
 
         with formatter.section("Ollama's commands"):
             formatter.write_text(f"{', '.join(ALIASES)} (see exo COMMAND --help)")
+    _write_parameters(command, path, ctx, formatter)
+    if path in EXAMPLES:
+        with formatter.section("Examples"):
+            formatter.write("\n".join(f"  # {purpose}\n  {line}\n" for purpose, line in EXAMPLES[path].items()))
+
+
+def _write_subcommands(command: Any, path: str, ctx: Any, formatter: Any) -> None:
+    children = {name: command.get_command(ctx, name) for name in command.list_commands(ctx)}
+    rows = {name: (name, child.get_short_help_str(200)) for name, child in children.items() if not child.hidden}
+    groups, others = _group_rows(rows, COMMAND_GROUPS.get(path, {}))
+    others_title = "Commands" if path else "Plugin commands"
+    name_width = max(map(len, rows), default=0)
+    _write_groups(formatter, {**groups, others_title: others}, name_width)
+
+
+def _write_parameters(command: Any, path: str, ctx: Any, formatter: Any) -> None:
     arguments = list[tuple[str, str]]()
     options = dict[str, tuple[str, str]]()
     panels: dict[str, str] = {}  # Generated flags name their own group.
     for parameter in command.get_params(ctx):
-        if (row := parameter.get_help_record(ctx)) and parameter.param_type_name == "argument":
+        row = parameter.get_help_record(ctx)
+        if not row:
+            continue
+        if parameter.param_type_name == "argument":
             arguments.append(row)
-        elif row:
-            options[flag := max(parameter.opts, key=len)] = row
-            if title := getattr(parameter, "rich_help_panel", None):
-                panels[title] = f"{panels.get(title, '')} {flag}"
+            continue
+        long_flag = max(parameter.opts, key=len)
+        options[long_flag] = row
+        if title := getattr(parameter, "rich_help_panel", None):
+            panels[title] = f"{panels.get(title, '')} {long_flag}"
     groups, others = _group_rows(options, panels | OPTION_GROUPS.get(path, {}) | _COMMON_GROUPS)
     _write_groups(formatter, {"Arguments": arguments, "Options": others, **groups})
-    if path in EXAMPLES:
-        with formatter.section("Examples"):
-            formatter.write("\n".join(f"  # {purpose}\n  {line}\n" for purpose, line in EXAMPLES[path].items()))
 
 
 def _group_rows(
@@ -200,9 +213,12 @@ def _group_rows(
 ) -> tuple[dict[str, list[tuple[str, str]]], list[tuple[str, str]]]:
     """Return the rows of each group, and the rows that are in none."""
     remaining = dict(rows)
-    grouped = {
-        title: [remaining.pop(key) for key in keys.split() if key in remaining] for title, keys in groups.items()
-    }
+    grouped = dict[str, list[tuple[str, str]]]()
+    for title, keys in groups.items():
+        grouped[title] = []
+        for key in keys.split():
+            if key in remaining:
+                grouped[title].append(remaining.pop(key))
     return grouped, list(remaining.values())
 
 

@@ -38,7 +38,8 @@ class InputHistory(History):
     def load_history_strings(self) -> list[str]:
         """Return the stored entries, newest first. A damaged file counts as empty."""
         with suppress(OSError, ValueError, RecursionError):
-            if self._is_enabled() and isinstance(entries := json.loads(self._path.read_bytes()), list):
+            entries = json.loads(self._path.read_bytes()) if self._is_enabled() else []
+            if isinstance(entries, list):
                 return [entry for entry in entries if isinstance(entry, str)]
         return []
 
@@ -67,10 +68,11 @@ class CommandCompleter(Completer):
         if space and name in self._path_commands:
             yield from PathCompleter(expanduser=True).get_completions(Document(argument.lstrip()), complete_event)
             return
-        start = text.rfind(" ") + 1
+        word_start = text.rfind(" ") + 1
         for command, description in self._commands.items():
-            if command.startswith(text) and " " not in command[start:]:
-                yield Completion(command[start:], start - len(text), display_meta=description)
+            rest = command[word_start:]
+            if command.startswith(text) and " " not in rest:
+                yield Completion(rest, word_start - len(text), display_meta=description)
 
 
 @contextmanager
@@ -82,7 +84,8 @@ def open_editor(
     Between prompts, echo stays off and bracketed paste stays on. Text that is typed or pasted during a response then
     reaches the next prompt intact, instead of garbling the response and being submitted line by line.
     """
-    output, bindings = create_output(terminal), KeyBindings()
+    output = create_output(terminal)
+    bindings = KeyBindings()
     bindings.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))
     saved_attributes = termios.tcgetattr(sys.stdin)
     with create_app_session(output=output):

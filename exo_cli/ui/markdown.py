@@ -43,7 +43,8 @@ def parse_blocks(source: str) -> list[Block]:
     blocks = list[Block]()
     for token in _PARSER.parse(source):
         if token.level == 0 and token.map is not None:
-            blocks.append(Block(token.map[0], "\n".join(lines[token.map[0] : token.map[1]]), []))
+            start, end = token.map
+            blocks.append(Block(start, "\n".join(lines[start:end]), []))
         _restore_literals(token.children or ())
         blocks[-1].tokens.append(token)
     return blocks
@@ -51,21 +52,24 @@ def parse_blocks(source: str) -> list[Block]:
 
 def _restore_literals(tokens: Sequence[Token]) -> None:
     """Keep line breaks, and the emphasis markers in code, arithmetic and globs: `__init__`, `2*3*4`, `a/*/*.o`."""
-    is_literal: list[bool] = []
-    previous = ""
+    open_markers: list[bool] = []  # Whether each one is literal. Its closing marker must be treated alike.
+    previous_char = ""
     for index, token in enumerate(tokens):
         if token.type == "softbreak":
             token.type = "hardbreak"
         elif token.tag in {"em", "strong"}:
-            if token.nesting == 1:
-                is_literal.append(
-                    token.markup == "__"
-                    or re.match(r"[A-Za-z0-9)/\\]", previous) is not None
-                    or (token.markup == "*" and tokens[index + 1].content.startswith((".", "/")))
-                )
-            if is_literal[-1] if token.nesting == 1 else is_literal.pop():
-                token.type, token.content = "text", token.markup
-        previous = token.content[-1:]
+            is_opening = token.nesting == 1
+            if is_opening:
+                follows_operand = re.match(r"[A-Za-z0-9)/\\]", previous_char) is not None
+                starts_glob = token.markup == "*" and tokens[index + 1].content.startswith((".", "/"))
+                is_literal = token.markup == "__" or follows_operand or starts_glob
+                open_markers.append(is_literal)
+            else:
+                is_literal = open_markers.pop()
+            if is_literal:
+                token.type = "text"
+                token.content = token.markup
+        previous_char = token.content[-1:]
 
 
 def render_block(console: RichConsole, block: Block) -> list[Text]:
@@ -75,12 +79,20 @@ def render_block(console: RichConsole, block: Block) -> list[Text]:
     lines = console.to_lines(document)
     languages = [re.sub(r"[^\w+#.-].*", "", token.info.strip()) for token in block.tokens if token.type == "fence"]
     # Markdown discards some text, such as surplus table cells, deep nesting, and the number in the answer "42.".
-    if _count_alphanumerics([block.source]) - _count_alphanumerics([*languages, *(line.plain for line in lines)]):
+    rendered_texts = [*languages, *(line.plain for line in lines)]
+    lost_characters = _count_alphanumerics([block.source]) - _count_alphanumerics(rendered_texts)
+    if lost_characters:
         lines = []
-    if not any(lines) and not languages:
+    # Fall back to the source: wrapped if it is prose, and line by line if it has code.
+    has_code = bool(languages)
+    if not any(lines) and not has_code:
         lines = console.to_lines(Text(block.source))
     elif not lines:
         lines = [Text(line) for line in block.source.expandtabs(4).split("\n")]
+    return _strip_blank_lines(lines)
+
+
+def _strip_blank_lines(lines: list[Text]) -> list[Text]:
     filled = [index for index, line in enumerate(lines) if line]
     return lines[filled[0] : filled[-1] + 1] if filled else []
 

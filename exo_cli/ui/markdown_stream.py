@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from rich.text import Text
 
-from exo_cli.ui.markdown import parse_blocks, render_block
+from exo_cli.ui.markdown import Block, parse_blocks, render_block
 from exo_cli.ui.rich_console import RichConsole
 
 _LIVE_LINES = 12
@@ -33,8 +33,32 @@ class MarkdownPainter:
         """Add sanitized text to the document and redraw its end."""
         console = self._console
         self._source += text
-        source_lines = self._source.split("\n")
         blocks = parse_blocks(self._source)
+        lines, n_complete = self._render_blocks(blocks)
+
+        # This update commits `lines[start:end]`, and draws the later lines so that they can be redrawn.
+        # If committed lines were reflowed, as after a resize, repeat them instead of skipping text.
+        start = 0
+        while start < min(len(lines), len(self._committed)) and lines[start].plain == self._committed[start]:
+            start += 1
+        max_height = max(1, console.height - 2)
+        end = len(lines) if is_final else max(start, n_complete)
+        may_reflow = any(block.has_table for block in blocks[-2:])
+        if not may_reflow:
+            end = max(end, len(lines) - min(_LIVE_LINES, max_height))
+        live_rows = [row for line in lines[end:] for row in line.wrap(console, console.width)]
+        live_rows = live_rows[-max_height:]
+
+        erase = "\r" + _ERASE_LINE + (_CURSOR_UP + _ERASE_LINE) * self._live_height
+        self._committed = [line.plain for line in lines[n_complete:end]]
+        self._live_height = len(live_rows)
+        output = "".join(f"{console.to_ansi(line)}\n" for line in (*lines[start:end], *live_rows))
+        console.file.write(erase + output)
+        console.file.flush()
+
+    def _render_blocks(self, blocks: list[Block]) -> tuple[list[Text], int]:
+        """Return the blocks' lines and how many belong to complete blocks. Drop those blocks from the source."""
+        source_lines = self._source.split("\n")
         lines: list[Text] = []
         n_complete = 0
         for block in blocks:
@@ -42,24 +66,12 @@ class MarkdownPainter:
             if block.start < len(source_lines) - 1:
                 n_complete = len(lines)
                 self._source = "\n".join(source_lines[block.start :])
-            if rendered := render_block(console, block):
-                lines += [Text(), *rendered] if lines or self._has_earlier_block else rendered
+            rendered = render_block(self._console, block)
+            if rendered and (lines or self._has_earlier_block):
+                lines.append(Text())
+            lines += rendered
         self._has_earlier_block |= n_complete > 0
-
-        # If committed lines were reflowed, as after a resize, repeat them instead of skipping text.
-        start = 0
-        while start < min(len(lines), len(self._committed)) and lines[start].plain == self._committed[start]:
-            start += 1
-        max_height = max(1, console.height - 2)
-        end = len(lines) if is_final else max(start, n_complete)
-        if not any(block.has_table for block in blocks[-2:]):
-            end = max(end, len(lines) - min(_LIVE_LINES, max_height))
-        live = [row for line in lines[end:] for row in line.wrap(console, console.width)][-max_height:]
-
-        erase = "\r" + _ERASE_LINE + (_CURSOR_UP + _ERASE_LINE) * self._live_height
-        self._committed, self._live_height = [line.plain for line in lines[n_complete:end]], len(live)
-        console.file.write(erase + "".join(f"{console.to_ansi(line)}\n" for line in (*lines[start:end], *live)))
-        console.file.flush()
+        return lines, n_complete
 
 
 class MarkdownStream:
@@ -90,9 +102,11 @@ class MarkdownStream:
         self.flush(is_final=True)
 
     def _paint_loop(self) -> None:
-        cpu_seconds = 0.0
+        """Paint until the stream is closed, pausing longer after a frame that took much CPU time."""
+        pause_seconds = _FRAME_SECONDS
         with suppress(OSError):  # `close` fails too, and reports it
-            while not self._closed.wait(max(_FRAME_SECONDS, min(1.0, cpu_seconds / _MAX_CPU_SHARE))):
+            while not self._closed.wait(pause_seconds):
                 started_at = time.thread_time()
                 self.flush()
                 cpu_seconds = time.thread_time() - started_at
+                pause_seconds = max(_FRAME_SECONDS, min(1.0, cpu_seconds / _MAX_CPU_SHARE))

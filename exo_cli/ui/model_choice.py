@@ -55,6 +55,7 @@ def _has_language_model(client: Client) -> bool:
 
 
 def _is_stored(client: Client, model: str) -> bool:
+    """Whether any part of a model is downloaded. If the node cannot tell, only an absolute path counts as stored."""
     with suppress(ExoError):
         copies = client.call(rpc.models(model=model), deadline_seconds=_DEADLINE_SECONDS)["items"]
         return any(item.get("state") != "absent" for item in copies)
@@ -62,17 +63,18 @@ def _is_stored(client: Client, model: str) -> bool:
 
 
 def _list_choices(client: Client, purpose: str) -> list[ModelChoice]:
+    """List the recommended models, then the latest suitable downloads, and for chat a tiny model to try."""
     recommended = client.call(rpc.recommend_models(purpose=purpose), deadline_seconds=_DEADLINE_SECONDS)["items"]
     choices = {
         item["name"]: ModelChoice(item["name"], describe_recommendation(item), item["options"]) for item in recommended
     }
     capability = "vision" if purpose == "vision" else "completion"
+    models = client.call(rpc.models(), deadline_seconds=_DEADLINE_SECONDS)["items"]
     stored = [
-        item
-        for item in client.call(rpc.models(), deadline_seconds=_DEADLINE_SECONDS)["items"]
-        if item.get("state") == "complete" and capability in (item.get("capabilities") or ())
+        item for item in models if item.get("state") == "complete" and capability in (item.get("capabilities") or ())
     ]
-    for item in sorted(stored, key=lambda item: item.get("modified_at") or "", reverse=True)[:_MAX_STORED_CHOICES]:
+    newest_first = sorted(stored, key=lambda item: item.get("modified_at") or "", reverse=True)
+    for item in newest_first[:_MAX_STORED_CHOICES]:
         name = shorten_model_name(item["model"])
         choices.setdefault(name, ModelChoice(name, "downloaded"))
     if purpose == "chat":
@@ -84,14 +86,20 @@ def _ask(console: Console, choices: Sequence[ModelChoice]) -> ModelChoice:
     """List the choices and read a number or a name. There is no default, so a stray Enter starts no download."""
     by_number = {str(number): choice for number, choice in enumerate(choices, 1)}
     console.info("Choose a model. One that shows a size is downloaded first.")
-    for line in align_rows([(f"  {number}", each.name, each.description) for number, each in by_number.items()]):
+    rows = [(f"  {number}", choice.name, choice.description) for number, choice in by_number.items()]
+    for line in align_rows(rows):
         console.info(line)
     while True:
         line = console.ask("Number, model name or q to quit:")
-        if not line or (answer := line.strip()).lower() in {"q", "quit"}:
+        answer = line.strip()
+        if not line or answer.lower() in {"q", "quit"}:
             console.info("no model was chosen")
             raise typer.Exit(1)
-        if choice := by_number.get(answer) or next((each for each in choices if each.name == answer), None):
-            return choice
-        if len(answer) > 1 and not answer.isdigit():
+        if answer in by_number:
+            return by_number[answer]
+        for choice in choices:
+            if choice.name == answer:
+                return choice
+        may_be_model_name = len(answer) > 1 and not answer.isdigit()
+        if may_be_model_name:
             return ModelChoice(answer)

@@ -23,13 +23,17 @@ def validate_fields(paths: Sequence[str], known_fields: Sequence[str], hint: str
 
     `source` is appended to the message to identify paths that did not come from the command line.
     """
+    if not known_fields:
+        return
     for path in paths:
-        if known_fields and (name := path.partition(".")[0]) not in known_fields:
-            suggestions = [field for field in known_fields if name.lower() in field] or known_fields
-            available = ", ".join(dict.fromkeys(suggestions[:_MAX_SUGGESTED_FIELDS])) + (
-                ", ..." if len(suggestions) > _MAX_SUGGESTED_FIELDS else ""
-            )
-            raise UsageError(f"unknown field {name!a}{source}; available fields: {available}", hint)
+        name = path.partition(".")[0]
+        if name in known_fields:
+            continue
+        suggestions = [field for field in known_fields if name.lower() in field] or known_fields
+        available = ", ".join(dict.fromkeys(suggestions[:_MAX_SUGGESTED_FIELDS]))
+        if len(suggestions) > _MAX_SUGGESTED_FIELDS:
+            available += ", ..."
+        raise UsageError(f"unknown field {name!a}{source}; available fields: {available}", hint)
 
 
 def select_fields(item: views.Item, paths: Sequence[str]) -> JsonObject:
@@ -44,7 +48,10 @@ def build_field_table(items: Sequence[views.Item], paths: Sequence[str]) -> Tabl
 
 
 def _format_raw_value(value: object, path: str) -> Iterator[str]:
-    """Format a value for `-o value`: a line per list element, or an empty one. Raises UsageError for an object."""
+    """Yield the lines of `-o value`: one per list element, and an empty one for null.
+
+    Raises UsageError for an object.
+    """
     match value:
         case list():
             for element in cast("list[object]", value):
@@ -95,7 +102,10 @@ class OutputPrinter:
 
         Use the global format if the enum supports it, unless `own` was set explicitly (`is_given`).
         """
-        return type(own)(self.output) if not is_given and self.output in set(type(own)) else own
+        format_type = type(own)
+        if is_given or self.output not in set(format_type):
+            return own
+        return format_type(self.output)
 
     def show_list(self, kind: views.Kind, reply: views.Item, empty_message: str = "") -> None:
         """Print the reply's items. On a terminal, `empty_message` replaces an empty table."""
@@ -106,17 +116,15 @@ class OutputPrinter:
             if self.path:
                 self._validate_path(f"{kind.document}List")
             self._show_lines(kind, items)
-        elif items or not (empty_message and self.console.on_terminal):
-            wide = self.format is Format.WIDE
-            is_piped = not self.console.on_terminal
-            table = (
-                build_field_table(items, self.fields)
-                if self.fields
-                else views.build_table(kind, items, wide=wide, is_piped=is_piped)
-            )
-            self.console.table(table, headers=self.headers, plain=not self.truncates_lines)
-        else:
+        elif not items and empty_message and self.console.on_terminal:
             self.console.info(empty_message)
+        else:
+            if self.fields:
+                table = build_field_table(items, self.fields)
+            else:
+                wide = self.format is Format.WIDE
+                table = views.build_table(kind, items, wide=wide, is_piped=not self.console.on_terminal)
+            self.console.table(table, headers=self.headers, plain=not self.truncates_lines)
 
     def show_item(self, kind: views.Kind, reply: views.Item) -> None:
         """Print the reply's single item. Table formats print one row per field."""

@@ -24,7 +24,10 @@ def build_progress_rows(event: rpc.ProgressEvent, names: DisplayNames) -> list[P
     model = item.get("model")
     subject = shorten_model_name(str(model)) if model else format_cell(item.get("instance_id") or item.get("target"))
     if nodes := event.get("nodes"):
-        rows = [_build_row(names.substitute(str(node.get("node_id"))), str(node.get("phase")), node) for node in nodes]
+        rows = list[ProgressRow]()
+        for node in nodes:
+            host = names.substitute(str(node.get("node_id")))
+            rows.append(_build_row(host, str(node.get("phase")), node))
         if item.get("error"):
             rows.append(ProgressRow(names.substitute(f"retrying after: {item['error']}")))
         return rows

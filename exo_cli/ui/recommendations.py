@@ -33,25 +33,31 @@ def describe_recommendation(item: rpc.Recommendation) -> str:
     """Format the size, context and speed, as in `5.5 GiB, 32k context, ~20 tok/s observed`."""
     tokens = item["context_tokens"]
     speed = item["tokens_per_second"]
-    rate = f"~{speed:.0f} tok/s" if speed and speed >= 1 else "under 1 tok/s"
-    parts = [
-        "downloaded" if item["local"] else format_bytes(item["total_bytes"]),
-        f"{f'{tokens // 1024}k' if tokens >= 1024 else tokens} context",
-        f"{rate} {item.get('speed_source') or 'estimated'}" if speed else "",
-        f"{item['n_nodes']} nodes" if item["n_nodes"] > 1 else "",
-    ]
-    return ", ".join(filter(None, parts))
+    size = "downloaded" if item["local"] else format_bytes(item["total_bytes"])
+    context = f"{tokens // 1024}k" if tokens >= 1024 else str(tokens)
+    parts = [size, f"{context} context"]
+    if speed:
+        rate = f"~{speed:.0f} tok/s" if speed >= 1 else "under 1 tok/s"
+        parts.append(f"{rate} {item.get('speed_source') or 'estimated'}")
+    if item["n_nodes"] > 1:
+        parts.append(f"{item['n_nodes']} nodes")
+    return ", ".join(parts)
 
 
 def find_purpose(words: Sequence[str]) -> str | None:
-    """Return the purpose for which there is a recommendation, if that is all that the keywords name."""
+    """Return the purpose that the search keywords name as a whole, or None if it has no recommendation."""
     query = " ".join(words).lower()
     purpose = rpc.PURPOSE_SYNONYMS.get(query, query)
-    return "agent" if purpose == "code" else purpose if purpose in PURPOSE_LABELS else None
+    if purpose == "code":
+        return "agent"
+    return purpose if purpose in PURPOSE_LABELS else None
 
 
 def select_best_fits(items: Sequence[rpc.ModelFit]) -> list[rpc.ModelFit]:
-    """Return a screenful: the largest models that are fast enough, the fastest others, then the smallest misfits."""
+    """Select a screenful of models.
+
+    The largest that are fast enough come first, then the other ones that fit, by speed, then the smallest that do not.
+    """
 
     def rank(item: rpc.ModelFit) -> tuple[bool, float, int]:
         if item["why_not"]:
@@ -61,8 +67,10 @@ def select_best_fits(items: Sequence[rpc.ModelFit]) -> list[rpc.ModelFit]:
 
     ranked = sorted(items, key=rank)
     fitting = [item for item in ranked if not item["why_not"]]
+    too_large = [item for item in ranked if item["why_not"]]
+    free_rows = max(0, _MAX_ROWS - len(fitting))
     # The reason that a model does not fit takes several lines.
-    return fitting[:_MAX_ROWS] + ranked[len(fitting) :][: max(0, _MAX_ROWS - len(fitting)) // 3]
+    return fitting[:_MAX_ROWS] + too_large[: free_rows // 3]
 
 
 def format_recommendation(item: rpc.Recommendation) -> Iterator[str]:
@@ -75,7 +83,8 @@ def format_recommendations(items: Sequence[rpc.Recommendation]) -> Iterator[str]
     """Yield a paragraph for each purpose, then one on what another machine would add."""
     current = {item["purpose"]: item for item in items if not item["with_node_like"]}
     for purpose, label in PURPOSE_LABELS.items():
-        if (item := current.get(purpose)) is None:
+        item = current.get(purpose)
+        if item is None:
             extra = ", or the multimodal extra is missing" if purpose in {"vision", "embedding"} else ""
             yield f"{label}: no recommended model fits{extra}"
         else:

@@ -43,7 +43,8 @@ def format_alignment(item: reports.LogComparison) -> Iterator[str]:
     index = item["last_common_index"]
     overlap = f"logs match up to record {index}" if index >= 0 else "logs have no record in common"
     yield f"{overlap}; the authoritative log is {history}"
-    if (difference := item["first_difference"]) is not None:
+    difference = item["first_difference"]
+    if difference is not None:
         yield f"first difference: record {difference['index']}"
         for record in difference["records"]:
             timestamp = f" at {record['at']}" if record["at"] else ""
@@ -53,11 +54,17 @@ def format_alignment(item: reports.LogComparison) -> Iterator[str]:
 
 
 def _format_log_anomalies(log: reports.ComparedLog) -> Iterator[str]:
+    """Yield a line for each way in which a log is unusual: divergence, a snapshot, missing records or a torn write."""
     if log["divergence_index"] is not None:
-        outcome = "are of another term, as during a partition" if log["current"] else "were discarded"
-        outcome = outcome if log["divergence"] == "abandoned" else "conflict with another log of the same term"
+        if log["divergence"] != "abandoned":
+            outcome = "conflict with another log of the same term"
+        elif log["current"]:
+            outcome = "are of another term, as during a partition"
+        else:
+            outcome = "were discarded"
         yield f"{log['path']}: records {log['divergence_index']} to {log['last_index']} {outcome}"
-    if (previous := log["adopted_from"]) is not None and previous.get("index", -1) >= 0:
+    previous = log["adopted_from"]
+    if previous is not None and previous.get("index", -1) >= 0:
         extent = f"up to record {previous.get('index')} of term {previous.get('term')}"
         yield f"{log['path']}: snapshot installed at record {log['base_index']}, replacing the previous log ({extent})"
     if log["missing"]:
@@ -78,30 +85,34 @@ def build_replay_summary(item: reports.Replay, *, checked: bool) -> Table:
     state = item["state"]
     findings = item["findings"]
     differences = item.get("upstream_differences")
-    sizes = [format_count(len(state[key]), key[:-1]) for key in ("nodes", "instances", "runners", "tasks")]
-    rows = (
+    sizes = [format_count(len(state[f"{noun}s"]), noun) for noun in ("node", "instance", "runner", "task")]
+    rows = [
         ("format", format_cell(item["format"])),
         ("events", f"{item['events']} ({format_cell(item['first_index'])} to {item['last_index']})"),
         ("state", ", ".join(sizes)),
         ("state hash", item["state_hash"]),
         ("torn tail", format_cell(item["torn_tail"])),
-        *([] if differences is None else [("upstream state", _format_state_differences(differences))]),
-        ("findings", str(len(findings)) if checked or findings else "not checked (use --check)"),
-        ("incidents", str(len(item["incidents"]) + item["incidents_omitted"])),
-    )
-    return Table(("", ""), rows)
+    ]
+    if differences is not None:
+        rows.append(("upstream state", _format_state_differences(differences)))
+    rows.append(("findings", str(len(findings)) if checked or findings else "not checked (use --check)"))
+    rows.append(("incidents", str(len(item["incidents"]) + item["incidents_omitted"])))
+    return Table(("", ""), tuple(rows))
 
 
 def format_suggestions(item: reports.Replay, logs: Sequence[str]) -> Iterator[str]:
     """Suggest follow-up commands for the object that dominates the log and for instances that are not ready."""
-    if (dominant := item["notes"].get("dominant_entity")) is not None:
+    dominant = item["notes"].get("dominant_entity")
+    if dominant is not None:
         yield sanitize(
             f"{dominant['events']} of {item['events']} events are about {dominant['entity_type']} {dominant['id']}"
         )
         yield sanitize(f"  trace:  exo replay {_quote_paths(logs)} --explain {quote(dominant['id'])}")
-    reported_ids = {entry["id"] for entry in item["findings"]}
-    reported_ids.update(*(entry["instance_ids"] for entry in item["incidents"] if entry["status"] == "ongoing"))
-    unready = [entry for entry in _find_unready_instances(item["state"]) if entry not in reported_ids]
+    reported_ids = {finding["id"] for finding in item["findings"]}
+    for incident in item["incidents"]:
+        if incident["status"] == "ongoing":
+            reported_ids.update(incident["instance_ids"])
+    unready = [instance_id for instance_id in _find_unready_instances(item["state"]) if instance_id not in reported_ids]
     for instance_id in unready[:MAX_UNREADY_LISTED]:
         yield sanitize(f"instance {instance_id} is not ready")
         yield sanitize(f"  why:    exo replay {_quote_paths(logs)} --why {quote(instance_id)}")
@@ -123,15 +134,13 @@ def _find_unready_instances(state: JsonObject) -> Iterator[str]:
 
 
 def _format_state_differences(differences: Sequence[reports.StateDifference]) -> str:
+    if not differences:
+        return "identical"
     descriptions = [
         f"{diff['path']} is {format_cell(diff['theirs'])} upstream, {format_cell(diff['ours'])} in replay"
         for diff in differences
     ]
-    return (
-        "identical"
-        if not differences
-        else f"{format_count(len(differences), 'difference')}: {'; '.join(descriptions[:5])}"
-    )
+    return f"{format_count(len(differences), 'difference')}: {'; '.join(descriptions[:5])}"
 
 
 def format_findings(findings: Sequence[FindingJson], logs: Sequence[str], history: str | None = None) -> Iterator[str]:
@@ -140,10 +149,11 @@ def format_findings(findings: Sequence[FindingJson], logs: Sequence[str], histor
     `history` is the log, among `logs`, that the findings come from.
     """
     for finding in findings:
-        until = "" if finding["until_index"] in {None, finding["since_index"]} else f" until {finding['until_index']}"
-        if finding["id"] == LOG_ENTITY_ID:
-            event_args = f"--events --from {max(0, finding['since_index'] - 5)} --to {finding['since_index'] + 5}"
-            trace_args = f"{_quote_paths(logs if history is None else [history])} {event_args}"
+        since_index, until_index = finding["since_index"], finding["until_index"]
+        until = "" if until_index in {None, since_index} else f" until {until_index}"
+        if finding["id"] == LOG_ENTITY_ID:  # The log itself has no trace, so show the surrounding records.
+            paths = logs if history is None else [history]
+            trace_args = f"{_quote_paths(paths)} --events --from {max(0, since_index - 5)} --to {since_index + 5}"
         else:
             trace_args = f"{_quote_paths(logs)} --explain {quote(finding['id'])}"
         yield ""
@@ -176,10 +186,8 @@ def format_reducer_divergence(item: reports.ReducerDivergence) -> Iterator[str]:
         return
     yield "reducers diverge at:"
     yield format_event_row(item["diverging_record"])
-    for heading, differences in (
-        ("after that record:", item["first_differences"]),
-        ("at the end:", item["final_differences"]),
-    ):
+    sections = {"after that record:": item["first_differences"], "at the end:": item["final_differences"]}
+    for heading, differences in sections.items():
         yield heading
         for diff in differences:
             yield sanitize(
@@ -190,7 +198,8 @@ def format_reducer_divergence(item: reports.ReducerDivergence) -> Iterator[str]:
 def format_event_row(row: reports.EventRow) -> str:
     """Format a log event as one line: index, time, description, origin and cause."""
     timestamp = f"{row['at']}  " if row.get("at") else ""
-    origin = f"  ({row['by']}{' for ' + str(row['client']) if row.get('client') else ''})" if row.get("by") else ""
+    client = f" for {row['client']}" if row.get("client") else ""
+    origin = f"  ({row['by']}{client})" if row.get("by") else ""
     cause = f"  [caused by {row['cause']}]" if row.get("cause") is not None else ""
     return sanitize(f"{format_cell(row.get('index')):>8}  {timestamp}{format_cell(row.get('what'))}{origin}{cause}")
 
@@ -202,9 +211,11 @@ def format_finding(finding: FindingJson) -> str:
 
 def format_event_trace(trace: reports.History) -> list[str]:
     """Format an object's event trace, followed by its final state, findings and process output."""
+    records = trace["records"]
     resumes_at = trace["resume_index"]
-    after_gap = [] if resumes_at is None else [entry for entry in trace["records"] if entry["index"] >= resumes_at]
-    lines = list(_format_trace_events(trace["records"][: len(trace["records"]) - len(after_gap)]))
+    after_gap = [] if resumes_at is None else [row for row in records if row["index"] >= resumes_at]
+    before_gap = records[: len(records) - len(after_gap)]
+    lines = list(_format_trace_events(before_gap))
     if trace["records_omitted"]:
         lines += [f"          ... {trace['records_omitted']} events omitted", *_format_trace_events(after_gap)]
     lines += map(_format_journal_entry, trace["journal"])
@@ -219,36 +230,38 @@ def format_event_trace(trace: reports.History) -> list[str]:
 
 def _format_trace_events(events: Sequence[reports.EventRow]) -> Iterator[str]:
     """Yield one line per event, collapsing each repeating sequence into a single line."""
+    # Events that differ only in their numbers count as repetitions.
     patterns = [(_NUMBER.sub("N", event["what"]), event.get("by"), event.get("client")) for event in events]
     start = 0
     while start < len(events):
         period, repeats = _find_repetition(patterns, start)
         end = start + period * repeats
-        yield format_event_row(
-            events[start] if repeats == 1 else _collapse_repetition(events[start:end], period, repeats)
-        )
+        if repeats == 1:
+            yield format_event_row(events[start])
+        else:
+            yield format_event_row(_collapse_repetition(events[start:end], period, repeats))
         start = end
 
 
 def _find_repetition(patterns: Sequence[object], start: int) -> tuple[int, int]:
     """Return the period and repeat count of the longest repetition at `start`, or (1, 1) if there is none."""
-    best = (1, 1)
+    best_period, best_repeats = 1, 1
     for period in range(1, MAX_PERIOD + 1):
         cycle = patterns[start : start + period]
         repeats = 1
         while patterns[start + period * repeats : start + period * (repeats + 1)] == cycle:
             repeats += 1
-        if repeats >= MIN_REPEATS and period * repeats > best[0] * best[1]:
-            best = (period, repeats)
-    return best
+        if repeats >= MIN_REPEATS and period * repeats > best_period * best_repeats:
+            best_period, best_repeats = period, repeats
+    return best_period, best_repeats
 
 
 def _collapse_repetition(events: Sequence[reports.EventRow], period: int, repeats: int) -> reports.EventRow:
     """Summarize a repeating sequence as one event, using the descriptions from its last cycle."""
-    descriptions = [entry["what"] for entry in events[-period:]]
-    subjects = {entry.partition(": ")[0] for entry in descriptions}
-    if len(subjects) == 1:
-        descriptions[1:] = [entry.partition(": ")[2] for entry in descriptions[1:]]
+    descriptions = [event["what"] for event in events[-period:]]
+    subjects = {description.partition(": ")[0] for description in descriptions}
+    if len(subjects) == 1:  # Only the first description keeps the shared `subject: ` prefix.
+        descriptions[1:] = [description.partition(": ")[2] for description in descriptions[1:]]
     summary = f"{repeats} times, up to record {events[-1]['index']}: {', then '.join(descriptions)}"
     return {**events[0], "what": summary, "cause": None}
 
@@ -273,13 +286,16 @@ def format_planner_reasons(reasons: Sequence[Reason]) -> list[str]:
     """List each runner's planner rules in order, followed by the runner's next action or blocker."""
     lines: list[str] = []
     for reason in reasons:
-        lines += [
-            *([""] if lines else []),
-            f"{reason['runner_id']} on node {reason['node_id']}: {format_cell(reason['status'])}",
-        ]
-        lines += [f"  {'*' if rule['acts'] else ' '} {rule['rule']:<22} {rule['why']}" for rule in reason["rules"]]
-        stuck = "deadlock: no runner in this instance can make progress"
-        lines.append(f"  {stuck if reason['stuck'] else _describe_next_action(reason['rules'])}")
+        if lines:
+            lines.append("")
+        lines.append(f"{reason['runner_id']} on node {reason['node_id']}: {format_cell(reason['status'])}")
+        for rule in reason["rules"]:
+            marker = "*" if rule["acts"] else " "
+            lines.append(f"  {marker} {rule['rule']:<22} {rule['why']}")
+        if reason["stuck"]:
+            lines.append("  deadlock: no runner in this instance can make progress")
+        else:
+            lines.append(f"  {_describe_next_action(reason['rules'])}")
     return [sanitize(line) for line in lines]
 
 
@@ -304,25 +320,15 @@ def build_statistics_tables(statistics: reports.Statistics, labels: Mapping[str,
         ("flood" if entry["flood"] else "", *(format_cell(entry[key]) for key in keys))
         for entry in statistics["busiest"]
     ]
-    breakdowns = (("NODE", statistics["nodes"]), ("HOUR", statistics["hours"]))
-    return [
-        Table(("TYPE", "EVENTS", "BYTES"), tuple(types)),
-        *(
-            Table(
-                (header, "EVENTS"),
-                tuple((name, format_cell(count)) for name, count in counts.items()),
-                value_labels={0: labels},
-            )
-            for header, counts in breakdowns
-            if counts
-        ),
-        Table(
-            ("", "KIND", "ID", "TYPE", "EVENTS", "PEAK/MIN", "FIRST", "LAST"),
-            tuple(busiest),
-            value_labels={2: labels},
-            roles=dict.fromkeys((1, 6, 7), Role.OPTIONAL),
-        ),
-    ]
+    tables = [Table(("TYPE", "EVENTS", "BYTES"), tuple(types))]
+    for header, counts in (("NODE", statistics["nodes"]), ("HOUR", statistics["hours"])):
+        if counts:
+            rows = tuple((name, format_cell(count)) for name, count in counts.items())
+            tables.append(Table((header, "EVENTS"), rows, value_labels={0: labels}))
+    headers = ("", "KIND", "ID", "TYPE", "EVENTS", "PEAK/MIN", "FIRST", "LAST")
+    roles = {headers.index(header): Role.OPTIONAL for header in ("KIND", "FIRST", "LAST")}
+    tables.append(Table(headers, tuple(busiest), value_labels={headers.index("ID"): labels}, roles=roles))
+    return tables
 
 
 def format_floods(statistics: reports.Statistics, logs: Sequence[str]) -> Iterator[str]:

@@ -16,12 +16,16 @@ def format_incident_list(incidents: Sequence[Incident], n_omitted: int = 0, limi
     """List up to `limit` incidents under a heading, preferring ongoing and recent ones. Ends with a blank line."""
     if not incidents:
         return
-    ranked = sorted(range(len(incidents)), key=lambda number: incidents[number]["status"] == "ongoing")
     heading = format_incident_count(incidents, n_omitted)
-    yield heading + (f" ({limit} shown; -o json lists {len(incidents)})" if len(incidents) > limit else "")
+    if len(incidents) > limit:
+        heading += f" ({limit} shown; -o json lists {len(incidents)})"
+    yield heading
     yield ""
-    for number in sorted(ranked[-limit:]):
-        yield from map(sanitize, _format_incident(incidents[number]))
+    # The sort is stable, so the end of this list has the ongoing incidents, preceded by the latest others.
+    ongoing_last = sorted(range(len(incidents)), key=lambda index: incidents[index]["status"] == "ongoing")
+    shown_indexes = sorted(ongoing_last[-limit:])
+    for index in shown_indexes:
+        yield from map(sanitize, _format_incident(incidents[index]))
         yield ""
 
 
@@ -32,7 +36,8 @@ def format_incident_count(incidents: Sequence[Incident], n_omitted: int = 0) -> 
 
 
 def _format_incident(incident: Incident) -> Iterator[str]:
-    yield "  ".join(filter(None, (format_start(incident), format_title(incident), format_outcome(incident, "[{}]"))))
+    headline = (format_start(incident), format_title(incident), format_outcome(incident, "[{}]"))
+    yield "  ".join(part for part in headline if part)
     rows = [
         ("cause", incident["cause"]),
         ("recurs", format_pattern(incident)),
@@ -42,19 +47,22 @@ def _format_incident(incident: Incident) -> Iterator[str]:
         ("advice", incident["advice"]),
         ("remedy", incident["remedy"]),
     ]
-    yield from (f"  {f'{label}:':<8}{text}" for label, text in rows if text)
+    for label, text in rows:
+        if text:
+            yield f"  {label + ':':<8}{text}"
 
 
 def format_consequences(incident: Incident) -> list[str]:
     """Format the further faults of an incident, e.g. `master changed: studio (mini became master)`."""
-    lines = list(
-        dict.fromkeys(
-            f"{_format_kind(item)}{': ' + item['host'] if item['host'] else ''} ({item['cause']})"
-            for item in incident["consequences"]
-        )
-    )
+    lines = list[str]()
+    for consequence in incident["consequences"]:
+        host = f": {consequence['host']}" if consequence["host"] else ""
+        lines.append(f"{_format_kind(consequence)}{host} ({consequence['cause']})")
+    lines = list(dict.fromkeys(lines))
     n_omitted = len(lines) - MAX_CONSEQUENCES_LISTED
-    return lines[:MAX_CONSEQUENCES_LISTED] + [f"{n_omitted} more (-o json lists them)"] * (n_omitted > 0)
+    if n_omitted > 0:
+        return [*lines[:MAX_CONSEQUENCES_LISTED], f"{n_omitted} more (-o json lists them)"]
+    return lines
 
 
 def _format_kind(fault: Incident | Consequence, name: str | None = None) -> str:
@@ -64,16 +72,16 @@ def _format_kind(fault: Incident | Consequence, name: str | None = None) -> str:
 
 def format_pattern(incident: Incident) -> str:
     """Format how a fault recurs, e.g. `every 42.0 s on average, typically for 12.0 s; last at ...`."""
-    if (pattern := incident["pattern"]) is None:
+    pattern = incident["pattern"]
+    if pattern is None:
         return ""
-    period = pattern["period_seconds"]
-    length = pattern["typical_seconds"]
-    parts = (
-        period and f"every {format_elapsed(period)} on average",
-        length and f"typically for {format_elapsed(length)}",
-    )
+    timing = list[str]()
+    if period := pattern["period_seconds"]:
+        timing.append(f"every {format_elapsed(period)} on average")
+    if duration := pattern["typical_seconds"]:
+        timing.append(f"typically for {format_elapsed(duration)}")
     last = f"last at {_format_position(pattern['last_at'], pattern['last_index'])}"
-    return "; ".join(filter(None, (", ".join(part for part in parts if part), last)))
+    return f"{', '.join(timing)}; {last}" if timing else last
 
 
 def format_start(incident: Incident) -> str:
@@ -94,7 +102,8 @@ def _format_position(at: str | None, index: int | None) -> str:
 def format_title(incident: Incident) -> str:
     """Format an incident's kind, hosts and models, e.g. `node lost: studio (qwen3-4b)`."""
     if incident["kind"] == "master_changed":
-        return f"{_format_kind(incident)}{',' * (incident['count'] > 1)} from {incident['host']}"
+        comma = "," if incident["count"] > 1 else ""  # It closes ", N times".
+        return f"{_format_kind(incident)}{comma} from {incident['host']}"
     name = None
     host = incident["host"]
     models = ", ".join(incident["models"])
@@ -102,17 +111,25 @@ def format_title(incident: Incident) -> str:
         host = f"{host} and {incident['peer']}"
     if incident["kind"] == "node_lost":
         name = {"partition": "partition", "address": "address changed"}.get(incident["root_cause"])
-    subject = f"{host} ({models})" if host and models else host or models
-    return f"{_format_kind(incident, name)}{f': {subject}' if subject else ''}"
+    title = _format_kind(incident, name)
+    if host and models:
+        return f"{title}: {host} ({models})"
+    if host or models:
+        return f"{title}: {host or models}"
+    return title
 
 
 def format_outcome(incident: Incident, template: str = "{}") -> str:
     """Format `ongoing` or the time to recovery. Return an empty string if the incident has neither."""
-    seconds = incident["recovery_seconds"]
-    delay = f"at record {incident['until_index']}" if seconds is None else f"after {format_elapsed(seconds)}"
-    recovered = "recovered each time" if incident["pattern"] else f"recovered {delay}"
-    outcome = {"ongoing": "ongoing", "recovered": recovered}.get(incident["status"])
-    return template.format(outcome) if outcome else ""
+    if incident["status"] == "ongoing":
+        return template.format("ongoing")
+    if incident["status"] != "recovered":
+        return ""
+    if incident["pattern"]:
+        return template.format("recovered each time")
+    if incident["recovery_seconds"] is None:
+        return template.format(f"recovered at record {incident['until_index']}")
+    return template.format(f"recovered after {format_elapsed(incident['recovery_seconds'])}")
 
 
 def format_causes(causes: Sequence[Cause]) -> Iterator[str]:

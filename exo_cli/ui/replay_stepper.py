@@ -30,24 +30,26 @@ def render_stepper(
 
     `display` replaces the IDs in a line with names.
     """
-    output = [f"{_BOLD}{truncate(sanitize(title), columns)}"]
-    for index, entry in enumerate(frame.rows):
+
+    def fit(line: str) -> str:
+        return truncate(sanitize(line), columns)
+
+    output = [_BOLD + fit(title)]
+    for index, row in enumerate(frame.rows):
         style = _REVERSED if index == frame.selected_row else ""
-        output.append(style + truncate(sanitize(display(format_event_row(entry))), columns))
+        output.append(style + fit(display(format_event_row(row))))
     alert = _RED if color else _BOLD
-    output += [
-        alert + truncate(sanitize(display(format_finding(entry.to_dict()))), columns) for entry in frame.findings
-    ]
+    output += [alert + fit(display(format_finding(finding.to_dict()))) for finding in frame.findings]
     output.append("")
-    output += [
-        truncate(line, columns)
-        for line in sorted(format_state(frame, display), key=lambda line: not line.startswith("*"))
-    ]
+    starred_first = sorted(format_state(frame, display), key=lambda line: not line.startswith("*"))
+    output += [truncate(line, columns) for line in starred_first]
     body_height = lines - 1
     if len(output) > body_height:
-        output = [*output[: body_height - 1], truncate(f"... {len(output) - body_height + 1} more lines", columns)]
+        n_shown = body_height - 1
+        output = [*output[:n_shown], fit(f"... {len(output) - n_shown} more lines")]
     output += [""] * (body_height - len(output))
-    return [*output, truncate(KEY_HELP if prompt is None else f"/{sanitize(prompt)}", columns)]
+    footer = KEY_HELP if prompt is None else f"/{prompt}"
+    return [*output, fit(footer)]
 
 
 def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iterator[str]:
@@ -55,7 +57,10 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
     state = frame.state
 
     def format_line(name: str, text: str) -> str:
-        return sanitize(f"{'*' if name in frame.related_ids else ' '} {text if name in state.nodes else display(text)}")
+        star = "*" if name in frame.related_ids else " "
+        if name not in state.nodes:  # A node's own line has both its name and its ID.
+            text = display(text)
+        return sanitize(f"{star} {text}")
 
     for node_id, node in state.nodes.items():
         master = ", master" if node_id == state.master else ""
@@ -72,12 +77,12 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
         since = f" since record {state.runners[runner_id].since_index}" if runner_id in state.runners else ""
         error = f": {entry['error']}" if entry["error"] else ""
         location = f" on {entry['node_id']}" if entry["node_id"] else " (orphaned)"
-        yield format_line(
-            runner_id, f"  runner {runner_id}{location}: {entry['status'] or 'not started'}{since}{error}"
-        )
+        status = entry["status"] or "not started"
+        yield format_line(runner_id, f"  runner {runner_id}{location}: {status}{since}{error}")
         if reservations := entry.get("reservations"):
             yield format_line(runner_id, f"    {describe_reservations(reservations)}")
-    for progress in [entry for models in state.downloads.values() for entry in models.values()]:
+    downloads = [progress for by_model in state.downloads.values() for progress in by_model.values()]
+    for progress in downloads:
         if progress.kind is not DownloadKind.COMPLETED:
             name = progress.name
             byte_counts = f"{progress.downloaded_bytes} of {progress.total_bytes} bytes"

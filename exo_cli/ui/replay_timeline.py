@@ -4,6 +4,7 @@ import base64
 import hashlib
 import html
 import json
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
@@ -36,26 +37,35 @@ def split_lane(timeline: Timeline, lane: Lane) -> Iterator[SpanSegment]:
     for span in lane["spans"]:
         begin = max(span["from_index"], first)
         end = range_end if span["to_index"] is None else min(span["to_index"], range_end)
-        finding_ranges = [(finding["kind"], *_finding_range(finding)) for finding in span["findings"]]
-        cuts = {
-            begin,
-            end,
-            *(cut for _, *bounds in finding_ranges for cut in bounds if cut is not None and begin < cut < end),
-        }
-        boundaries = sorted(cuts) if begin < end else []
-        for left, right in pairwise(boundaries):
-            kinds = (
-                kind for kind, since, until in finding_ranges if since <= left and (until is None or right <= until)
-            )
-            yield SpanSegment(span, left, right, tuple(dict.fromkeys(kinds)))
+        if begin < end:
+            yield from _split_span(span, begin, end)
+
+
+def _split_span(span: Span, begin: int, end: int) -> Iterator[SpanSegment]:
+    """Split the records [begin, end) of a span wherever one of its findings starts or ends."""
+    finding_ranges = [(finding["kind"], *_finding_range(finding)) for finding in span["findings"]]
+    cuts = {begin, end}
+    for _, since, until in finding_ranges:
+        cuts.update(index for index in (since, until) if index is not None and begin < index < end)
+    for left, right in pairwise(sorted(cuts)):
+        kinds = list[str]()
+        for kind, since, until in finding_ranges:
+            covers_segment = since <= left and (until is None or right <= until)
+            if covers_segment and kind not in kinds:
+                kinds.append(kind)
+        yield SpanSegment(span, left, right, tuple(kinds))
 
 
 def select_visible_findings(timeline: Timeline) -> list[FindingJson]:
     """Return the findings that overlap the timeline's record range."""
     first = timeline["first_index"]
     last = timeline["last_index"]
-    finding_ranges = [(finding, *_finding_range(finding)) for finding in timeline["findings"]]
-    return [finding for finding, since, until in finding_ranges if since <= last and (until is None or until > first)]
+    visible = list[FindingJson]()
+    for finding in timeline["findings"]:
+        since, until = _finding_range(finding)
+        if since <= last and (until is None or until > first):
+            visible.append(finding)
+    return visible
 
 
 def _finding_range(finding: FindingRange) -> tuple[int, int | None]:
@@ -81,7 +91,7 @@ def render_html_timeline(name: str, timeline: Timeline) -> str:
         f"default-src 'none'; script-src '{_csp_hash(script)}'; style-src '{_csp_hash(style)}'; base-uri 'none'; "
         "form-action 'none'"
     )
-    hosts = sorted({host for lane in timeline["lanes"] if (host := lane.get("host"))})
+    hosts = sorted({lane.get("host") or "" for lane in timeline["lanes"]} - {""})
     subject = ", ".join(hosts) if len(hosts) <= MAX_TITLE_HOSTS else f"{len(hosts)} nodes"
     name = f"exo replay: {subject} ({name})" if hosts else f"exo replay: {name}"
     title = html.escape(sanitize(name)).encode("ascii", "xmlcharrefreplace").decode()
@@ -157,6 +167,7 @@ def _format_embedded_json(value: object) -> str:
 PIPE_COLUMNS = 100
 STALE, REJECTED = "!", "o"
 _MIN_COLUMNS, _GAP = 10, "  "
+_RESET = "\x1b[0m"
 
 
 class Glyph(NamedTuple):
@@ -190,7 +201,8 @@ _OTHER_GLYPH, _STALE_GLYPH, _REJECTED_GLYPH = Glyph("?", "0"), Glyph(STALE, "7;3
 def render_text_timeline(timeline: Timeline, *, width: int, color: bool) -> Iterator[str]:
     """Yield the terminal timeline: one row per lane, the axis, the legend, incidents, findings and omissions."""
     names = [_format_lane_label(lane) for lane in timeline["lanes"]]
-    label_width = min(max((len(label) for label in names), default=0), max(8, width // 3))
+    max_label_width = max(8, width // 3)
+    label_width = min(max(map(len, names), default=0), max_label_width)
     columns = max(_MIN_COLUMNS, width - label_width - len(_GAP))
     rows = [_rasterize_lane(timeline, lane, columns) for lane in timeline["lanes"]]
     for name, row in zip(names, rows, strict=True):
@@ -200,8 +212,10 @@ def render_text_timeline(timeline: Timeline, *, width: int, color: bool) -> Iter
     if rows:
         yield ""
         yield from _render_legend(rows, width, color=color)
-    if incidents := list(replay_incidents.format_incident_list(timeline["incidents"], timeline["incidents_omitted"])):
-        yield from ("", *incidents[:-1])
+    incident_lines = list(replay_incidents.format_incident_list(timeline["incidents"], timeline["incidents_omitted"]))
+    if incident_lines:
+        yield ""
+        yield from incident_lines[:-1]  # The last line is blank.
     yield from _render_footer(timeline)
 
 
@@ -215,47 +229,67 @@ def _format_lane_label(lane: Lane) -> str:
 def _rasterize_lane(timeline: Timeline, lane: Lane, columns: int) -> list[Glyph | None]:
     """Choose each column's glyph: findings and failures first, otherwise the status that covers most of it."""
     first = timeline["first_index"]
-    records = timeline["last_index"] - timeline["first_index"] + 1
+    n_records = timeline["last_index"] - first + 1
+
+    def to_column(index: int) -> float:
+        return (index - first) * columns / n_records
+
     best_priority: list[tuple[bool, bool, float]] = [(False, False, 0.0)] * columns
     row: list[Glyph | None] = [None] * columns
     for segment in split_lane(timeline, lane):
-        left, right = ((edge - first) * columns / records for edge in (segment.begin, segment.end))
+        left, right = to_column(segment.begin), to_column(segment.end)
         status = segment.span["status"]
-        for column in range(int(left), min(columns, int(right) + (right > int(right)))):
+        is_stale = bool(segment.finding_kinds)
+        is_failure = status in {"Failed", "Lost", "Impaired"}
+        first_column = int(left)
+        for column in range(first_column, min(columns, math.ceil(right))):
             coverage = min(right, column + 1) - max(left, column)
-            priority = (bool(segment.finding_kinds), status in {"Failed", "Lost", "Impaired"}, coverage)
+            priority = (is_stale, is_failure, coverage)
             if priority > best_priority[column]:
                 best_priority[column] = priority
                 # Alternate with the status letter so that the stale status remains readable.
-                glyph = STATUS_GLYPHS.get(status, _OTHER_GLYPH)
-                row[column] = _STALE_GLYPH if segment.finding_kinds and (column - int(left)) % 2 == 0 else glyph
+                shows_stale_mark = is_stale and (column - first_column) % 2 == 0
+                row[column] = _STALE_GLYPH if shows_stale_mark else STATUS_GLYPHS.get(status, _OTHER_GLYPH)
     for rejection in lane["rejections"]:
-        row[min(columns - 1, max(0, int((rejection["index"] - first) * columns / records)))] = _REJECTED_GLYPH
+        column = int(to_column(rejection["index"]))
+        row[min(columns - 1, max(0, column))] = _REJECTED_GLYPH
     return row
 
 
 def _render_glyphs(row: Sequence[Glyph | None], *, color: bool) -> str:
+    """Join a row's letters, with an escape code wherever the color changes."""
     if not color:
         return "".join(glyph.letter if glyph else " " for glyph in row)
     pieces: list[str] = []
     current: Glyph | None = None
     for glyph in row:
         if glyph != current:
-            pieces.append(("\x1b[0m" if current else "") + (f"\x1b[{glyph.color}m" if glyph else ""))
+            if current:
+                pieces.append(_RESET)
+            if glyph:
+                pieces.append(f"\x1b[{glyph.color}m")
             current = glyph
         pieces.append(glyph.letter if glyph else " ")
-    return "".join(pieces) + ("\x1b[0m" if current else "")
+    if current:
+        pieces.append(_RESET)
+    return "".join(pieces)
 
 
 def _render_axis(timeline: Timeline, columns: int) -> Iterator[str]:
+    """Yield a ruler, then the record indexes and the times at its two ends."""
     yield "|" + "-" * (columns - 2) + "|"
-    for ends in ((timeline["first_index"], timeline["last_index"]), (timeline["first_at"], timeline["last_at"])):
-        left, right = ("" if end is None else sanitize(str(end)) for end in ends)
+    indexes = (timeline["first_index"], timeline["last_index"])
+    times = (timeline["first_at"], timeline["last_at"])
+    for first, last in (indexes, times):
+        left = "" if first is None else sanitize(str(first))
+        right = "" if last is None else sanitize(str(last))
         if left or right:
-            yield f"{left}{right:>{max(len(right) + 1, columns - len(left))}}"
+            padding = max(1, columns - len(left) - len(right))
+            yield left + " " * padding + right
 
 
 def _render_legend(rows: Sequence[Sequence[Glyph | None]], width: int, *, color: bool) -> Iterator[str]:
+    """Yield the meaning of each glyph that the rows use, wrapped to `width`."""
     used = {glyph for row in rows for glyph in row if glyph is not None}
     entries = [
         *STATUS_GLYPHS.items(),
@@ -271,8 +305,9 @@ def _render_legend(rows: Sequence[Sequence[Glyph | None]], width: int, *, color:
         if line_width and line_width + len(_GAP) + entry_width > width:
             yield line
             line, line_width = "", 0
-        line += (_GAP if line_width else "") + f"{_render_glyphs([glyph], color=color)} {name}"
-        line_width += entry_width + (len(_GAP) if line_width else 0)
+        gap = _GAP if line_width else ""
+        line += f"{gap}{_render_glyphs([glyph], color=color)} {name}"
+        line_width += len(gap) + entry_width
     yield line
 
 

@@ -28,9 +28,12 @@ def _format_local_time(at: str | None, pattern: str) -> str:
 
 
 def _format_miss(item: Item) -> str:
-    if not (miss := item.get("cache_miss")):
+    miss = item.get("cache_miss")
+    if not miss:
         return "-"
-    return f"message {miss['message']} changed" if "message" in miss else str(miss["cause"]).replace("_", " ")
+    if "message" in miss:
+        return f"message {miss['message']} changed"
+    return str(miss["cause"]).replace("_", " ")
 
 
 FINISHED_TASK = Kind(
@@ -78,7 +81,9 @@ def _format_miss_report(report: "RequestReport") -> Iterator[str]:
 
 
 def _format_routing(report: "RequestReport") -> Iterator[str]:
-    if (routing := report["routing"]) is None:
+    """Yield why the request went to its replica, and a table of the replicas that were considered."""
+    routing = report["routing"]
+    if routing is None:
         return
     yield ""
     yield f"routed to {report['task']['instance_id']}: {routing['why']}"
@@ -93,10 +98,13 @@ def _format_routing(report: "RequestReport") -> Iterator[str]:
 
 def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Iterator[str]:
     task = report["task"]
-    subject = " on ".join(filter(None, (name(task["model"] or ""), ", ".join(task["hosts"])))) or task["instance_id"]
+    model = name(task["model"] or "")
+    hosts = ", ".join(task["hosts"])
+    subject = " on ".join(part for part in (model, hosts) if part) or task["instance_id"]
     yield f"{task['task_id']} ({subject}) {report['why']}"
     if task["finished_at"]:
-        outcome = ": ".join(filter(None, (task["status"].lower(), name(task["error"] or ""))))
+        error = name(task["error"] or "")
+        outcome = ": ".join(part for part in (task["status"].lower(), error) if part)
         yield f"ended {_format_local_time(task['finished_at'], '%Y-%m-%d %H:%M:%S')}, {outcome}"
     if report["resumed_as"]:
         yield f"the request continued as {report['resumed_as']}"
@@ -115,6 +123,7 @@ def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Itera
 
 
 def _format_overlaps(report: "RequestReport") -> Iterator[str]:
+    """Yield what else happened on the request's hosts while it ran, with other requests last."""
     yield ""
     yield "meanwhile, on its hosts:" if report["overlaps"] else "the log has nothing else on its hosts at that time"
     requests = [overlap for overlap in report["overlaps"] if overlap["kind"] == "request"]
@@ -122,5 +131,6 @@ def _format_overlaps(report: "RequestReport") -> Iterator[str]:
     for overlap in (*others, *requests[:MAX_REQUESTS_LISTED]):
         duration = f" (for {format_latency(overlap['seconds'])})" if overlap["seconds"] else ""
         yield f"  {overlap['kind'].replace('_', ' ')}: {overlap['what']}{duration}"
-    if (n_omitted := report["overlapping_requests"] - MAX_REQUESTS_LISTED) > 0:
+    n_omitted = report["overlapping_requests"] - MAX_REQUESTS_LISTED
+    if n_omitted > 0:
         yield f"  and {format_count(n_omitted, 'more request')}"

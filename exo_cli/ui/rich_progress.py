@@ -22,8 +22,13 @@ _STALL_SECONDS = 10.0
 
 
 def _format_byte_ratio(completed: float, total: float) -> str:
-    unit, scale = ("GiB", 1 << 30) if total >= 1 << 30 else ("MiB", 1 << 20) if total >= 1 << 20 else ("KiB", 1 << 10)
-    decimals = int(total < 100 * scale)
+    if total >= 1 << 30:
+        unit, scale = "GiB", 1 << 30
+    elif total >= 1 << 20:
+        unit, scale = "MiB", 1 << 20
+    else:
+        unit, scale = "KiB", 1 << 10
+    decimals = 1 if total < 100 * scale else 0
     return f"{completed / scale:.{decimals}f}/{total / scale:.{decimals}f} {unit}"
 
 
@@ -45,7 +50,8 @@ class ProgressDisplay(Progress):
         self._task_ids = {}
         for index, row in enumerate(rows):
             key = (index, row.phase, row.total)
-            if (task_id := previous.pop(key, None)) is None:
+            task_id = previous.pop(key, None)
+            if task_id is None:
                 # Starting at `completed` keeps the bytes of a resumed download out of the rate.
                 task_id = self.add_task("", total=row.total, completed=int(row.completed), advanced_at=self.get_time())
                 self.advance(task_id, 0)
@@ -59,13 +65,16 @@ class ProgressDisplay(Progress):
             self.remove_task(task_id)
 
     def get_renderables(self) -> Iterable[RenderableType]:
-        if not (rows := self._rows):
+        """Yield a line for each row: a spinner or check mark, the label and phase, a bar if it fits, and figures."""
+        rows = self._rows
+        if not rows:
             return
         width = min(_MAX_WIDTH, self.console.width - _MARGIN)
         figures = [self._format_figures(row, task) for row, task in rows]
         figures_width = max(min(_FIGURES_WIDTH, width // 2), *map(len, figures))
-        label_width = max((Text(row.label).cell_len for row, _ in rows if row.phase), default=0)
-        label_width = min(label_width, max(10, width - figures_width - _PHASE_WIDTH - _MIN_BAR_WIDTH - 6))
+        longest_label = max((Text(row.label).cell_len for row, _ in rows if row.phase), default=0)
+        room_for_label = width - figures_width - _PHASE_WIDTH - _MIN_BAR_WIDTH - 6
+        label_width = min(longest_label, max(10, room_for_label))
         check_mark = Text("+" if self.console.options.ascii_only else "✓", "green")
         for (row, _), text in zip(rows, figures, strict=True):
             label = Text(row.label, overflow="fold")
@@ -73,10 +82,13 @@ class ProgressDisplay(Progress):
                 label.truncate(label_width, overflow="ellipsis", pad=True)
                 label.append(f"  {row.phase:<{_PHASE_WIDTH}}")
             cells: list[RenderableType] = [check_mark if row.is_done else self._spinner, label]
-            if row.total and (bar_width := width - label.cell_len - figures_width - 4) >= _MIN_BAR_WIDTH:
+            bar_width = width - label.cell_len - figures_width - 4
+            if row.total and bar_width >= _MIN_BAR_WIDTH:
                 cells.append(ProgressBar(row.total, row.completed, width=bar_width))
+            if text:
+                cells.append(Text(text))
             grid = Table.grid(padding=(0, 1, 0, 0))
-            grid.add_row(*cells, *([Text(text)] if text else []))
+            grid.add_row(*cells)
             yield grid
 
     def _format_figures(self, row: ProgressRow, task: Task) -> str:
@@ -84,15 +96,21 @@ class ProgressDisplay(Progress):
         if not row.total:
             return ""
         if row.unit == "bytes":
-            parts = [_format_byte_ratio(row.completed, row.total)]
-            if row.completed < row.total and self.get_time() - task.fields["advanced_at"] > _STALL_SECONDS:
-                return f"{parts[0]}  waiting for data"
-            parts += [f"{format_bytes(speed)}/s"] if (speed := task.speed) else []
+            amount = _format_byte_ratio(row.completed, row.total)
+            is_stalled = row.completed < row.total and self.get_time() - task.fields["advanced_at"] > _STALL_SECONDS
+            if is_stalled:
+                return f"{amount}  waiting for data"
+            parts = [amount]
+            if speed := task.speed:
+                parts.append(f"{format_bytes(speed)}/s")
         elif row.unit:
             parts = [f"{row.completed:.0f}/{row.total:.0f} {row.unit}"]
         else:
             parts = [f"{row.completed / row.total:.0%}"]
         if remaining := task.time_remaining:
             minutes, seconds = divmod(int(remaining), 60)
-            parts.append(f"ETA {minutes}:{seconds:02}" if minutes < 60 else f"ETA {minutes // 60}h{minutes % 60:02}")
+            if minutes < 60:
+                parts.append(f"ETA {minutes}:{seconds:02}")
+            else:
+                parts.append(f"ETA {minutes // 60}h{minutes % 60:02}")
         return "  ".join(parts)

@@ -32,7 +32,8 @@ def render_table(console: RichConsole, table: Table, *, headers: bool = True) ->
     widths = _measure_columns(table, headers=headers)
     layout = _ColumnLayout(table, widths, console.width)
     if headers and table.rows and not layout.fits_by_wrapping():
-        return [[], *(_render_fields(console, table, row, list(widths)) for row in table.rows)]
+        field_lists = [_render_fields(console, table, row, list(widths)) for row in table.rows]
+        return [[], *field_lists]  # There are no header lines.
     groups = _render_grid(console, table, layout, headers=headers)
     for group, row in zip(groups[1:], table.rows, strict=True):
         group.extend(_render_notes(console, table, row, layout.notes))
@@ -66,16 +67,20 @@ class _ColumnLayout:
         self.notes: list[int] = []
         self._narrow_or_move_messages()
         self._drop_optional_columns()
-        self.wrapped = set(self._columns_with(Role.MESSAGE)) or table.elastic & self.widths.keys() or set(self.widths)
+        messages = set(self._columns_with(Role.MESSAGE))
+        elastic = table.elastic & self.widths.keys()
+        self.wrapped = messages or elastic or set(self.widths)
 
     def fits_by_wrapping(self) -> bool:
         """Return whether the grid fits while each wrapped column stays readable."""
-        return self._excess() <= sum(max(0, self.widths[column] - _MIN_WRAPPED_WIDTH) for column in self.wrapped)
+        spare_width = sum(max(0, self.widths[column] - _MIN_WRAPPED_WIDTH) for column in self.wrapped)
+        return self._excess() <= spare_width
 
     def _narrow_or_move_messages(self) -> None:
+        """Until the grid fits, narrow each message column if it stays readable, or else move it below its row."""
         for column in self._columns_with(Role.MESSAGE, Role.VERBATIM):
             excess = self._excess()
-            if excess <= 0 or not self._table.headers[column]:
+            if excess <= 0 or not self._table.headers[column]:  # A note needs the header as its label.
                 break
             if self._table.roles[column] is Role.MESSAGE and self.widths[column] - excess >= _MIN_MESSAGE_WIDTH:
                 self.widths[column] -= excess
@@ -116,7 +121,8 @@ def _render_grid(console: RichConsole, table: Table, layout: _ColumnLayout, *, h
 
 def _style_cell(table: Table, row: Sequence[str], column: int) -> Text:
     has_status = table.roles.get(column) in {Role.STATUS, Role.MESSAGE}
-    return Text.assemble((row[column], _STATUS_COLORS.get(row[column], "") if has_status else ""))
+    color = _STATUS_COLORS.get(row[column], "") if has_status else ""
+    return Text.assemble((row[column], color))
 
 
 def _render_notes(console: RichConsole, table: Table, row: Sequence[str], columns: Sequence[int]) -> Iterator[Text]:

@@ -42,14 +42,18 @@ def roff_to_markdown(page: str, heading: str = "##") -> str:
 
 def _render_markdown_section(body: str, subheading: str) -> str:
     """Render the paragraphs of a section. A tagged paragraph becomes a list item."""
-    text, is_verbatim, is_tag, indent = "", False, False, ""
+    text = ""
+    indent = ""  # Set inside a list item.
+    is_verbatim = False
+    is_tag = False
     for request, args in _parse_lines(body):
         if request in {"nf", "fi"}:
             is_verbatim = request == "nf"
             text += "\n```text\n" if is_verbatim else "```\n\n"
         elif request == "TP":
             text += "- " if indent else "\n- "
-            is_tag, indent = True, "  "
+            is_tag = True
+            indent = "  "
         elif request in {"PP", "SS"}:
             text += f"\n{subheading} {_unescape(' '.join(args))}\n\n" if args else "\n"
             indent = ""
@@ -74,9 +78,13 @@ def _render_markdown_line(request: str, args: list[str]) -> str:
     else:
         line = args[0].replace(r"\fR \fI", " ").replace(r"\fR(1)", r"\fR")
     text = ""
-    for index, piece in enumerate(re.split(r"\\f[BI](.*?)\\f[RP]", line)):
+    pieces = re.split(r"\\f[BI](.*?)\\f[RP]", line)  # Roman text alternates with bold or italic text.
+    for index, piece in enumerate(pieces):
         plain = _unescape(piece.replace(r"\~", " "))
-        text += f"`{plain}`" if index % 2 else re.sub(r"([*\[\]])", r"\\\1", plain).replace("<", "&lt;")
+        if index % 2:
+            text += f"`{plain}`"
+        else:
+            text += re.sub(r"([*\[\]])", r"\\\1", plain).replace("<", "&lt;")
     return text
 
 
@@ -109,17 +117,21 @@ class _TextRenderer:
         if name in {"SH", "SS"}:
             self.flush_paragraph()
             self._indent = 7
-            self.lines += ["", ("" if name == "SH" else "   ") + _unescape(" ".join(args))]
+            heading_indent = "" if name == "SH" else "   "
+            self.lines += ["", heading_indent + _unescape(" ".join(args))]
         elif name in {"PP", "TP"}:
             self.flush_paragraph()
-            self._indent, self._expects_tag = 7, name == "TP"
-            if self.lines and not self.lines[-1].isupper():
+            self._indent = 7
+            self._expects_tag = name == "TP"
+            if self.lines and not self.lines[-1].isupper():  # No blank line follows a section's heading.
                 self.lines.append("")
         elif name in {"nf", "fi"}:
             self.flush_paragraph()
             self._fill_mode = name == "fi"
         elif name != "TH":
-            self.add_text(_unescape((" " if len(name) == 1 else "").join(args)))
+            # A font macro. `.B` and `.I` put spaces between their arguments; alternating ones, like `.BR`, do not.
+            separator = " " if len(name) == 1 else ""
+            self.add_text(_unescape(separator.join(args)))
 
     def add_text(self, text: str) -> None:
         """Add a text line as a `.TP` tag, as part of the current paragraph, or verbatim in no-fill mode."""
@@ -144,7 +156,8 @@ class _TextRenderer:
 
 def escape_roff(text: str) -> str:
     """Escape text so that roff neither interprets it as a request nor substitutes typographic characters."""
-    text = text.translate({ord(character): f"\\{name}" for name, character in _ESCAPES.items() if character})
+    escapes = {ord(character): f"\\{name}" for name, character in _ESCAPES.items() if character}
+    text = text.translate(escapes)
     return "\n".join("\\&" + line if line[:1] in {".", "'"} else line for line in text.split("\n"))
 
 

@@ -25,6 +25,7 @@ def summarize_runners(
     reasons: Sequence[rpc.Reason], runners: Sequence[rpc.Runner], instances: Sequence[rpc.Instance]
 ) -> Iterator[str]:
     """Yield a line for each runner in `reasons`, followed by indented details unless it is serving."""
+    # The reason for a pending instance has the instance's ID as its runner ID.
     runners_by_id = {runner[key]: runner for runner in runners for key in ("instance_id", "runner_id")}
     progress = {instance["instance_id"]: instance.get("progress") for instance in instances}
     for reason in reasons:
@@ -40,8 +41,11 @@ def summarize_runners(
         error = runner.get("error") or runner.get("last_error")
         blockers = [rule["why"] for rule in reason["rules"] if is_pending or "waits for" in rule["why"]]
         details = [error or progress.get(runner.get("instance_id") or ""), *blockers[:1]]
-        details += ["deadlock: no runner of this model can make progress"] * reason["stuck"]
-        yield from (f"  {_use_plain_words(str(detail))}" for detail in dict.fromkeys(details) if detail)
+        if reason["stuck"]:
+            details.append("deadlock: no runner of this model can make progress")
+        for detail in dict.fromkeys(details):
+            if detail:
+                yield f"  {_use_plain_words(str(detail))}"
         if error:
             yield f"  see its log: exo runners logs {runner_id}"
         if reason["stuck"] or runner.get("given_up"):

@@ -87,7 +87,9 @@ class Screen:
         """Replace the screen contents with `lines`, which must fit and be sanitized."""
         self._last_frame = lines
         # Erase before writing: after a full-width line, erasing would remove its last character.
-        self._write("\x1b[H" + "".join(f"\x1b[K{line}\x1b[0m\r\n" for line in lines[:-1]) + f"\x1b[J{lines[-1]}\x1b[0m")
+        upper_lines = "".join(f"\x1b[K{line}\x1b[0m\r\n" for line in lines[:-1])
+        last_line = f"\x1b[J{lines[-1]}\x1b[0m"
+        self._write(f"\x1b[H{upper_lines}{last_line}")
 
     @contextmanager
     def suspend(self) -> Iterator[None]:
@@ -107,10 +109,10 @@ class Screen:
         """
         size = self._size
         deadline = time.monotonic() + timeout_seconds
-        while (
-            not self._input_buffer
-            and not select.select([self._fd], [], [], min(timeout_seconds, _RESIZE_POLL_SECONDS))[0]
-        ):
+        while not self._input_buffer:
+            readable, _, _ = select.select([self._fd], [], [], min(timeout_seconds, _RESIZE_POLL_SECONDS))
+            if readable:
+                break
             if self.measure() != size or time.monotonic() >= deadline:
                 return ""
         if not self._input_buffer:
@@ -120,10 +122,13 @@ class Screen:
         match = _KEY_SEQUENCE.match(self._input_buffer)
         raw = match[0] if match is not None else self._input_buffer[0]
         self._input_buffer = self._input_buffer[len(raw) :]
-        return _KEY_NAMES.get(raw, "" if match is not None else raw)
+        if raw in _KEY_NAMES:
+            return _KEY_NAMES[raw]
+        return raw if match is None else ""
 
     def _write(self, text: str) -> None:
         # Bypass sys.stdout: it is not reentrant, and the signal handler also writes.
         remaining = text.encode(errors="replace")
         while remaining:
-            remaining = remaining[os.write(sys.stdout.fileno(), remaining) :]
+            n_written = os.write(sys.stdout.fileno(), remaining)
+            remaining = remaining[n_written:]

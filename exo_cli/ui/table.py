@@ -52,14 +52,17 @@ def display_width(text: str) -> int:
     """Return the width in terminal cells: two for a wide character, zero for a combining mark."""
     if text.isascii():
         return len(text)
-    return sum(
-        0 if unicodedata.combining(char) else 1 + (unicodedata.east_asian_width(char) in {"W", "F"}) for char in text
-    )
+    width = 0
+    for char in text:
+        if not unicodedata.combining(char):
+            width += 2 if unicodedata.east_asian_width(char) in {"W", "F"} else 1
+    return width
 
 
 def truncate(text: str, width: int) -> str:
     """Truncate text to at most `width` cells, ending with an ellipsis if it was shortened."""
-    cells, prefix_length = 0, 0
+    cells = 0
+    prefix_length = 0  # The longest prefix that leaves a cell for the ellipsis.
     for index, char in enumerate(text):
         cells += display_width(char)
         if cells < width:

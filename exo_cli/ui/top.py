@@ -31,17 +31,21 @@ def _format_used_memory(item: rpc.Node) -> str:
 
 
 def _format_resident_memory(item: rpc.Runner) -> str:
-    return format_bytes(memory["resident_bytes"] if (memory := item.get("memory")) else None)
+    memory = item.get("memory")
+    return format_bytes(memory["resident_bytes"] if memory else None)
 
 
 def _format_cache_size(item: rpc.Runner) -> str:
-    return format_bytes(memory.get("cache_bytes") if (memory := item.get("memory")) else None)
+    memory = item.get("memory")
+    return format_bytes(memory.get("cache_bytes") if memory else None)
 
 
 def _format_hit_rate(item: rpc.Runner) -> str:
     """Format the share of prompt tokens that came from the prefix cache, which only rank 0 counts."""
     memory = item.get("memory")
-    return f"{memory['cached_tokens'] / memory['prompt_tokens']:.0%}" if memory and memory.get("prompt_tokens") else "-"
+    if not memory or not memory.get("prompt_tokens"):
+        return "-"
+    return f"{memory['cached_tokens'] / memory['prompt_tokens']:.0%}"
 
 
 NODE = Kind(
@@ -117,9 +121,8 @@ class TopSnapshot:
     @property
     def sections(self) -> tuple[tuple[Kind, Sequence[Item]], ...]:
         """The node, runner and task lists in display order, with activity totals added to each node."""
-        return tuple(
-            zip(KINDS, ([self._add_node_activity(node) for node in self.nodes], self.runners, self.tasks), strict=True)
-        )
+        nodes = [self._add_node_activity(node) for node in self.nodes]
+        return tuple(zip(KINDS, (nodes, self.runners, self.tasks), strict=True))
 
     @property
     def tables(self) -> tuple[tuple[Kind, Sequence[Item]], ...]:

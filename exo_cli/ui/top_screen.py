@@ -24,7 +24,8 @@ def render_top(
     body = list(_render_tables(console, snapshot, selected))
     body_height = height - len(header) - len(footer_lines)
     selected_index = next((index for index, (_, is_selected) in enumerate(body) if is_selected), 0)
-    first = max(0, min(selected_index - body_height // 2, len(body) - body_height))
+    centered_first = selected_index - body_height // 2
+    first = max(0, min(centered_first, len(body) - body_height))
     viewport = [line for line, _ in body[first : first + body_height]]
     return _fill_screen(console, [*header, *viewport], footer_lines, height)
 
@@ -40,11 +41,15 @@ def render_detail_page(
     if is_prose:
         lines = [part for line in lines for part in wrap_prose(names.substitute_message(line), console.width)]
     text = "\n".join(map(sanitize, lines))
-    return _fill_screen(console, [*header, *console.to_lines(Text(text))[-body_height:]], [Text(PAGE_KEY_HELP)], height)
+    body = console.to_lines(Text(text))[-body_height:]  # Wrapping may have added lines.
+    return _fill_screen(console, [*header, *body], [Text(PAGE_KEY_HELP)], height)
 
 
 def _render_header(title: str, snapshot: TopSnapshot) -> list[Text]:
-    return [Text(sanitize(title), "bold"), *([Text(sanitize(snapshot.error), "red")] if snapshot.error else [])]
+    lines = [Text(sanitize(title), "bold")]
+    if snapshot.error:
+        lines.append(Text(sanitize(snapshot.error), "red"))
+    return lines
 
 
 def _render_tables(
@@ -55,16 +60,21 @@ def _render_tables(
     for kind, items in snapshot.tables:
         if not items:
             continue
-        header, *rows = render_table(console, sanitize_table(names.apply(build_table(kind, items).with_labels())))
+        table = names.apply(build_table(kind, items).with_labels())
+        header, *rows = render_table(console, sanitize_table(table))
         yield from ((line, False) for line in header)
         for item, row in zip(items, rows, strict=True):
-            is_selected = selected is not None and selected[:2] == (kind.name, str(item.get(kind.key)))
-            yield from ((Text(line.plain, "reverse") if is_selected else line, is_selected) for line in row)
+            item_id = str(item.get(kind.key))
+            is_selected = selected is not None and selected.kind == kind.name and selected.name == item_id
+            for line in row:
+                styled = Text(line.plain, "reverse") if is_selected else line
+                yield styled, is_selected
         yield Text(), False
 
 
 def _fill_screen(console: RichConsole, top: Sequence[Text], bottom: Sequence[Text], height: int) -> list[str]:
-    lines = [*top, *[Text()] * (height - len(top) - len(bottom)), *bottom]
+    padding = [Text()] * (height - len(top) - len(bottom))
+    lines = [*top, *padding, *bottom]
     for line in lines:
         line.truncate(console.width, overflow="ellipsis")
     return [console.to_ansi(line) for line in lines]

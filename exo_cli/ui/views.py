@@ -103,8 +103,10 @@ class HardwareKind(RenamedKind):
         for key, value in super().hide_aliases(item, keep_values=keep_values).items():
             if key == "devices" and value:
                 fields |= {f"devices.{device['device_id']}": describe_device(device) for device in value}
+            elif key == "reservations":
+                fields[key] = describe_reservations(value)
             else:
-                fields[key] = describe_reservations(value) if key == "reservations" else value
+                fields[key] = value
         return fields
 
 
@@ -136,20 +138,17 @@ def size_formatter(key: str) -> Callable[[Item], str]:
 
 
 def _format_node_state(item: rpc.Node) -> str:
-    return format_cell(
-        [state for state in (item.get("state"), item.get("cordon"), item.get("client") and "client") if state]
-    )
+    states = (item.get("state"), item.get("cordon"), "client" if item.get("client") else None)
+    return format_cell([state for state in states if state])
 
 
 def _format_devices(item: rpc.Node) -> str:
-    return (
-        ", ".join(
-            f"{device['device_id']} {format_bytes(device['max_memory_bytes'] or device['memory_bytes'] or None)}"
-            + ("" if device["engines"] else " (idle)")
-            for device in item.get("devices") or ()
-        )
-        or "-"
-    )
+    descriptions = list[str]()
+    for device in item.get("devices") or ():
+        memory = format_bytes(device["max_memory_bytes"] or device["memory_bytes"] or None)
+        idle = "" if device["engines"] else " (idle)"
+        descriptions.append(f"{device['device_id']} {memory}{idle}")
+    return ", ".join(descriptions) or "-"
 
 
 def _format_reservations(item: rpc.Runner | rpc.Instance) -> str:
@@ -180,12 +179,16 @@ def _format_variant(item: rpc.PlanOption) -> str:
 def _format_links(item: rpc.PlanOption | rpc.Instance) -> str:
     """Summarize a ring by its interfaces, lowest bandwidth and longest round trip: `en0,en5 940 Mbit/s 0.4 ms`."""
     links: Sequence[Item] = item.get("links") or ()
-    names, rates, rtts = (
-        [link[key] for link in links if link.get(key)] for key in ("interface", "bytes_per_second", "rtt_seconds")
-    )
-    parts = [",".join(dict.fromkeys(names))] if names else []
-    parts += [format_bit_rate(min(rates))] if rates else []
-    parts += [f"{1000 * max(rtts):.3g} ms"] if rtts else []
+    interfaces = [link["interface"] for link in links if link.get("interface")]
+    rates = [link["bytes_per_second"] for link in links if link.get("bytes_per_second")]
+    rtts = [link["rtt_seconds"] for link in links if link.get("rtt_seconds")]
+    parts = list[str]()
+    if interfaces:
+        parts.append(",".join(dict.fromkeys(interfaces)))
+    if rates:
+        parts.append(format_bit_rate(min(rates)))
+    if rtts:
+        parts.append(f"{1000 * max(rtts):.3g} ms")
     return format_cell(" ".join(parts) or None)
 
 
@@ -370,7 +373,8 @@ def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_pip
 def label_drop_reasons(item: Item, key: str) -> JsonObject:
     """Return a copy of an item in which the counters under `key` have their terminal labels."""
     counts: Item = item.get(key) or {}
-    return {**item, key: {_DROP_REASON_LABELS.get(reason, reason): count for reason, count in counts.items()} or None}
+    labeled = {_DROP_REASON_LABELS.get(reason, reason): count for reason, count in counts.items()}
+    return {**item, key: labeled or None}
 
 
 def format_field(key: str, value: object) -> str:
@@ -424,7 +428,8 @@ def format_placement(item: rpc.Instance) -> str:
         return f"{format_cell(item.get('model'))}: pending ({format_cell(item.get('progress'))})"
     original = item.get("shortened_from_tokens")
     note = f" (shortened from {format_cell(original)} to fit in memory)" if original else ""
-    note += ", one request at a time" if item.get("max_concurrent_requests") == 1 else ""
+    if item.get("max_concurrent_requests") == 1:
+        note += ", one request at a time"
     return (
         f"{format_cell(item.get('model'))}: on {format_cell(item.get('nodes'))}{_format_shares(item)}, "
         f"{format_cell(item.get('context_tokens'))} tokens of context{note}"
@@ -442,7 +447,8 @@ def format_replacement(item: rpc.Instance) -> Iterator[str]:
 def format_pools(item: rpc.Instance) -> list[str]:
     """Format a line for each GPU of a placement and for the RAM: `  gpu0 (RTX 3060): 10 GiB, 48 layers`."""
     lines = []
-    for pool in (pool for node in item.get("memory") or () for pool in node.get("pools", ())):
+    pools = [pool for node in item.get("memory") or () for pool in node.get("pools", ())]
+    for pool in pools:
         parts = [format_bytes(pool["needed_bytes"])]
         if pool["n_layers"]:
             parts.append(format_count(pool["n_layers"], "layer"))
@@ -456,7 +462,10 @@ def format_pools(item: rpc.Instance) -> list[str]:
 def _format_shares(item: rpc.Instance) -> str:
     """Format the shares of an uneven tensor split: ` (71%, 29%)`."""
     shares = item.get("shares") or []
-    return f" ({', '.join(f'{share / sum(shares):.0%}' for share in shares)})" if len({*shares}) > 1 else ""
+    if len(set(shares)) <= 1:
+        return ""
+    percentages = ", ".join(f"{share / sum(shares):.0%}" for share in shares)
+    return f" ({percentages})"
 
 
 def format_dry_run(item: rpc.Instance, revision: object) -> str:
@@ -464,11 +473,12 @@ def format_dry_run(item: rpc.Instance, revision: object) -> str:
     status = f"already placed as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
     summary = f"{format_placement(item)}, {format_bytes(item.get('needed_bytes'))} of memory"
     if item.get("tokens_per_second"):
-        is_split = sum(bool(node.get("layers")) for node in item.get("memory") or ()) > 1
-        strategy = item.get("strategy") if is_split else None
+        nodes_with_layers = [node for node in item.get("memory") or () if node.get("layers")]
+        strategy = item.get("strategy") if len(nodes_with_layers) > 1 else None
         notes = ", ".join(format_cell(note) for note in (strategy, item.get("speed_source")) if note)
         summary += f", about {item['tokens_per_second']:g} tokens/s"
-        summary += f" ({notes})" if notes else ""
+        if notes:
+            summary += f" ({notes})"
     if item.get("links"):
         summary += f", over {_format_links(item)}"
     return f"{summary}; {status} (revision {revision})"
@@ -498,7 +508,7 @@ def format_fallback_warnings(fallbacks: Iterable[rpc.Fallback]) -> Iterator[str]
 
 
 def format_fallback(fallback: rpc.Fallback) -> str:
-    """Format what a runner does without, its cause and its cost."""
+    """Format a runner's fallback with its cause and its cost."""
     return f"{fallback['message']}: {fallback['cause']}; {fallback['cost']}"
 
 
@@ -529,9 +539,8 @@ def format_chat_stats(item: rpc.Completion) -> str:
         parts.append(f"first token after {ttft_seconds:.2f} s")
     parts.append(f"prompt {usage.get('prompt_tokens', 0)} tokens")
     if draft_tokens := usage.get("draft_tokens"):
-        parts.append(
-            f"{usage.get('accepted_draft_tokens', 0) / draft_tokens:.0%} of {draft_tokens} draft tokens accepted"
-        )
+        acceptance_rate = usage.get("accepted_draft_tokens", 0) / draft_tokens
+        parts.append(f"{acceptance_rate:.0%} of {draft_tokens} draft tokens accepted")
     if item.get("seed") is not None:
         parts.append(f"seed {item['seed']}")
     return ", ".join(parts)

@@ -43,6 +43,7 @@ class WaitNotice:
             self._silent_since = time.monotonic()
 
     def _poll(self) -> None:
+        """Redraw the notice once the terminal has been silent for long enough. Return when the wait ends."""
         while True:
             time.sleep(_POLL_SECONDS)
             with self._lock:
@@ -50,10 +51,14 @@ class WaitNotice:
                 if self._subject is None:
                     self._is_polling = False
                     return
-                is_due = now - self._silent_since >= SILENCE_SECONDS and now - self._started_at >= 3 * _POLL_SECONDS
-                if is_due and (width := self._get_free_width()):
-                    seconds = int(now - self._started_at)
-                    line = f"waiting for {self._subject}" + (f" ({seconds} s)" if seconds else "")
+                waited_seconds = now - self._started_at
+                is_due = now - self._silent_since >= SILENCE_SECONDS and waited_seconds >= 3 * _POLL_SECONDS
+                if not is_due:
+                    continue
+                if width := self._get_free_width():
+                    line = f"waiting for {self._subject}"
+                    if waited_seconds >= 1:
+                        line += f" ({int(waited_seconds)} s)"
                     self._draw(truncate(line, width - 3))  # The echo of Ctrl-C must not wrap.
 
     def _draw(self, line: str) -> None:
