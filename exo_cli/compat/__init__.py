@@ -26,12 +26,15 @@ def install_import_hook() -> None:
 def adapt(implementation: object, protocol: type) -> None:
     """Give the current member names to an object that implements a released `protocol` without inheriting from it."""
     attributes = getattr(implementation, "__dict__", {})
-    own = {*dir(type(implementation)), *attributes}
+    own_names = {*dir(type(implementation)), *attributes}
     for old, new, _ in _iter_renames(protocol.__module__, protocol.__name__):
-        if new in own:
+        if new in own_names:
             if callable(attributes.get(old)):  # a method that was replaced on the instance
                 attributes[new] = attributes[old]
-        elif old in own or (not hasattr(implementation, new) and hasattr(implementation, old)):  # or by `__getattr__`
+            continue
+        # `hasattr` also finds the members that `__getattr__` provides.
+        has_only_old_name = old in own_names or (not hasattr(implementation, new) and hasattr(implementation, old))
+        if has_only_old_name:
             try:
                 setattr(type(implementation), new, _forward_to(old))
             except TypeError:  # a built-in type, such as SimpleNamespace
@@ -47,7 +50,8 @@ class _Finder:
 
             return ModuleSpec(name, _MovedModuleLoader())  # type: ignore[arg-type]  # Loader is slow to import
         if name in RENAMED:
-            for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            later_finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
+            for finder in later_finders:
                 if spec := finder.find_spec(name, path, target):
                     spec.loader = _AliasingLoader(spec.loader)  # type: ignore[assignment]  # as above
                     return spec
@@ -81,7 +85,8 @@ class _AliasingLoader:
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
         _alias_globals(module)
-        for class_name in {key.rpartition(".")[0] for key in RENAMED[module.__name__]} - {""}:
+        class_names = {key.rpartition(".")[0] for key in RENAMED[module.__name__] if "." in key}
+        for class_name in class_names:
             _alias_members(getattr(module, class_name), list(_iter_renames(module.__name__, class_name)))
 
 
@@ -94,25 +99,32 @@ def _iter_renames(module_name: str, class_name: str = "") -> Iterator[tuple[str,
     """Yield (old name, new name, renamed keywords) for the members of a class, or by default the module's globals."""
     for key, target in RENAMED.get(module_name, {}).items():
         owner, _, old = key.rpartition(".")
-        if owner == class_name:
-            yield (old, target, {}) if isinstance(target, str) else (old, *target)
+        if owner != class_name:
+            continue
+        if isinstance(target, str):
+            yield old, target, {}
+        else:
+            new, keywords = target
+            yield old, new, keywords
 
 
 def _alias_globals(module: ModuleType) -> None:
     """Resolve old global names on first use, since a name may have moved to a module that imports this one."""
-    namespace, fallback = vars(module), vars(module).get("__getattr__")
+    namespace = vars(module)
+    own_getattr = namespace.get("__getattr__")
     renames = {old: (new, keywords) for old, new, keywords in _iter_renames(module.__name__)}
 
     def resolve(name: str) -> object:
         if name in renames:
             new, keywords = renames[name]
-            home, _, attribute = new.rpartition(":")
-            namespace[name] = _make_alias(name, getattr(_import(home) if home else module, attribute), keywords)
+            module_name, _, attribute = new.rpartition(":")
+            source = _import(module_name) if module_name else module
+            namespace[name] = _make_alias(name, getattr(source, attribute), keywords)
             return namespace[name]
         if name == "__all__":  # for `import *`
             return [key for key in namespace | renames if not key.startswith("_")]
-        if fallback:
-            return fallback(name)
+        if own_getattr:
+            return own_getattr(name)
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     namespace["__getattr__"] = resolve
@@ -137,12 +149,18 @@ def _alias_members(cls: type, renames: Sequence[tuple[str, str, Mapping[str, str
     own_hook = vars(cls).get("__init_subclass__")
 
     def init_subclass(subclass: Any, /, **kwargs: object) -> None:
-        (own_hook.__get__(None, subclass) if own_hook else super(cls, subclass).__init_subclass__)(**kwargs)  # type: ignore[arg-type]  # mypy wants a literal class
+        """Run the class's usual hook, then make each override under an old name apply to the new name too."""
+        if own_hook:
+            own_hook.__get__(None, subclass)(**kwargs)
+        else:
+            super(cls, subclass).__init_subclass__(**kwargs)  # type: ignore[arg-type]  # mypy wants a literal class
         for old, new, keywords in renames:
-            owner = next(vars(base) for base in subclass.__mro__ if old in vars(base) or new in vars(base))
-            if new not in owner and owner[old] is not vars(cls)[old]:
+            members = next(vars(base) for base in subclass.__mro__ if old in vars(base) or new in vars(base))
+            overrides_old_name = new not in members and members[old] is not vars(cls)[old]
+            if overrides_old_name:
+                override = members[old]
                 # A plain value is only a default, which an instance may replace under the old name.
-                setattr(subclass, new, owner[old] if hasattr(owner[old], "__get__") else _forward_to(old))
+                setattr(subclass, new, override if hasattr(override, "__get__") else _forward_to(old))
             if keywords:
                 _pass_old_keywords(subclass, new, keywords)
 
@@ -151,10 +169,14 @@ def _alias_members(cls: type, renames: Sequence[tuple[str, str, Mapping[str, str
 
 def _pass_old_keywords(cls: type, name: str, new_names: Mapping[str, str]) -> None:
     """Let a method that declares old keywords be called with the current ones."""
-    if code := getattr(method := getattr(cls, name), "__code__", None):
-        parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-        if old_names := {new: old for old, new in new_names.items() if old in parameters}:
-            setattr(cls, name, _accept_keywords(method, old_names))
+    method = getattr(cls, name)
+    code = getattr(method, "__code__", None)
+    if code is None:
+        return
+    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    old_names = {new: old for old, new in new_names.items() if old in parameters}
+    if old_names:
+        setattr(cls, name, _accept_keywords(method, old_names))
 
 
 def _forward_to(name: str) -> property:
@@ -166,7 +188,7 @@ def _forward_to(name: str) -> property:
 def _make_alias(old_name: str, target: Any, new_names: Mapping[str, str]) -> Any:
     """Return `target` itself or, if it has renamed keywords, a wrapper whose docstring gives the current names.
 
-    The wrapper's docstring also has the signature. As `__signature__`, that would deny that the old keywords work.
+    The signature goes into that docstring too, because `__signature__` would imply that the old keywords are invalid.
     """
     if not new_names:
         return target
@@ -190,5 +212,7 @@ def _accept_keywords(function: Any, new_names: Mapping[str, str]) -> Callable[..
     def call(*args: object, **kwargs: object) -> object:
         return function(*args, **{new_names.get(key, key): value for key, value in kwargs.items()})
 
-    call.__name__, call.__qualname__, call.__doc__ = function.__name__, function.__qualname__, function.__doc__
+    call.__name__ = function.__name__
+    call.__qualname__ = function.__qualname__
+    call.__doc__ = function.__doc__
     return call

@@ -6,6 +6,8 @@ from exo_cli.ui.table import Table, align_rows, display_width, fit_to_width, tru
 
 __all__ = ["Table", "aligned", "cut", "fitted"]
 
+_MIN_ELASTIC_WIDTH = 8
+
 cut = truncate
 fitted = fit_to_width
 
@@ -15,6 +17,9 @@ def aligned(rows: Sequence[tuple[str, ...]], elastic: frozenset[int], width: int
     if width is None or not rows:
         return align_rows(rows)
     widths = [max(map(display_width, column)) for column in zip(*rows, strict=False)]
-    for column in sorted(elastic, key=lambda index: -widths[index]):
-        widths[column] -= max(0, min(sum(widths) + 2 * (len(widths) - 1) - width, widths[column] - 8))
+    widest_first = sorted(elastic, key=lambda index: -widths[index])
+    for column in widest_first:
+        excess = sum(widths) + 2 * (len(widths) - 1) - width
+        spare = widths[column] - _MIN_ELASTIC_WIDTH
+        widths[column] -= max(0, min(excess, spare))
     return [truncate("  ".join(map(fit_to_width, row, widths)).rstrip(), width) for row in rows]

@@ -7,7 +7,8 @@ from typing import Any
 def label_model_fields(item: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of a model item with the terms that the model table uses on a terminal."""
     labels = {"keeper": "source", "here_bytes": "on_disk_bytes", "right": "verified"}
-    return {
-        labels.get(key, key): "complete" if (key, value) == ("status", "whole") else value
-        for key, value in item.items()
-    }
+    labeled = {}
+    for key, value in item.items():
+        is_complete_status = key == "status" and value == "whole"
+        labeled[labels.get(key, key)] = "complete" if is_complete_status else value
+    return labeled

@@ -51,13 +51,16 @@ def run_completion(argv: list[str], plugins: "Callable[[], Candidates]" = list) 
 
 
 def _format_candidates(shell: str, current: str, breaks: str, matches: "Candidates | None", prefix: str) -> str:
+    """Format the candidates for the shell's script, as described in `run_completion`."""
     if matches is None:
         return ":files\n"
     lines: list[str] = []
     for value, description in matches:
         if shell == "bash":
+            # bash replaces only the text after the last word break.
             start = max((current.rfind(char) for char in "=:" if char in breaks), default=-1) + 1
-            lines.append((prefix + value)[start:] + ("" if value.endswith("=") else " "))
+            space = "" if value.endswith("=") else " "
+            lines.append((prefix + value)[start:] + space)
         else:
             lines.append(f"{prefix}{value}\t{_sanitize_description(description)}")
     return "\n".join([*lines, ":done\n"])
@@ -68,9 +71,11 @@ def _parse_request(argv: list[str]) -> tuple[str, list[str], str, str]:
     shell = argv[0]
     if shell == "bash":
         words, current = split_partial_line(argv[1])
-        return shell, words[1:], current, argv[2] if len(argv) > 2 else ""
-    rest = argv[2:] if argv[1:2] == ["--"] else argv[1:]
-    return shell, rest[:-1], rest[-1] if rest else "", ""
+        breaks = argv[2] if len(argv) > 2 else ""
+        return shell, words[1:], current, breaks
+    words = argv[2:] if argv[1:2] == ["--"] else argv[1:]
+    current = words[-1] if words else ""
+    return shell, words[:-1], current, ""
 
 
 class _ParsedWords:
@@ -94,6 +99,7 @@ class _ParsedWords:
             self._consume(word)
 
     def _consume(self, word: str) -> None:
+        """Classify the next word as an option's value, `--`, an option, a subcommand or a positional argument."""
         if self.value_kind is not None:
             self.value_kind = None
         elif self.options_ended:
@@ -111,7 +117,8 @@ class _ParsedWords:
     def option_kind(self, name: str) -> ValueKind | None:
         """Return the kind of an option's value, or None for a flag or an unknown option."""
         options: dict[str, tuple[str, ValueKind | None]] = self.command["options"]
-        return options[name][1] if name in options else None
+        _, kind = options.get(name, ("", None))
+        return kind
 
 
 def find_candidates(
@@ -121,14 +128,15 @@ def find_candidates(
     from exo_cli.completion.command_table import TABLE
 
     parsed = _ParsedWords(TABLE, words)
-    if parsed.arguments and not parsed.path:
+    if parsed.arguments and not parsed.path:  # An unknown command may be one of Ollama's.
         parsed = _ParsedWords(_build_alias_root(parsed.arguments[0]), words)
     command = parsed.command
     if parsed.value_kind is not None:
         return _complete_option_value(parsed.value_kind, current)
     if current.startswith("-") and not parsed.options_ended:
         name, equals, value = current.partition("=")
-        if equals and name.startswith("--") and (kind := parsed.option_kind(name)) is not None:
+        kind = parsed.option_kind(name) if equals and name.startswith("--") else None
+        if kind is not None:
             return _complete_option_value(kind, value, prefix=f"{name}=")
         return _complete_option_name(command, current), ""
     if command["commands"] and not parsed.arguments and not parsed.options_ended:
@@ -149,14 +157,21 @@ def _build_alias_root(name: str) -> "dict[str, Any]":
     """Return a root whose only command is one of Ollama's, with its own options and those that it passes on."""
     from exo_cli.completion.command_table import ALIAS_TABLE, ALIASES, TABLE
 
-    if (alias := ALIAS_TABLE.get(name)) is None:
+    alias = ALIAS_TABLE.get(name)
+    if alias is None:
         return TABLE
-    options = _ParsedWords(TABLE, ALIASES[name].split()).command["options"] if name != "ps" else {}
-    return TABLE | {"commands": {name: alias | {"options": options | alias["options"], "commands": {}}}}
+    options = alias["options"]
+    if name != "ps":
+        target = _ParsedWords(TABLE, ALIASES[name].split()).command
+        options = target["options"] | options
+    command = alias | {"options": options, "commands": {}}
+    return TABLE | {"commands": {name: command}}
 
 
 def _filter_by_prefix(candidates: Candidates | None, prefix: str) -> Candidates | None:
-    return None if candidates is None else [candidate for candidate in candidates if candidate[0].startswith(prefix)]
+    if candidates is None:
+        return None
+    return [(value, description) for value, description in candidates if value.startswith(prefix)]
 
 
 def _complete_option_name(command: "dict[str, Any]", current: str) -> Candidates | None:
@@ -183,19 +198,28 @@ def _complete_argument(parsed: _ParsedWords, current: str) -> Candidates | None:
     given = parsed.arguments
     if given and parsed.path == ["help"]:
         topic = _ParsedWords(TABLE, given)
-        return [] if topic.arguments else [(name, child["help"]) for name, child in topic.command["commands"].items()]
+        if topic.arguments:  # The words do not name a command.
+            return []
+        return [(name, child["help"]) for name, child in topic.command["commands"].items()]
     if given and parsed.path == ["config", "set"]:
         *path, option = given[0].split(".")
         options = _ParsedWords(TABLE, path).command["options"]
         _, kind = options.get(f"--{option}", ("", ""))
-        return _complete_value(("true", "false") if kind is None else kind, current)
-    if not declared or (len(given) >= len(declared) and not declared[-1][1]):
+        is_flag = kind is None
+        return _complete_value(("true", "false") if is_flag else kind, current)
+    if not declared:
         return []
-    candidates = _complete_value(declared[min(len(given), len(declared) - 1)][0], current)
-    return candidates and [candidate for candidate in candidates if candidate[0] not in given]
+    kind, is_variadic = declared[min(len(given), len(declared) - 1)]
+    if len(given) >= len(declared) and not is_variadic:
+        return []
+    candidates = _complete_value(kind, current)
+    if candidates is None:
+        return None
+    return [(value, description) for value, description in candidates if value not in given]
 
 
 def _complete_value(kind: ValueKind, current: str) -> Candidates | None:
+    """Return the candidates for a value of this kind, or None to complete file names."""
     if kind in _MODEL_KINDS:
         return _complete_name_or_path(str(kind), current)
     kind = _SUGGESTED_VALUES.get(str(kind), kind)
@@ -209,20 +233,23 @@ def _complete_value(kind: ValueKind, current: str) -> Candidates | None:
         from exo_cli.completion.command_table import SETTINGS
 
         return [(key, "") for key in SETTINGS]
-    if kind in {"nodes", "layers"}:
-        return [(f"{name}=" if kind == "layers" else name, text) for name, text in _complete_resource("node")]
-    return [] if kind in {"", "number", "time"} else _complete_resource(kind)
+    if kind == "nodes":
+        return _complete_resource("node")
+    if kind == "layers":
+        return [(f"{name}=", description) for name, description in _complete_resource("node")]
+    if kind in {"", "number", "time"}:
+        return []
+    return _complete_resource(kind)
 
 
 def _complete_name_or_path(kind: str, current: str) -> Candidates | None:
     """Return resource names, or None to complete a path if no name starts with `current`."""
     if current.startswith((".", "/", "~")):
         return None
-    names = (
-        [("lookup", ""), ("mtp", ""), ("none", ""), *_complete_resource("model")]
-        if kind == "draft"
-        else _complete_resource(kind)
-    )
+    if kind == "draft":
+        names = [("lookup", ""), ("mtp", ""), ("none", ""), *_complete_resource("model")]
+    else:
+        names = _complete_resource(kind)
     matches = _filter_by_prefix(names, current)
     if not matches and kind in _PLACEABLE_KINDS:
         matches = _filter_by_prefix(_list_catalog(kind), current)
@@ -236,11 +263,12 @@ def _complete_resource(kind: str) -> Candidates:
     paths = find_paths()
     cache = f"{paths.cache}/complete-{kind}"
     lines = _query_node(str(paths.control_socket), kind)
-    if lines is None:
-        is_node_absent = kind == "stored" and not paths.control_socket.exists()
-        lines = _list_stored_models() if is_node_absent else _read_cache(cache)
-    else:
+    if lines is not None:
         _write_cache(cache, lines)
+    elif kind == "stored" and not paths.control_socket.exists():
+        lines = _list_stored_models()
+    else:
+        lines = _read_cache(cache)
     matches: Candidates = []
     for line in lines[:MAX_CANDIDATES]:
         value, _, description = line.partition("\t")
@@ -250,6 +278,7 @@ def _complete_resource(kind: str) -> Candidates:
 
 
 def _query_node(path: str, kind: str) -> list[str] | None:
+    """Ask the node at the socket `path` for `value<TAB>description` lines. Return None on any failure or timeout."""
     import json
     import socket
     import time
@@ -270,7 +299,8 @@ def _query_node(path: str, kind: str) -> list[str] | None:
             if not chunk or time.monotonic() > deadline:
                 return None
             buffer += chunk
-        lines = json.loads(buffer.split(b"\n")[1])["result"]["lines"]
+        _hello, response, *_ = buffer.split(b"\n")
+        lines = json.loads(response)["result"]["lines"]
         return [line for line in lines if isinstance(line, str)]
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -300,7 +330,8 @@ def _list_catalog(kind: str) -> Candidates:
     """Return the catalog's models of one of `_PLACEABLE_KINDS`."""
     import json
 
-    with open(f"{__file__[: -len('completion/candidates.py')]}engine/store/catalogue.json", "rb") as file:  # noqa: PTH123
+    package_dir = __file__[: -len("completion/candidates.py")]
+    with open(f"{package_dir}engine/store/catalogue.json", "rb") as file:  # noqa: PTH123 - pathlib is slow to import
         rows = json.load(file)
     return [(row["name"], row["repository"]) for row in rows if kind in {"model", _classify_catalog_row(row)}]
 
@@ -329,22 +360,29 @@ def _sanitize_description(text: str) -> str:
 def split_partial_line(line: str) -> tuple[list[str], str]:
     """Split an unfinished line by shell rules into its complete words and the current word."""
     words: list[str] = []
-    word, quote, escaped, started = "", "", False, False
+    word = ""
+    open_quote = ""
+    is_escaped = False
+    has_quoting = False  # With quotes, even an empty word counts.
     for char in line:
-        if escaped:
-            word = word + char
-            escaped = False
-        elif char == "\\" and quote != "'":
-            escaped = started = True
-        elif quote:
-            quote, word = ("", word) if char == quote else (quote, word + char)
+        if is_escaped:
+            word += char
+            is_escaped = False
+        elif char == "\\" and open_quote != "'":
+            is_escaped = True
+            has_quoting = True
+        elif char == open_quote:
+            open_quote = ""
+        elif open_quote:
+            word += char
         elif char in "'\"":
-            quote = char
-            started = True
+            open_quote = char
+            has_quoting = True
         elif char in " \t\n":
-            if started or word:
+            if has_quoting or word:
                 words.append(word)
-            word, started = "", False
+            word = ""
+            has_quoting = False
         else:
             word += char
     return words, word
