@@ -1,7 +1,8 @@
 """`exo runners why` in plain words: what each runner is doing or waiting for, and what to do about it."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from exo_cli.engine.core.protocol import rpc
 
@@ -36,20 +37,25 @@ def summarize_runners(
         activity = _ACTIVITIES.get(status, status)
         host = f" on {reason['node_id']}" if not is_pending else ""
         yield f"{runner.get('model') or runner_id}{host}: {activity}"
-        if status in _SERVING:
-            continue
-        error = runner.get("error") or runner.get("last_error")
-        blockers = [rule["why"] for rule in reason["rules"] if is_pending or "waits for" in rule["why"]]
-        details = [error or progress.get(runner.get("instance_id") or ""), *blockers[:1]]
-        if reason["stuck"]:
-            details.append("deadlock: no runner of this model can make progress")
-        for detail in dict.fromkeys(details):
-            if detail:
-                yield f"  {_use_plain_words(str(detail))}"
-        if error:
-            yield f"  see its log: exo runners logs {runner_id}"
-        if reason["stuck"] or runner.get("given_up"):
-            yield f"  try again: exo runners restart {runner_id}"
+        if status not in _SERVING:
+            yield from _format_details(reason, runner, progress.get(runner.get("instance_id") or ""))
+
+
+def _format_details(reason: rpc.Reason, runner: Mapping[str, Any], progress: str | None) -> Iterator[str]:
+    """Yield a runner's error or progress, what blocks it, and the commands that may help."""
+    is_pending = reason["status"] == "pending"
+    error = runner.get("error") or runner.get("last_error")
+    blockers = [rule["why"] for rule in reason["rules"] if is_pending or "waits for" in rule["why"]]
+    details = [error or progress, *blockers[:1]]
+    if reason["stuck"]:
+        details.append("deadlock: no runner of this model can make progress")
+    for detail in dict.fromkeys(details):
+        if detail:
+            yield f"  {_use_plain_words(str(detail))}"
+    if error:
+        yield f"  see its log: exo runners logs {reason['runner_id']}"
+    if reason["stuck"] or runner.get("given_up"):
+        yield f"  try again: exo runners restart {reason['runner_id']}"
 
 
 def _use_plain_words(text: str) -> str:
