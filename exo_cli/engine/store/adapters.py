@@ -17,12 +17,12 @@ def card_from_adapter_config(
 ) -> ModelCard:
     """Build an adapter's card. `folder` is given for the user's own directory. Raises ValueError."""
     parsed = parse_adapter_config(config)
-    padding_ratios = {rank: -rank % RANK_MULTIPLE / rank for rank in parsed.ranks}
-    lora = LoraInfo(
-        base_model=_locate_base_model(parsed.base_model, folder), rank=max(parsed.ranks, key=padding_ratios.__getitem__)
-    )
+    padding_ratios = {rank: (-rank % RANK_MULTIPLE) / rank for rank in parsed.ranks}
+    most_padded_rank = max(parsed.ranks, key=padding_ratios.__getitem__)
+    lora = LoraInfo(base_model=_locate_base_model(parsed.base_model, folder), rank=most_padded_rank)
     fields = {"model_id": name, "family": "lora", "lora": lora, "storage_bytes": storage_bytes, "embedding_bytes": 0}
-    return ModelCard.model_validate(fields | dict.fromkeys(_DIMENSIONS, 1) | {"context_length": 1_000_000_000})
+    placeholders = dict.fromkeys(_DIMENSIONS, 1) | {"context_length": 1_000_000_000}
+    return ModelCard.model_validate(fields | placeholders)
 
 
 def _locate_base_model(name: str | None, folder: Path | None) -> str | None:
@@ -32,6 +32,10 @@ def _locate_base_model(name: str | None, folder: Path | None) -> str | None:
     """
     if name is None or not name.isprintable() or len(name) > 4096:
         return None
-    paths = (os.path.normpath(parent / name) for parent in folder.parents) if folder else ()
-    found = next((path for path in paths if os.path.isfile(f"{path}/{CONFIG}")), None)  # noqa: PTH113 - never raises
-    return found or (None if validate_model_name(name) else name)
+    if folder:
+        for parent in folder.parents:
+            path = os.path.normpath(parent / name)
+            if os.path.isfile(f"{path}/{CONFIG}"):  # noqa: PTH113 - never raises
+                return path
+    name_error = validate_model_name(name)
+    return None if name_error else name

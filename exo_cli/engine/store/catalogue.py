@@ -57,8 +57,9 @@ class CatalogEntry:
         projector_bytes = self.extra_bytes if self.card.supports("vision") else 0
         text_card = card_from_config(self.repository, self.config, self.storage_bytes - projector_bytes)
         card = estimate_gguf_card(text_card, self.gguf, self.routed_fraction)
-        vision = {"projector_bytes": projector_bytes, "capabilities": self.card.capabilities}
-        return card.model_copy(update=vision) if projector_bytes else card
+        if not projector_bytes:
+            return card
+        return card.model_copy(update={"projector_bytes": projector_bytes, "capabilities": self.card.capabilities})
 
     @property
     def routed_fraction(self) -> float:
@@ -77,14 +78,14 @@ def load_catalog() -> Mapping[str, CatalogEntry]:
     rows = json.loads((files(__package__) / "catalogue.json").read_bytes())
     return {
         row["name"]: CatalogEntry(
-            row["name"],
-            row["repository"],
-            row["bytes"] + row.get("extra_bytes", 0),
-            row["config"],
-            row.get("gguf"),
-            row["released"],
-            tuple(row["purposes"]),
-            row.get("extra_bytes", 0),
+            name=row["name"],
+            repository=row["repository"],
+            storage_bytes=row["bytes"] + row.get("extra_bytes", 0),
+            config=row["config"],
+            gguf=row.get("gguf"),
+            released=row["released"],
+            purposes=tuple(row["purposes"]),
+            extra_bytes=row.get("extra_bytes", 0),
         )
         for row in rows
     }
@@ -113,7 +114,10 @@ def shorten_model_name(model_id: str) -> str:
     """Return a model's name in the catalog, or its ID if it has none."""
     repository, at, revision = model_id.partition("@")
     # After a short name, a revision is that of the MLX repository.
-    names = short_names(repository) if "/" in repository and not (at and ":" in repository) else []
+    is_gguf_revision = bool(at) and ":" in repository
+    if "/" not in repository or is_gguf_revision:
+        return model_id
+    names = short_names(repository)
     return f"{names[0]}{at}{revision}" if names else model_id
 
 

@@ -64,24 +64,27 @@ class ChecksumCache:
         try:
             if not file.is_file():
                 return None
-            file, identity = file.resolve(), identify_file(file)
+            file = file.resolve()
+            identity = identify_file(file)
             if identity.size_bytes <= SMALL_FILE_BYTES:
                 return hashlib.sha256(file.read_bytes()).hexdigest()
         except OSError:
             return None
-        if (job := self._jobs.get(file)) and job.identity == identity and isinstance(job.result, str):
+        job = self._jobs.get(file)
+        if job and job.identity == identity and isinstance(job.result, str):
             return job.result
         for entry in (_sidecar(file), self._entry(file)):
             with suppress(OSError, ValueError):
-                recorded, sha256 = entry.read_text().split()
-                if recorded == _format_identity(identity) and len(sha256) == 64:
+                recorded_identity, sha256 = entry.read_text().split()
+                if recorded_identity == _format_identity(identity) and len(sha256) == 64:
                     return sha256
         return None
 
     def start(self, files: Iterable[Path]) -> list[HashJob]:
         """Start or join a job for each existing file whose checksum is unknown. Raises OSError."""
         jobs = list[HashJob]()
-        for file in {file.resolve() for file in files if file.is_file() and self.get(file) is None}:
+        unhashed = {file.resolve() for file in files if file.is_file() and self.get(file) is None}
+        for file in unhashed:
             identity = identify_file(file)
             with self._lock:
                 job = self._jobs.get(file)
@@ -92,6 +95,7 @@ class ChecksumCache:
         return jobs
 
     def _run(self, file: Path, job: HashJob) -> None:
+        """Hash a file and cache its checksum. Set the job's result to the checksum or to the error."""
         digest = hashlib.sha256()
         try:
             with self._slots, file.open("rb", buffering=0) as stream:
@@ -102,9 +106,11 @@ class ChecksumCache:
         except OSError as error:
             job.result = error
             return
-        if is_unchanged:
-            _write_entry(self._entry(file), job.identity, digest.hexdigest())
-        job.result = digest.hexdigest() if is_unchanged else OSError(f"{file} changed while it was read")
+        if not is_unchanged:
+            job.result = OSError(f"{file} changed while it was read")
+            return
+        _write_entry(self._entry(file), job.identity, digest.hexdigest())
+        job.result = digest.hexdigest()
 
     def _entry(self, file: Path) -> Path:
         return self._root / hashlib.sha256(os.fsencode(file)).hexdigest()

@@ -29,6 +29,7 @@ class ConversionCache:
         self._root = root
 
     def entries(self, name: str | None = None) -> list[StoredModel]:
+        """List the cached conversions, or only the one called `name`."""
         if self._root is None:
             return []
         location = ModelLocation(self._root, "cache", "flat")

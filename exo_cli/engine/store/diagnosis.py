@@ -33,8 +33,8 @@ from exo_cli.engine.system.filesystem.files import editor_command, quote_path, r
 
 MODEL_NAME_HINT = Hint("exo place smollm2", "or org/name[@revision], ./folder, /a/file.gguf")
 _JSON_FILES = (CONFIG, INDEX, TOKENIZER, "generation_config.json", "special_tokens_map.json")
-_UNFINISHED = re.compile(r"\.?(.+)\.(?:part|partial|crdownload|download|incomplete|aria2|icloud)")
-_RENAMED = re.compile(r"(.+?)(?: ?\(\d+\))?(\.[a-z]+)(?:\.txt|\.\d+|\?download=true)?", re.IGNORECASE)
+_UNFINISHED = re.compile(r"\.?(?P<name>.+)\.(?:part|partial|crdownload|download|incomplete|aria2|icloud)")
+_RENAMED = re.compile(r"(?P<stem>.+?)(?: ?\(\d+\))?(?P<suffix>\.[a-z]+)(?:\.txt|\.\d+|\?download=true)?", re.IGNORECASE)
 _FOREIGN_WEIGHTS = {
     **dict.fromkeys((".bin", ".pt", ".pth", ".ckpt"), "PyTorch"),
     ".onnx": "ONNX",
@@ -61,8 +61,9 @@ def _download_hint(file: Path) -> str:
     folder = file.parent
     if manifest := read_manifest(folder):
         return f"exo models rm {quote(manifest.repository)} && exo models pull {quote(manifest.repository)}"
-    if folder.parent.name == "snapshots" and (cache := folder.parent.parent.name).startswith("models--"):
-        repository = quote_path(cache.removeprefix("models--").replace("--", "/", 1))
+    cache_entry = folder.parent.parent.name
+    if folder.parent.name == "snapshots" and cache_entry.startswith("models--"):
+        repository = quote_path(cache_entry.removeprefix("models--").replace("--", "/", 1))
         return f"hf download {repository} {quote_path(file.name)} --revision {quote_path(folder.name)} --force-download"
     return f"hf download ORG/NAME {quote_path(file.name)} --local-dir {quote_path(folder)} --force-download"
 
@@ -106,20 +107,17 @@ def diagnose_file(file: Path) -> ExoError | None:
         if os.path.lexists(file):
             return _bad_data(f"cannot read {file}: {error.strerror}", _list_hint(file))
     except ValueError as error:
-        line = re.match(rf"{re.escape(file.name)}:(\d+):", str(error))
-        hints = (f"{editor_command()} +{line[1]} {quote_path(file)}",) if line else ()
+        location = re.match(rf"{re.escape(file.name)}:(?P<line>\d+):", str(error))
+        hints = (f"{editor_command()} +{location['line']} {quote_path(file)}",) if location else ()
         return _bad_data(f"{file.parent}/{error}", *hints, _download_hint(file))
     return None
 
 
 def permission_error(path: Path) -> AuthError:
     """Build the error for an unreadable path, naming the outermost directory or file that denies access."""
-    closed = (
-        parent
-        for parent in reversed((*Path(os.path.realpath(path)).parents, *path.parents))
-        if not os.access(parent, os.X_OK)
-    )
-    culprit = next(closed, path)
+    ancestors = (*Path(os.path.realpath(path)).parents, *path.parents)
+    inaccessible = (parent for parent in reversed(ancestors) if not os.access(parent, os.X_OK))
+    culprit = next(inaccessible, path)
     hints = (f"ls -ld {quote_path(culprit)}", f"chmod a+rX {quote_path(culprit)}")
     return AuthError(f"permission denied: the node cannot read {culprit}", *hints, details=PERMANENT)
 
@@ -143,23 +141,34 @@ def _diagnose_content(file: Path, head: bytes) -> ExoError | None:
 
 
 def _diagnose_safetensors(file: Path) -> ExoError | None:
+    """Return the error of a safetensors file whose header is invalid or implies another size, else None."""
     size = file.stat().st_size
     try:
         expected = safetensors_size(file)
     except ValueError:
-        with file.open("rb") as stream:
-            head = stream.read(9)
-        if head.startswith((b"PK\x03\x04", b"GGUF")):
-            kind = "a GGUF file" if head.startswith(b"GGUF") else "a PyTorch checkpoint or ZIP archive"
-            return _bad_data(f"{file} is {kind}, despite its name", _download_hint(file))
-        is_cut = head[8:] in (b"", b"{") and int.from_bytes(head[:8], "little") + 8 > size
-        problem = "is truncated inside its header" if is_cut else "has no valid safetensors header"
-        return _bad_data(f"{file} {problem}", _download_hint(file))
+        return _bad_data(f"{file} {_describe_invalid_header(file, size)}", _download_hint(file))
+    if size == expected:
+        return None
     if size < expected:
         problem = f"is truncated: {format_bytes(expected - size)} of {format_bytes(expected)} missing"
     else:
         problem = f"is {format_bytes(size - expected)} longer than its header says"
-    return None if size == expected else _bad_data(f"{file} {problem}", _download_hint(file))
+    return _bad_data(f"{file} {problem}", _download_hint(file))
+
+
+def _describe_invalid_header(file: Path, size: int) -> str:
+    """Say why a file of `size` bytes does not start like safetensors: an 8-byte length, then a JSON object."""
+    with file.open("rb") as stream:
+        head = stream.read(9)
+    if head.startswith(b"GGUF"):
+        return "is a GGUF file, despite its name"
+    if head.startswith(b"PK\x03\x04"):
+        return "is a PyTorch checkpoint or ZIP archive, despite its name"
+    header_end = 8 + int.from_bytes(head[:8], "little")
+    may_be_json = head[8:] in (b"", b"{")
+    if may_be_json and header_end > size:
+        return "is truncated inside its header"
+    return "has no valid safetensors header"
 
 
 def diagnose_folder(folder: Path) -> ExoError | None:
@@ -174,6 +183,7 @@ def diagnose_folder(folder: Path) -> ExoError | None:
 
 
 def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
+    """Yield the result of each check of a directory that has the entries `names`: an error, or None if it passes."""
     if MANIFEST in names and read_manifest(folder) is None:
         hint = f"rm {quote_path(folder / MANIFEST)}"
         yield _bad_data(f"the download manifest {folder / MANIFEST} is damaged", hint)
@@ -183,10 +193,10 @@ def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
         yield from (diagnose_file(folder / name) for name in _JSON_FILES)
         if CONFIG not in names:
             yield _find_misnamed(folder, names, CONFIG) or _explain_no_config(folder, names)
-    missing = missing_files(folder) if MANIFEST in names else [str(file) for file in weight_files(folder)]
-    yield from (diagnose_file(folder / name) for name in missing)
+    files_to_check = missing_files(folder) if MANIFEST in names else [str(file) for file in weight_files(folder)]
+    yield from (diagnose_file(folder / name) for name in files_to_check)
     if MANIFEST not in names and not is_diffusion_folder(folder) and not is_adapter_folder(folder):
-        if not missing:
+        if not files_to_check:
             yield _find_misnamed(folder, names, "model.safetensors") or _explain_no_weights(folder, names)
         yield _diagnose_tokenizer(folder, names)
     if absent := missing_files(folder):
@@ -195,7 +205,8 @@ def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
 
 def _find_adapter_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
     yield from map(diagnose_file, (folder / ADAPTER_CONFIG, *weight_files(folder)))
-    if missing_files(folder) and (pickled := folder / "adapter_model.bin").name in names:
+    pickled = folder / "adapter_model.bin"
+    if missing_files(folder) and pickled.name in names:
         resave = Hint.advice("load it with PEFT and call save_pretrained, which writes adapter_model.safetensors")
         yield _bad_data(f"{pickled} has PyTorch weights; exo needs safetensors", resave)
 
@@ -219,16 +230,19 @@ def _diagnose_tokenizer(folder: Path, names: list[str]) -> ExoError | None:
 def _find_misnamed(folder: Path, names: list[str], expected: str) -> ExoError | None:
     """Find a missing file under the name that a browser or download tool gave it."""
     for name in names:
-        if (match := _UNFINISHED.fullmatch(name)) and match[1] == expected:
+        unfinished = _UNFINISHED.fullmatch(name)
+        if unfinished and unfinished["name"] == expected:
             message = f"the download of {folder / expected} has not finished (found {name})"
             return _bad_data(message, Hint(_download_hint(folder / expected), "or wait for it"))
-        if name != expected and (match := _RENAMED.fullmatch(name)) and (match[1] + match[2]).lower() == expected:
+        renamed = _RENAMED.fullmatch(name)
+        if renamed and name != expected and (renamed["stem"] + renamed["suffix"]).lower() == expected:
             hint = f"mv {quote_path(folder / name)} {quote_path(folder / expected)}"
             return _bad_data(f"{folder / name} must be named {expected}", hint)
     return None
 
 
 def _explain_no_config(folder: Path, names: list[str]) -> ExoError:
+    """Build the error for a directory without a config, based on what it holds instead."""
     if models := _find_nested_models(folder):
         hints = (f"exo place {quote_path(model)}" for model in models[:5])
         return _bad_data(f"{folder} is not a model directory (no {CONFIG}), but contains models", *hints)
@@ -245,9 +259,10 @@ def _explain_no_config(folder: Path, names: list[str]) -> ExoError:
         return _bad_data(f"{folder} has weights but no {CONFIG}", _download_hint(folder / CONFIG))
     if not names:
         return _bad_data(f"{folder} is empty", MODEL_NAME_HINT)
-    ggufs = (diagnose_file(folder / name) for name in names if name.endswith(".gguf"))
-    unknown = _bad_data(f"{folder} is not a model directory (no {CONFIG})", _list_hint(folder), MODEL_NAME_HINT)
-    return next(filter(None, ggufs), unknown)
+    for name in names:
+        if name.endswith(".gguf") and (error := diagnose_file(folder / name)):
+            return error
+    return _bad_data(f"{folder} is not a model directory (no {CONFIG})", _list_hint(folder), MODEL_NAME_HINT)
 
 
 def _find_nested_models(folder: Path) -> list[Path]:
@@ -273,14 +288,17 @@ def _is_model_folder(path: Path) -> bool:
 
 
 def _explain_no_weights(folder: Path, names: list[str]) -> ExoError:
-    if other := next((name for name in names if name.endswith(".safetensors") and not name.startswith(".")), None):
-        message = f"{folder} has {other}, but neither model*.safetensors nor an index that lists its weights"
+    """Build the error for a directory without usable weights, naming any weights that it has in another form."""
+    safetensors = [name for name in names if name.endswith(".safetensors") and not name.startswith(".")]
+    if safetensors:
+        message = f"{folder} has {safetensors[0]}, but neither model*.safetensors nor an index that lists its weights"
         return _bad_data(message, _download_hint(folder / "model.safetensors"))
     if ggufs := [file for _, file in list_repository_ggufs(folder, folder.name)]:
         return _bad_data(f"{folder} has only GGUF weights", *(f"exo place {quote_path(file)}" for file in ggufs[:5]))
     for name in names:
-        if (kind := _FOREIGN_WEIGHTS.get(Path(name).suffix)) and re.search("model|weights|consolidated", name):
+        framework = _FOREIGN_WEIGHTS.get(Path(name).suffix)
+        if framework and re.search("model|weights|consolidated", name):
             resave = Hint(f'cd {quote_path(folder)} && python -c "{_RESAVE}"', "needs torch")
-            hints = (resave, _SEARCH_HINT) if kind == "PyTorch" else (_SEARCH_HINT,)
-            return _bad_data(f"{folder} has only {kind} weights ({name}); exo needs safetensors or GGUF", *hints)
+            hints = (resave, _SEARCH_HINT) if framework == "PyTorch" else (_SEARCH_HINT,)
+            return _bad_data(f"{folder} has only {framework} weights ({name}); exo needs safetensors or GGUF", *hints)
     return _bad_data(f"{folder} is incomplete: missing *.safetensors", _download_hint(folder / "model.safetensors"))

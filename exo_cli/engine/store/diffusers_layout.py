@@ -37,13 +37,17 @@ def select_metadata(names: Collection[str]) -> list[str]:
 def select_weights(names: Collection[str], read: JsonReader) -> list[str]:
     """Return the expected weight files, present or not. mlx-vlm would silently keep random weights for absent ones."""
     weights = set(filter(_WEIGHT_FILE.fullmatch, names))
-    for stem, count in {match.groups() for name in weights if (match := _SHARD.fullmatch(name))}:
+    shard_sets = {match.groups() for name in weights if (match := _SHARD.fullmatch(name))}
+    for stem, count in shard_sets:
         weights.update(f"{stem}-{i + 1:05}-of-{count}.safetensors" for i in range(int(count)))
     for component in _WEIGHT_COMPONENTS:
-        if (index := f"{component}/model.safetensors.index.json") in names:
-            indexed = {f"{component}/{file}" for file in _weight_map(read(index)).values()}
-            if not indexed.isdisjoint(weights):  # Otherwise the index is stale.
-                weights.update(filter(_WEIGHT_FILE.fullmatch, indexed))
+        index = f"{component}/model.safetensors.index.json"
+        if index not in names:
+            continue
+        indexed = {f"{component}/{file}" for file in _weight_map(read(index)).values()}
+        is_stale = indexed.isdisjoint(weights)
+        if not is_stale:
+            weights.update(filter(_WEIGHT_FILE.fullmatch, indexed))
     return sorted(weights)
 
 
@@ -51,17 +55,23 @@ def missing_components(names: Collection[str]) -> list[str]:
     """Return a file name or pattern for each required component that is absent."""
     present = {match[1] for name in names if (match := _WEIGHT_FILE.fullmatch(name))}
     missing = [f"{component}/*.safetensors" for component in _WEIGHT_COMPONENTS if component not in present]
-    return missing if (tokenizer := f"{TOKENIZER_FOLDER}/tokenizer.json") in names else [*missing, tokenizer]
+    tokenizer = f"{TOKENIZER_FOLDER}/tokenizer.json"
+    if tokenizer not in names:
+        missing.append(tokenizer)
+    return missing
 
 
 def read_pipeline_config(names: Collection[str], read: JsonReader) -> dict[str, object]:
     """Return `model_index.json` with each component's config in place of its class name."""
     config = dict(read(MODEL_INDEX)) if MODEL_INDEX in names else {}
     for component in _WEIGHT_COMPONENTS:
-        config[component] = read(file) if (file := f"{component}/config.json") in names else {}
+        file = f"{component}/config.json"
+        config[component] = read(file) if file in names else {}
+    # mflux writes no configs, so infer the pipeline and its depth from the names of the weights.
     if not config["transformer"] and _MFLUX_INDEX in names:
         weights = _weight_map(read(_MFLUX_INDEX))
-        if "double_stream_modulation_img.linear.weight" in weights:
+        is_flux2 = "double_stream_modulation_img.linear.weight" in weights
+        if is_flux2:
             blocks = {name.split(".")[1] for name in weights if name.startswith("transformer_blocks.")}
             config = {"_class_name": "Flux2KleinPipeline", **config, "transformer": {"num_layers": len(blocks)}}
     return config

@@ -49,15 +49,21 @@ def list_ollama_models(root: Path) -> Iterator[tuple[str, Path]]:
         for manifest in sorted(root.glob("manifests/*/*/*/*")):
             owner, model, tag = manifest.parts[-3:]
             if blob := _find_weight_blob(root, manifest):
-                yield normalize_hub_name(f"{'ollama' if owner == 'library' else owner}/{model}:{tag}"), blob
+                hub_owner = "ollama" if owner == "library" else owner
+                yield normalize_hub_name(f"{hub_owner}/{model}:{tag}"), blob
 
 
 def find_ollama_projector(blob: Path) -> Path | None:
     """Return the image projector that Ollama's manifests list with a weight blob, if any. Raises OSError."""
+    if blob.parent.name != "blobs":
+        return None
     root = blob.parent.parent
-    manifests = sorted(root.glob("manifests/*/*/*/*")) if blob.parent.name == "blobs" else []
-    own = (manifest for manifest in manifests if _find_weight_blob(root, manifest) == blob)
-    return next(filter(None, (_find_blob(root, manifest, _OLLAMA_PROJECTOR) for manifest in own)), None)
+    for manifest in sorted(root.glob("manifests/*/*/*/*")):
+        if _find_weight_blob(root, manifest) != blob:
+            continue
+        if projector := _find_blob(root, manifest, _OLLAMA_PROJECTOR):
+            return projector
+    return None
 
 
 def _find_weight_blob(root: Path, manifest: Path) -> Path | None:
@@ -69,9 +75,13 @@ def _find_blob(root: Path, manifest: Path, *media_types: str) -> Path | None:
     """Return the blob of a manifest's only layer with one of the media types."""
     with suppress(OSError, ValueError):
         layers = read_json(manifest).get("layers") if manifest.is_file() else None
-        entries = [layer for layer in layers if isinstance(layer, dict)] if isinstance(layers, list) else []
-        matches = [layer for layer in entries if layer.get("mediaType") in media_types]
-        if len(matches) == 1 and re.fullmatch(r"sha256:[0-9a-f]{64}", digest := str(matches[0].get("digest"))):
+        if not isinstance(layers, list):
+            return None
+        matches = [layer for layer in layers if isinstance(layer, dict) and layer.get("mediaType") in media_types]
+        if len(matches) != 1:
+            return None
+        digest = str(matches[0].get("digest"))
+        if re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
             blob = root / "blobs" / digest.replace(":", "-")
             return blob if blob.is_file() else None
     return None

@@ -25,7 +25,7 @@ MANIFEST = ".exo-files.json"
 # A model needs one of these. Other programs' caches may hold weights without a vocabulary.
 VOCAB_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "qwen.tiktoken", "tiktoken.model")
 _AUXILIARY_FILE = re.compile(r".*\.(json|txt|jinja|model|tiktoken)")
-_SHARD = re.compile(r"model-([0-9]+)-of-([0-9]+)\.safetensors")
+_SHARD = re.compile(r"model-(?P<number>[0-9]+)-of-(?P<count>[0-9]+)\.safetensors")
 MAX_HEADER_BYTES = 1 << 27
 FULL_MODEL = FileSelection()
 # sentence-transformers keeps the config of each module in a directory such as 1_Pooling.
@@ -104,10 +104,13 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
     missing = [] if _is_file(folder / CONFIG) else [CONFIG]
     if not any(_is_file(folder / name) for name in VOCAB_FILES):
         missing.append(VOCAB_FILES[0])
-    return missing + (unfinished if weights else ["*.safetensors"])
+    if not weights:
+        return [*missing, "*.safetensors"]
+    return missing + unfinished
 
 
 def _missing_manifest_files(folder: Path, manifest: Mapping[str, object], selection: FileSelection) -> list[str]:
+    """Return the selected files whose size differs from the manifest's, or the manifest itself if it is invalid."""
     match manifest:
         case {"files": dict(sizes), "layers": dict(layers)} if sizes:
             pass
@@ -129,9 +132,11 @@ def weight_files(folder: Path) -> list[Path]:
         weights = diffusers_layout.select_weights(list_file_names(folder), lambda name: read_json(folder / name))
         return [folder / name for name in weights]
     index = read_json(folder / INDEX) if (folder / INDEX).is_file() else None
-    # A partial download lacks files that its index rightly names.
-    is_listed = index is not None or is_adapter_folder(folder)
-    names = list_expected_names(folder) if is_listed else [path.name for path in folder.iterdir()]
+    if index is not None or is_adapter_folder(folder):
+        # Include the files that a partial download has yet to fetch, or its index would look stale.
+        names: Collection[str] = list_expected_names(folder)
+    else:
+        names = [path.name for path in folder.iterdir()]
     return [folder / name for name in select_weight_files(names, index)]
 
 
@@ -167,7 +172,8 @@ def select_weight_files(names: Collection[str], index: Mapping[str, object] | No
         raise ValueError(f"{INDEX} lists invalid weight file paths")
     absent = indexed.difference(names)
     if absent and (complete := _complete_weight_set(names)):
-        lacks_shard = not indexed.isdisjoint(complete) and any(name.startswith("model") for name in absent)
+        overlaps_index = not indexed.isdisjoint(complete)
+        lacks_shard = overlaps_index and any(name.startswith("model") for name in absent)
         if not lacks_shard:
             return complete
     return sorted(indexed)
@@ -178,8 +184,10 @@ def _complete_weight_set(names: Collection[str]) -> list[str]:
     files = select_weight_files(names, None)
     if files == ["model.safetensors"]:
         return files
-    shards = [(int(match[1]), int(match[2])) for name in files if (match := _SHARD.fullmatch(name))]
-    return files if shards and sorted(shards) == [(i + 1, len(shards)) for i in range(len(shards))] else []
+    matches = filter(None, map(_SHARD.fullmatch, files))
+    shards = sorted((int(match["number"]), int(match["count"])) for match in matches)
+    full_set = [(number, len(shards)) for number in range(1, len(shards) + 1)]
+    return files if shards and shards == full_set else []
 
 
 def is_weight_file(name: str) -> bool:
@@ -267,7 +275,9 @@ def gguf_parts(file: Path) -> list[Path]:
     match = re.fullmatch(r"(.*)-[0-9]{5}-of-([0-9]{5})\.gguf", file.name)
     if match is None:
         return [file]
-    return [file.with_name(f"{match[1]}-{i + 1:05}-of-{match[2]}.gguf") for i in range(int(match[2]))] or [file]
+    stem, count = match.groups()
+    parts = [file.with_name(f"{stem}-{i + 1:05}-of-{count}.gguf") for i in range(int(count))]
+    return parts or [file]
 
 
 _CHUNK_BYTES = 1 << 24
@@ -292,17 +302,8 @@ def import_model_files(
 
     def populate_staging_dir(staging: Path) -> None:
         staging.mkdir()
-        if is_gguf := source.is_file():
-            files = {f"{part.name.removesuffix('.gguf')}.gguf": part for part in gguf_parts(source)}
-            files |= {f"mmproj-{min(files)}": projector} if projector else {}
-        else:
-            auxiliary = (
-                name
-                for name in list_file_names(source)
-                if is_auxiliary_file(name) or is_code_file(name) or is_module_file(name)
-            )
-            selected = [*weight_files(source), *(source / name for name in auxiliary if selection.includes(name))]
-            files = {relative_name(source, file): file for file in selected}
+        is_gguf = source.is_file()
+        files = _list_gguf_imports(source, projector) if is_gguf else _list_folder_imports(source, selection)
         copied_bytes = 0
         total = sum(file.stat().st_size for file in files.values())
         for name, file in files.items():
@@ -319,6 +320,26 @@ def import_model_files(
         create_once(target, populate_staging_dir)
     except OSError as error:
         raise FailedError(f"cannot create {target}: {error.strerror}", f"df -h {quote(target.parent)}") from None
+
+
+def _list_gguf_imports(source: Path, projector: Path | None) -> dict[str, Path]:
+    """Return the parts and projector of a GGUF model, by their name after the import."""
+    files = {f"{part.name.removesuffix('.gguf')}.gguf": part for part in gguf_parts(source)}
+    if projector:
+        first_part = min(files)
+        files[f"mmproj-{first_part}"] = projector
+    return files
+
+
+def _list_folder_imports(source: Path, selection: FileSelection) -> dict[str, Path]:
+    """Return the weights and the selected other files of a model directory, by their name after the import."""
+    names = list_file_names(source)
+    files = weight_files(source)
+    for name in names:
+        is_model_file = is_auxiliary_file(name) or is_code_file(name) or is_module_file(name)
+        if is_model_file and selection.includes(name):
+            files.append(source / name)
+    return {relative_name(source, file): file for file in files}
 
 
 def _link_or_copy(source: Path, target: Path) -> Iterable[int]:

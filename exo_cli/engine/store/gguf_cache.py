@@ -28,4 +28,5 @@ def _cache_name(parts: list[Path], version: int) -> str:
     identities = [(part.resolve(), identify_file(part)) for part in parts]
     key = "".join(f"{path}\x1f{identity.size_bytes}\x1f{identity.mtime_ns}\x1f" for path, identity in identities)
     digest = hashlib.sha256(f"{key}{version}".encode()).hexdigest()
-    return f"{re.sub(r'[^A-Za-z0-9._-]', '_', parts[0].stem)[:64]}-{digest[:16]}"
+    safe_stem = re.sub(r"[^A-Za-z0-9._-]", "_", parts[0].stem)
+    return f"{safe_stem[:64]}-{digest[:16]}"

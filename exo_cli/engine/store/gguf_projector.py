@@ -21,19 +21,29 @@ def find_projector(model_path: Path) -> Path | None:
     `projector_bytes`: otherwise no memory is reserved for it.
     """
     with suppress(OSError):
-        manifest = read_manifest(folder := model_path.parent)
+        manifest = read_manifest(model_path.parent)
         if manifest and manifest.gguf_file == model_path.name and manifest.projector_file:
-            return file if (file := folder / manifest.projector_file).is_file() else None
+            file = model_path.parent / manifest.projector_file
+            return file if file.is_file() else None
         if blob := find_ollama_projector(model_path):
-            projector, model = _read_header(blob), _read_header(model_path)
+            projector = _read_header(blob)
+            model = _read_header(model_path)
             return blob if projector and model and projects_into(projector, model) else None
-        # Repositories keep each large quantization in a directory that is named after it.
-        root = folder.parent if folder.name.upper() == split_gguf_name(model_path.name)[1] else folder
-        files = (file for parent in {root, folder} for file in parent.glob("[!.]*.gguf") if file.is_file())
-        paths = [file.relative_to(root).as_posix() for file in files]
-        found = select_projector(model_path.relative_to(root).as_posix(), paths, lambda path: _read_header(root / path))
-        return root / found if found else None
+        return _find_nearby_projector(model_path)
     return None
+
+
+def _find_nearby_projector(model_path: Path) -> Path | None:
+    """Select a projector among the GGUF files in the model's directory and at the root of its repository."""
+    folder = model_path.parent
+    quantization = split_gguf_name(model_path.name)[1]
+    # Repositories keep each large quantization in a directory that is named after it.
+    root = folder.parent if folder.name.upper() == quantization else folder
+    paths = list[str]()
+    for parent in {root, folder}:
+        paths += (file.relative_to(root).as_posix() for file in parent.glob("[!.]*.gguf") if file.is_file())
+    found = select_projector(model_path.relative_to(root).as_posix(), paths, lambda path: _read_header(root / path))
+    return root / found if found else None
 
 
 def _read_header(file: Path) -> Header | None:

@@ -22,16 +22,17 @@ def read_headers(file: Path) -> dict[Path, Header]:
     count = first.metadata.get("split.count")
     if not isinstance(count, int) or count < 2:
         return {file: first}
-    name = re.fullmatch(rf"(.*)-\d{{5}}-of-{count:05}\.gguf", file.name)
-    first_name = f"{name[1] if name else 'NAME'}-00001-of-{count:05}.gguf"
+    name_match = re.fullmatch(rf"(.*)-\d{{5}}-of-{count:05}\.gguf", file.name)
+    stem = name_match[1] if name_match else "NAME"
+    first_name = f"{stem}-00001-of-{count:05}.gguf"
     if first.metadata.get("split.no"):
         raise ValueError(f"not the first part of a split GGUF: use {first_name}")
-    if name is None or file.name != first_name:
+    if name_match is None or file.name != first_name:
         raise ValueError(f"the first part of a split GGUF must be named {first_name}")
     headers = {file: first}
     n_tensors = first.metadata.get("split.tensors.count")
     for index in range(1, count):
-        part = file.with_name(f"{name[1]}-{index + 1:05}-of-{count:05}.gguf")
+        part = file.with_name(f"{stem}-{index + 1:05}-of-{count:05}.gguf")
         if not part.is_file():
             raise ValueError(f"part {index + 1} of {count} is missing: {part.name}")
         try:

@@ -44,7 +44,8 @@ async def pin(lookup: ModelLookup, card: ModelCard, wait_seconds: float) -> Mode
         raise hashing_error(f"hashing {card.model_id}: {percent} %") from None
     except (OSError, ValueError) as error:
         raise BadDataError(f"cannot hash {card.model_id}: {error}", hint) from None
-    if (manifest := await trio.to_thread.run_sync(lookup.pinned.describe, card, files)) is None:
+    manifest = await trio.to_thread.run_sync(lookup.pinned.describe, card, files)
+    if manifest is None:
         raise BadDataError(f"{path} changed while it was read", hint)
     return card.model_copy(update={"digest": manifest.commit})
 
@@ -62,7 +63,8 @@ async def check_files(
             return
         if await _hash_originals(lookup, card, on_progress):
             return
-    if (copy := await trio.to_thread.run_sync(lookup.describe_copy, card, layers)) is None:
+    copy = await trio.to_thread.run_sync(lookup.describe_copy, card, layers)
+    if copy is None:
         return
     folder, manifest = copy
     names = manifest.select(file_selection(card, layers)).files
@@ -72,7 +74,8 @@ async def check_files(
 
     def repair() -> None:
         damaged = integrity.find_damaged(lookup.checksums, folder, manifest, files)
-        if folder in lookup.own_folders(stored_name(card)) and read_manifest(folder):
+        is_own_download = folder in lookup.own_folders(stored_name(card)) and read_manifest(folder) is not None
+        if is_own_download:
             integrity.discard_damaged(damaged)
             integrity.fill_checksums(lookup.checksums, folder, manifest, save=True)
         elif damaged:
@@ -84,7 +87,8 @@ async def check_files(
 
 async def _hash_originals(lookup: ModelLookup, card: ModelCard, on_progress: Callable[[int, int], None]) -> bool:
     """Hash the possible originals of a pinned model until one matches, and return whether one did."""
-    for path, files in (await trio.to_thread.run_sync(lookup.pinned.candidates, card)).items():
+    candidates = await trio.to_thread.run_sync(lookup.pinned.candidates, card)
+    for path, files in candidates.items():
         with suppress(PermissionError):
             await integrity.hash_files(lookup.checksums, files.values(), on_progress)
         if await trio.to_thread.run_sync(lookup.pinned.find_original, card):

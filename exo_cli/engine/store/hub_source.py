@@ -43,9 +43,13 @@ class HubSource:
         return card
 
     async def read_gguf_headers(self, card: ModelCard) -> list[Header]:
-        if self._last_result and self._last_result[0] == card:
-            return self._last_result[1]
-        _, headers = await self._look_up(card.model_id, f"{card.model_id.partition('@')[0]}@{card.commit}")
+        """Return the headers of a GGUF model's parts, reusing those of the last lookup if it gave this card."""
+        if self._last_result:
+            last_card, last_headers = self._last_result
+            if last_card == card:
+                return last_headers
+        repository = card.model_id.partition("@")[0]
+        _, headers = await self._look_up(card.model_id, f"{repository}@{card.commit}")
         return headers
 
     async def _look_up(self, name: str, reference: str) -> tuple[ModelCard, list[Header]]:
@@ -110,15 +114,16 @@ class HubSource:
         return next((variable for variable in OFFLINE_VARIABLES if is_truthy(self._environment.get(variable))), None)
 
     def _require_online(self, name: str) -> None:
-        if (variable := self._offline_variable()) is None:
+        """Raise UnavailableError if the node is offline, saying what it lacks of the model `name`."""
+        variable = self._offline_variable()
+        if variable is None:
             return
         folder = choose_download_folder(self._lookup.locations, self._lookup.expand_name(name), 0)
         missing = ", ".join(missing_files(folder)[:3])
-        reason = (
-            f"{folder} is missing {missing}"
-            if folder.is_dir()
-            else f"{name} is not in {self._lookup.format_search_paths()}"
-        )
+        if folder.is_dir():
+            reason = f"{folder} is missing {missing}"
+        else:
+            reason = f"{name} is not in {self._lookup.format_search_paths()}"
         raise UnavailableError(f"offline, and {reason}", f"unset {variable}", details=PERMANENT)
 
 

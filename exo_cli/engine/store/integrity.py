@@ -62,7 +62,8 @@ async def hash_files(
     jobs = await trio.to_thread.run_sync(checksums.start, files)
     total_bytes = await trio.to_thread.run_sync(lambda: sum(map(file_size, files)))
     while any(job.result is None for job in jobs):
-        on_progress(max(0, total_bytes - sum(job.total_bytes - job.read_bytes for job in jobs)), total_bytes)
+        remaining_bytes = sum(job.total_bytes - job.read_bytes for job in jobs)
+        on_progress(max(0, total_bytes - remaining_bytes), total_bytes)
         await trio.sleep(_POLL_SECONDS)
     for job in jobs:
         if isinstance(job.result, OSError):
@@ -78,28 +79,38 @@ def list_model_files(path: Path, *, code: bool = False, projector: bool = False)
         OSError, ValueError: the directory or its index cannot be read.
     """
     if path.is_file():
-        extra = {"mmproj-model.gguf": file} if projector and (file := find_projector(path)) else {}
-        if len(parts := gguf_parts(path)) == 1:
-            return {"model.gguf": path} | extra
-        return {f"model-{i:05}-of-{len(parts):05}.gguf": part for i, part in enumerate(parts, 1)} | extra
+        projector_file = find_projector(path) if projector else None
+        return _name_gguf_files(path, projector_file)
     names = list_file_names(path)
     if is_diffusion_folder(path):
-        names = diffusers_layout.select_metadata(names)
+        selected = diffusers_layout.select_metadata(names)
     else:
         top_level = (name for name in names if "/" not in name)
-        names = [
-            *(name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))),
-            *filter(is_module_file, names),
-            *([ADAPTER_CONFIG] if is_adapter_folder(path) else []),
-        ]
-    metadata = (path / name for name in names if is_safe_path(name) and (path / name).is_file())
+        selected = [name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))]
+        selected += filter(is_module_file, names)
+        if is_adapter_folder(path):
+            selected.append(ADAPTER_CONFIG)
+    metadata = (path / name for name in selected if is_safe_path(name) and (path / name).is_file())
     return {relative_name(path, file): file for file in sorted([*metadata, *weight_files(path)])}
+
+
+def _name_gguf_files(path: Path, projector: Path | None) -> dict[str, Path]:
+    """Give standard names to the parts and the projector of the GGUF model at `path`."""
+    parts = gguf_parts(path)
+    if len(parts) == 1:
+        files = {"model.gguf": path}
+    else:
+        files = {f"model-{i:05}-of-{len(parts):05}.gguf": part for i, part in enumerate(parts, 1)}
+    if projector:
+        files["mmproj-model.gguf"] = projector
+    return files
 
 
 def build_manifest(repository: str, commit: str, files: Mapping[str, Path], hashes: Mapping[str, str]) -> Manifest:
     """Build the manifest of a complete model from its files and their checksums. Raises OSError or ValueError."""
     layers = dict[str, list[int]]()
-    if INDEX in files and isinstance(weight_map := read_json(files[INDEX]).get("weight_map"), dict):
+    weight_map = read_json(files[INDEX]).get("weight_map") if INDEX in files else None
+    if isinstance(weight_map, dict):
         config = read_json(files[CONFIG])
         if is_known_architecture(config) and has_native_weights(config, files.__contains__):
             layers = layers_by_file({str(weight): str(file) for weight, file in weight_map.items()})
@@ -133,11 +144,10 @@ def unhashed_files(folder: Path, manifest: Manifest) -> list[Path]:
 
 def fill_checksums(checksums: ChecksumCache, folder: Path, manifest: Manifest, *, save: bool) -> Manifest:
     """Add cached checksums where `manifest` has none. `save` also updates it on disk, unless a download is running."""
-    computed = {
-        relative_name(folder, file): sha256
-        for file in unhashed_files(folder, manifest)
-        if (sha256 := checksums.get(file))
-    }
+    computed = dict[str, str]()
+    for file in unhashed_files(folder, manifest):
+        if sha256 := checksums.get(file):
+            computed[relative_name(folder, file)] = sha256
     filled = replace(manifest, hashes=manifest.hashes | computed)
     if computed and save:
         with suppress(OSError), lock_model_folder(folder):
@@ -149,17 +159,16 @@ def fill_checksums(checksums: ChecksumCache, folder: Path, manifest: Manifest, *
 def find_damaged(checksums: ChecksumCache, folder: Path, manifest: Manifest, files: Collection[Path]) -> list[Path]:
     """Return the files that are known to differ from their checksum in `manifest`."""
 
-    def is_damaged(file: Path, expected: str) -> bool:
-        # Only small files have git blob IDs.
-        return checksums.get(file) not in (None, expected) if len(expected) == 64 else not is_intact(file, expected)
+    def is_damaged(file: Path) -> bool:
+        expected = manifest.hashes.get(relative_name(folder, file), "")
+        if not is_checksum(expected):
+            return False
+        is_sha256 = len(expected) == 64
+        if is_sha256:
+            return checksums.get(file) not in (None, expected)
+        return not is_intact(file, expected)  # Only small files have git blob IDs.
 
-    return [
-        file
-        for file in files
-        if file.is_file()
-        and is_checksum(expected := manifest.hashes.get(relative_name(folder, file), ""))
-        and is_damaged(file, expected)
-    ]
+    return [file for file in files if file.is_file() and is_damaged(file)]
 
 
 def discard_damaged(files: Collection[Path]) -> None:

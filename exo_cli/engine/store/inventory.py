@@ -53,6 +53,7 @@ from exo_cli.engine.store.locations import (
     writable_folders,
 )
 from exo_cli.engine.store.manifest import (
+    Manifest,
     count_downloaded_bytes,
     file_size,
     is_checksum,
@@ -80,13 +81,16 @@ def card_from_path(path: Path) -> ModelCard:
         raise permission_error(path)
     name = model_name_from_path(path)
     if snapshot := find_snapshot(path):
-        path, name = snapshot, model_name_from_path(Path(path.name.rpartition("--")[2]))
+        repository_name = path.name.rpartition("--")[2]  # The cache calls its directory models--ORG--NAME.
+        name = model_name_from_path(Path(repository_name))
+        path = snapshot
     if sole_gguf := find_sole_gguf(path):
         return card_from_path(sole_gguf)
     if missing := missing_files(path):
         raise diagnose_folder(path) or _unreadable_error(path, f"missing {missing[0]}")
-    if (file := load_path(path)) != path:
-        return card_from_path(file)
+    gguf_file = load_path(path)
+    if gguf_file != path:
+        return card_from_path(gguf_file)
     return card_from_folder(path, name, "folder")
 
 
@@ -96,13 +100,15 @@ def _unreadable_error(path: Path, reason: object) -> BadDataError:
 
 def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
     """Build the card of a directory with `config.json` and safetensors weights, or with a downloaded GGUF model."""
-    if (file := load_path(folder)) != folder:
-        return card_from_gguf_file(file, name).model_copy(update={"path": None, "commit": read_commit(folder)})
+    gguf_file = load_path(folder)
+    if gguf_file != folder:
+        return card_from_gguf_file(gguf_file, name).model_copy(update={"path": None, "commit": read_commit(folder)})
     try:
         if is_diffusion_folder(folder):
             card = card_from_pipeline_config(name, read_diffusion_config(folder), total_weight_bytes(folder))
         elif is_adapter_folder(folder):
-            config, own_folder = read_json(folder / ADAPTER_CONFIG), None if source == "hub" else folder
+            config = read_json(folder / ADAPTER_CONFIG)
+            own_folder = None if source == "hub" else folder
             card = card_from_adapter_config(name, config, total_weight_bytes(folder), own_folder)
         else:
             config = read_json(folder / CONFIG)
@@ -121,13 +127,16 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
 def read_capabilities(path: Path) -> tuple[Capability, ...]:
     """Return the capabilities of a stored model, or none if it is unreadable or of a kind that exo does not serve."""
     try:
-        if (file := load_path(path) if path.is_dir() else path).is_dir():
+        file = load_path(path) if path.is_dir() else path
+        if file.is_dir():
             return card_from_folder(path, "model", "folder").capabilities or TEXT_ONLY
+        # A whole GGUF header is slow to parse, so do that only if its start suggests an embedding model.
         with file.open("rb") as stream:
             head = stream.read(1 << 16)
-        if _GGUF_NOT_CAUSAL in head or _GGUF_POOLING in head:
-            card = card_from_gguf_file(file, "model")
-            return card.capabilities or (() if _GGUF_NOT_CAUSAL in head else TEXT_ONLY)
+        is_causal = _GGUF_NOT_CAUSAL not in head
+        if not is_causal or _GGUF_POOLING in head:
+            fallback = TEXT_ONLY if is_causal else ()
+            return card_from_gguf_file(file, "model").capabilities or fallback
         return (*TEXT_ONLY, "vision") if find_projector(file) else TEXT_ONLY
     except (OSError, AuthError, BadDataError):
         return ()
@@ -165,11 +174,13 @@ def read_gguf(file: Path, name: str) -> tuple[ModelCard, list[Header]]:
     """Return the card of a GGUF model and the headers of its parts. Raises BadDataError."""
     try:
         headers = list(read_headers(file).values())
-        card, projector = card_from_headers(name, headers, path=str(file)), find_projector(file)
-        return add_projector(card, file_size(projector) if projector else None), headers
+        card = card_from_headers(name, headers, path=str(file))
+        projector = find_projector(file)
+        projector_bytes = file_size(projector) if projector else None
+        return add_projector(card, projector_bytes), headers
     except (OSError, ValueError) as error:
-        causes = map(diagnose_file, gguf_parts(file))
-        raise next(filter(None, causes), _unreadable_error(file, error)) from None
+        diagnoses = filter(None, map(diagnose_file, gguf_parts(file)))
+        raise next(diagnoses, _unreadable_error(file, error)) from None
 
 
 def gguf_matches_card(file: Path, card: ModelCard) -> bool:
@@ -189,16 +200,19 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
     with suppress(ValueError):
         candidates.append(card_from_headers(card.model_id, headers[:1]))
     has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
-    ignored = {"path", *(("n_heads", "n_kv_heads", "head_dim") if has_per_layer_heads else ())}
+    ignored = {"path", "projector_bytes", "capabilities"}
+    if has_per_layer_heads:
+        ignored |= {"n_heads", "n_kv_heads", "head_dim"}
     if not stored.supports("completion"):  # Cards before format 6 took an embedding model for a language model.
         ignored.add("context_length")
-    fields = (stored.model_fields_set | {"commit"}) - ignored - {"projector_bytes", "capabilities"}
+    fields = (stored.model_fields_set | {"commit"}) - ignored
     return any(candidate.model_dump(include=fields) == card.model_dump(include=fields) for candidate in candidates)
 
 
 def model_name_from_path(path: Path) -> str:
     """Sanitize the last path component into a model name, falling back to a hash of the path."""
-    name = re.sub(r"[^A-Za-z0-9._]+|\.\.+", "-", path.stem if path.suffix == ".gguf" else path.name).strip("-._")[:95]
+    stem = path.stem if path.suffix == ".gguf" else path.name
+    name = re.sub(r"[^A-Za-z0-9._]+|\.\.+", "-", stem).strip("-._")[:95]
     return derive_id("m", str(path)) if validate_model_name(name) else name
 
 
@@ -274,11 +288,13 @@ def _list_gguf_files(file: Path) -> list[Path]:
 
 
 def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredModel:
+    """Measure a copy of a model: a GGUF file, a download with a manifest, or any other directory."""
     if folder.is_file():
         parts = _list_gguf_files(folder)
         present_bytes = sum(map(file_size, parts))
         missing = tuple(part.name for part in parts if not part.is_file())
-        return StoredModel(name, folder, location, None, present_bytes, None if missing else present_bytes, missing)
+        total_bytes = None if missing else present_bytes
+        return StoredModel(name, folder, location, None, present_bytes, total_bytes, missing)
     missing = tuple(missing_files(folder))
     manifest = read_manifest(folder)
     if manifest is not None:
@@ -300,8 +316,11 @@ def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]
     entries = _list_gguf_files(folder) if folder.is_file() else [folder / name for name in list_file_names(folder)]
     files = [file for file in entries if file.is_file() and not file.name.startswith(".")]
     sizes = {file: file.stat().st_size for file in files}
-    by_result: dict[bool | None, list[str]] = {True: [], False: [], None: []}
-    read_bytes, total = 0, sum(sizes.values())
+    intact = list[str]()
+    damaged = list[str]()
+    unknown = list[str]()
+    read_bytes = 0
+    total = sum(sizes.values())
 
     def add_progress(n_bytes: int) -> None:
         nonlocal read_bytes
@@ -310,17 +329,25 @@ def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]
 
     for file, size in sizes.items():
         name = file.name if folder.is_file() else relative_name(folder, file)
-        # Hugging Face cache entries are symlinks to blobs named by their hash.
-        expected_hash = manifest.hashes.get(name, "") if manifest else file.resolve().name if file.is_symlink() else ""
-        if model.location.layout == "blobs":
-            expected_hash = file.name.removeprefix("sha256-")
-        if is_checksum(expected_hash):
-            by_result[is_intact(file, expected_hash, add_progress)].append(name)
-        else:
-            by_result[None].append(name)
+        expected_hash = _find_expected_hash(file, name, manifest, model.location)
+        if not is_checksum(expected_hash):
+            unknown.append(name)
             add_progress(size)
-    intact, damaged, unknown = (tuple(by_result[result]) for result in (True, False, None))
-    return Verification(folder, intact, damaged, unknown, model.missing, model.layers)
+        elif is_intact(file, expected_hash, add_progress):
+            intact.append(name)
+        else:
+            damaged.append(name)
+    return Verification(folder, tuple(intact), tuple(damaged), tuple(unknown), model.missing, model.layers)
+
+
+def _find_expected_hash(file: Path, name: str, manifest: Manifest | None, location: ModelLocation) -> str:
+    """Return the hash that a file's name, manifest or link target records. The result may not be a checksum."""
+    if location.layout == "blobs":
+        return file.name.removeprefix("sha256-")
+    if manifest:
+        return manifest.hashes.get(name, "")
+    # Hugging Face cache entries are symlinks to blobs named by their hash.
+    return file.resolve().name if file.is_symlink() else ""
 
 
 def is_hub_download(folder: Path, name: str) -> bool:

@@ -24,15 +24,16 @@ def may_be_corrupt(folder: Path) -> bool:
     """Return whether a directory holds a suspect 0.1.0 GGUF import, or a model quantized from one."""
     try:
         config: dict[str, Any] = read_json(folder / CONFIG)
-        if config.keys() - {"quantization", "quantization_config"} != _CONFIG_KEYS or (folder / MANIFEST).exists():
+        base_keys = config.keys() - {"quantization", "quantization_config"}
+        if base_keys != _CONFIG_KEYS or (folder / MANIFEST).exists():
             return False
         if "quantization_config" in config:  # Written by `models convert`, whose input had only float matrices.
             return True
         header: dict[str, Any] = read_safetensors_header(folder / "model.safetensors")[1]
         weights = [tensor for name, tensor in header.items() if name.endswith(".weight")]
-        expected = _WEIGHTS_PER_LAYER * config["num_hidden_layers"] + (2 if config["tie_word_embeddings"] else 3)
-        return len(weights) < expected or any(
-            weight["dtype"] == "F16" and len(weight["shape"]) > 1 for weight in weights
-        )
+        n_outside_layers = 2 if config["tie_word_embeddings"] else 3  # Embedding, final norm and any output head.
+        if len(weights) < _WEIGHTS_PER_LAYER * config["num_hidden_layers"] + n_outside_layers:
+            return True
+        return any(weight["dtype"] == "F16" and len(weight["shape"]) > 1 for weight in weights)
     except (OSError, ValueError, LookupError, TypeError):
         return False

@@ -43,15 +43,19 @@ class ModelLibrary(ModelLookup):
             return stored
         if by_path := [model for model in stored if str(model.folder) == name]:
             return by_path[:1]
-        return [_inspect_model_path(name)] if is_path(name) else self._select_copies(name, stored)
+        if is_path(name):
+            return [_inspect_model_path(name)]
+        return self._select_copies(name, stored)
 
     def _select_copies(self, name: str, stored: list[StoredModel]) -> list[StoredModel]:
+        """Return the copies of `name` in order of precedence. Replicas count only if no other copy is complete."""
         paths = {find_gguf_file(self.locations, name), *self.find_folders(name)}
         matches = [model for model in stored if model.folder in paths]
         if not any(model.is_complete for model in matches):
             paths.update(self.pinned.list_replicas(name).values())
             matches = [model for model in stored if model.folder in paths]
-        matches.sort(key=lambda model: model.name != name)  # Ollama's tags share blobs
+        # Ollama's tags share blobs, so put the entry with the requested name first.
+        matches.sort(key=lambda model: model.name != name)
         return sorted(matches, key=inventory.precedence_key)
 
     def names(self) -> set[str]:
@@ -118,11 +122,12 @@ class ModelLibrary(ModelLookup):
         self.check_name(name)
         writable = [location for location in self.locations if location.is_writable]
         paths = map(load_path, writable_folders(writable, self.expand_name(name)))
-        cached = conversion_names(
-            find_gguf_file(writable, self.expand_name(name)) or next(filter(Path.is_file, paths), None)
-        )
+        gguf_file = find_gguf_file(writable, self.expand_name(name)) or next(filter(Path.is_file, paths), None)
+        conversions = conversion_names(gguf_file)  # These names derive from the file, so it must still exist.
         if deleted := inventory.remove_model(self.locations, self.expand_name(name)):
-            return deleted + [folder for conversion in cached for folder in self.conversions.remove(conversion)]
+            for conversion in conversions:
+                deleted += self.conversions.remove(conversion)
+            return deleted
         if replicas := self.pinned.list_replicas(name):
             return [folder for replica in replicas for folder in self.remove(replica)]
         raise inventory.not_stored_error(name, self.models(name))

@@ -102,4 +102,5 @@ def _unpack_member(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path) 
     elif source := tar.extractfile(member):
         with target.open("xb") as file:
             shutil.copyfileobj(source, file)
-        target.chmod(0o755 if member.mode & 0o100 else 0o644)
+        is_executable = member.mode & 0o100
+        target.chmod(0o755 if is_executable else 0o644)

@@ -74,9 +74,13 @@ def list_packages(assets: Sequence[Asset]) -> list[Package]:
         if match is None or (match["system"], match["machine"]) != (system, machine):
             continue
         runtime = [other for other in assets if other.name == _CUDA_RUNTIME_PREFIX + asset.name]
-        variant = match["variant"] or ("metal" if system == "macos" else "cpu")
-        packages.append(Package(match["tag"], variant, (asset, *runtime)))
-    return sorted(packages, key=lambda package: [int(number) for number in re.findall(r"\d+", package.variant)])
+        default_variant = "metal" if system == "macos" else "cpu"
+        packages.append(Package(match["tag"], match["variant"] or default_variant, (asset, *runtime)))
+    return sorted(packages, key=_toolkit_version)
+
+
+def _toolkit_version(package: Package) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", package.variant)]
 
 
 def parse_assets(metadata: bytes, source: str) -> list[Asset]:
@@ -86,7 +90,8 @@ def parse_assets(metadata: bytes, source: str) -> list[Asset]:
     except ValueError as error:
         raise BadDataError(f"invalid release metadata: {error}", _OFFLINE_HINT) from None
     assets = list[Asset]()
-    for entry in listed if isinstance(listed, list) else ():
+    entries = listed if isinstance(listed, list) else ()
+    for entry in entries:
         match entry:
             case {"name": str(name), "size": int(size_bytes)} if size_bytes > 0:
                 digest = re.fullmatch(r"sha256:([0-9a-f]{64})", str(entry.get("digest")))
@@ -131,7 +136,8 @@ class ReleaseSource:
             raise UsageError(message, "exo engine install --help")
         self.tag = tag
         self._log = log
-        self.url = f"{_validate_mirror(mirror) if mirror else _DOWNLOAD_URL}/{tag}"
+        base_url = _validate_mirror(mirror) if mirror else _DOWNLOAD_URL
+        self.url = f"{base_url}/{tag}"
         self._metadata_url = f"{self.url}/{METADATA_FILE}" if mirror else f"{_METADATA_URL}/{tag}"
 
     def fetch_packages(self) -> list[Package]:
@@ -171,6 +177,7 @@ class ReleaseSource:
         verify_asset(_hash_file(folder / asset.name), [asset])
 
     def _download_remainder(self, asset: Asset, file: BinaryIO, on_progress: Callable[[int], None]) -> None:
+        """Append the rest of an asset to `file`, or rewrite the file if the server ignores the range."""
         with _get(f"{self.url}/{asset.name}", file.tell()) as response:
             if response.status_code != httpx2.codes.PARTIAL_CONTENT:
                 file.seek(0)
@@ -188,6 +195,7 @@ class ReleaseSource:
 
 
 def _validate_mirror(mirror: str) -> str:
+    """Return a mirror's URL without a trailing slash. Raises UsageError if it is invalid or insecure."""
     try:
         url = httpx2.URL(mirror)
     except httpx2.InvalidURL:
@@ -225,8 +233,9 @@ def _create_client() -> httpx2.Client:
 @contextmanager
 def _get(url: str, offset: int = 0) -> Iterator[httpx2.Response]:
     """Stream a URL from `offset`. Raises TransientError if a retry may succeed, else ExoError."""
+    headers = {"Range": f"bytes={offset}-"} if offset else {}
     try:
-        with _create_client().stream("GET", url, headers={"Range": f"bytes={offset}-"} if offset else {}) as response:
+        with _create_client().stream("GET", url, headers=headers) as response:
             _check_status(url, response)
             yield response
     except (httpx2.HTTPError, httpx2.InvalidURL) as error:

@@ -51,9 +51,12 @@ class ModelLocation:
     def gguf_file(self, name: str) -> Path | None:
         """Return the imported or read-only GGUF file called `name`, if any."""
         stem = _flat_name(name)
-        if self.kind == READ_ONLY and (file := self.root / f"{stem}.gguf").is_file():
+        file = self.root / f"{stem}.gguf"
+        if self.kind == READ_ONLY and file.is_file():
             return None if is_projector_file(file.name) else file
-        return find_sole_gguf(self.root / stem) if self.is_writable or self.kind == READ_ONLY else None
+        if self.is_writable or self.kind == READ_ONLY:
+            return find_sole_gguf(self.root / stem)
+        return None
 
     def external_gguf(self, name: str) -> Path | None:
         """Return the GGUF file that another program downloaded for `org/name[:TAG][@revision]`, if any."""
@@ -61,7 +64,8 @@ class ModelLocation:
             return None
         if self.layout == "blobs":
             return dict(list_ollama_models(self.root)).get(name)
-        folder = self.folder(str(parse_hub_name(name)._replace(tag="")))
+        untagged_name = str(parse_hub_name(name)._replace(tag=""))
+        folder = self.folder(untagged_name)
         return find_repository_gguf(folder, name) if folder else None
 
     def models(self) -> Iterator[tuple[str, Path]]:
@@ -70,27 +74,33 @@ class ModelLocation:
         return ((name, path) for name, path in entries if not validate_model_name(name))
 
     def _scan_folders(self) -> Iterator[tuple[str, Path]]:
+        """Yield the name and path of each candidate model, and of each GGUF model inside a copy of a repository."""
         pattern = {"flat": "*", "nested": "*/*", "cache": "models--*/snapshots/*"}[self.layout]
         for path in sorted(self.root.glob(pattern)):
             name = self._model_name(path)
-            if (
-                not validate_model_name(name)
-                and not path.name.startswith(".")
-                and (path.is_dir() or path == self.gguf_file(name))
-            ):
-                file = self.gguf_file(name)
-                yield name, file if file and file.parent == path else path
-                if self.layout != "flat":
-                    yield from list_repository_ggufs(path, name)
+            if validate_model_name(name) or path.name.startswith("."):
+                continue
+            if not path.is_dir() and path != self.gguf_file(name):
+                continue
+            file = self.gguf_file(name)
+            if file and file.parent == path:  # The directory holds a single GGUF model.
+                yield name, file
+            else:
+                yield name, path
+            if self.layout != "flat":
+                yield from list_repository_ggufs(path, name)
 
     def _model_name(self, folder: Path) -> str:
+        """Return the `org/name[:TAG][@commit]` that a path in this location stands for."""
         if self.layout == "nested":
             return f"{folder.parent.name}/{folder.name}"
         if self.layout == "flat":
-            return (folder.name if folder.is_dir() else folder.stem).replace("--", "/", 1).replace("--", ":", 1)
+            flat_name = folder.name if folder.is_dir() else folder.stem
+            return flat_name.replace("--", "/", 1).replace("--", ":", 1)
         repo = folder.parent.parent
         name = repo.name.removeprefix("models--").replace("--", "/", 1)
-        return name if _read_ref(repo / "refs" / "main") == folder.name else f"{name}@{folder.name}"
+        is_main = _read_ref(repo / "refs" / "main") == folder.name
+        return name if is_main else f"{name}@{folder.name}"
 
 
 def _flat_name(name: str) -> str:
@@ -106,7 +116,8 @@ def find_sole_gguf(folder: Path) -> Path | None:
     except OSError:
         return None
     files = [file for file in files if not is_projector_file(file.name)] or files
-    return files[0] if set(files) <= set(gguf_parts(files[0])) else None
+    is_one_model = set(files) <= set(gguf_parts(files[0]))
+    return files[0] if is_one_model else None
 
 
 def find_snapshot(folder: Path) -> Path | None:
@@ -126,16 +137,14 @@ def model_locations(models: Path, environment: Mapping[str, str]) -> tuple[Model
     """
     home = Path(environment.get("HOME") or Path.home())
     cache = Path(environment.get("XDG_CACHE_HOME") or home / ".cache")
-    data = (
-        home / ".exo"
-        if sys.platform == "darwin"
-        else Path(environment.get("XDG_DATA_HOME") or home / ".local/share") / "exo"
-    )
+    if sys.platform == "darwin":
+        data = home / ".exo"
+    else:
+        data = Path(environment.get("XDG_DATA_HOME") or home / ".local/share") / "exo"
     hub = environment.get("HF_HUB_CACHE") or Path(environment.get("HF_HOME") or cache / "huggingface") / "hub"
     read_only = _parse_path_list(environment, "EXO_MODELS_READ_ONLY_DIRS")
     extra_roots = [root for root in _parse_path_list(environment, "EXO_MODELS_DIRS") if root not in read_only]
-    by_root = dict[Path, ModelLocation]()
-    for location in (
+    locations = (
         *(ModelLocation(root, "exo-cli", "flat", is_writable=True) for root in (models, *extra_roots)),
         *(ModelLocation(root, READ_ONLY, "flat") for root in read_only),
         ModelLocation(Path(hub).expanduser(), "huggingface", "cache"),
@@ -143,7 +152,9 @@ def model_locations(models: Path, environment: Mapping[str, str]) -> tuple[Model
         ModelLocation(home / ".lmstudio" / "models", "lmstudio", "nested"),
         ModelLocation(cache / "lm-studio" / "models", "lmstudio", "nested"),
         *(ModelLocation(root, "ollama", "blobs") for root in _ollama_roots(home, environment)),
-    ):
+    )
+    by_root = dict[Path, ModelLocation]()
+    for location in locations:
         by_root.setdefault(location.root, location)
     return tuple(by_root.values())
 
@@ -161,11 +172,15 @@ def find_model_folders(locations: Sequence[ModelLocation], name: str, commit: st
 
 def find_gguf_file(locations: Sequence[ModelLocation], name: str) -> Path | None:
     """Return the first GGUF file called `name` in search order. Other programs' files yield to a complete directory."""
-    if own := next((file for location in locations if (file := location.gguf_file(name))), None):
-        return own
-    files = (file for location in locations if (file := location.external_gguf(name)))
-    external = next((file for file in files if all(part.is_file() for part in gguf_parts(file))), None)
-    return external if external and all(map(missing_files, find_model_folders(locations, name))) else None
+    for location in locations:
+        if file := location.gguf_file(name):
+            return file
+    for location in locations:
+        file = location.external_gguf(name)
+        if file and all(part.is_file() for part in gguf_parts(file)):
+            has_complete_folder = any(not missing_files(folder) for folder in find_model_folders(locations, name))
+            return None if has_complete_folder else file
+    return None
 
 
 def load_path(folder: Path) -> Path:
@@ -193,11 +208,12 @@ def can_create_models(root: Path) -> bool:
 def describe_download_fallback(locations: Sequence[ModelLocation], folder: Path, needed_bytes: int) -> str | None:
     """Explain why a new model's `folder` is in the default directory, if EXO_MODELS_DIRS could not take it."""
     default, *configured = (location.root for location in locations if location.is_writable)
-    problems = [
-        f"{root} is full" if can_create_models(root) else f"{root} is missing or read-only"
-        for root in configured
-        if not can_create_models(root) or _free_bytes(root) <= needed_bytes
-    ]
+    problems = list[str]()
+    for root in configured:
+        if not can_create_models(root):
+            problems.append(f"{root} is missing or read-only")
+        elif _free_bytes(root) <= needed_bytes:
+            problems.append(f"{root} is full")
     if folder.parent != default or not problems:
         return None
     return f"storing the model in {default}, not in EXO_MODELS_DIRS: {', '.join(problems)}"

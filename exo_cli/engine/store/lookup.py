@@ -69,7 +69,10 @@ class ModelLookup:
         """Expand a short name, unless a local model had that name before the catalog did."""
         expanded = resolve_short_name(name)
         flat = [location for location in self.locations if location.layout == "flat"]
-        return name if expanded != name and "/" not in name and any(find_model_folders(flat, name)) else expanded
+        is_short_name = expanded != name and "/" not in name
+        if is_short_name and any(find_model_folders(flat, name)):
+            return name
+        return expanded
 
     def check_name(self, name: str) -> None:
         """Raise UsageError for an invalid name, including an unknown `name:tag`. Others stay within a directory."""
@@ -77,7 +80,8 @@ class ModelLookup:
             hint = f"exo models import {quote_path(name)}"
             raise UsageError(f"{name!a} is a path, not a model name", "exo models", hint, details=PERMANENT)
         if error := validate_model_name(name):
-            if re.fullmatch(r"\w[\w.-]{0,99}:[\w.-]{1,99}", name, re.ASCII):
+            looks_tagged = re.fullmatch(r"\w[\w.-]{0,99}:[\w.-]{1,99}", name, re.ASCII)
+            if looks_tagged:
                 unknown = unknown_model_error(name, load_catalog())
                 raise UsageError(unknown.message, *unknown.hints, details=unknown.details)
             hint = f"exo place {quote(name)}/" if name in {".", ".."} else MODEL_NAME_HINT
@@ -92,6 +96,7 @@ class ModelLookup:
         return self._local_card(self.expand_name(name))
 
     def _read_gguf_card(self, file: Path, name: str) -> ModelCard:
+        """Build a GGUF file's card. If exo's own copy is damaged, raise an error that suggests replacing it."""
         try:
             return inventory.card_from_gguf_file(file, name)
         except BadDataError as error:
@@ -110,8 +115,10 @@ class ModelLookup:
     def diagnose_copy(self, name: str) -> ExoError | None:
         """Explain why a model that was copied into a models directory by hand is unusable."""
         flat = [location for location in self.locations if location.layout == "flat"]
-        copies = (folder for folder in find_model_folders(flat, name) if not read_manifest(folder))
-        return next((diagnose_folder(folder) for folder in copies if any(folder.glob("[!.]*"))), None)
+        for folder in find_model_folders(flat, name):
+            if not read_manifest(folder) and any(folder.glob("[!.]*")):
+                return diagnose_folder(folder)
+        return None
 
     def find_pruned_file(self, card: ModelCard, layers: range | None) -> FileFault | None:
         """Return a file of a hub model whose link has lost its target, as when the Hugging Face cache is pruned."""
@@ -128,16 +135,17 @@ class ModelLookup:
         if card.digest:
             return self.pinned.find(card, file_selection(card, layers))
         if is_hub_model(card):
-            paths = self.find_folders(card.model_id, card.commit)
             selection = file_selection(card, layers)
-            complete = (folder for folder in paths if not missing_files(folder, selection))
-            return next((load_path(folder) for folder in complete if _folder_matches_card(folder, card)), None)
-        path = Path(card.path) if card.path else None
+            for folder in self.find_folders(card.model_id, card.commit):
+                if not missing_files(folder, selection) and _folder_matches_card(folder, card):
+                    return load_path(folder)
+            return None
+        path = Path(card.path) if card.path and card.path.startswith("/") else None
         if card.source == "gguf":
             # The card may come from a node that has the same file at a different path.
-            files = (path if path and path.is_absolute() else None, find_gguf_file(self.locations, card.model_id))
+            files = (path, find_gguf_file(self.locations, card.model_id))
             return next((file for file in files if file and inventory.gguf_matches_card(file, card)), None)
-        return None if path is None or not path.is_absolute() or missing_files(path) else path
+        return path if path and not missing_files(path) else None
 
     def model_path(self, card: ModelCard, layers: range | None = None) -> Path:
         """Return the directory or GGUF file that a runner loads.
@@ -165,32 +173,40 @@ class ModelLookup:
         """Return the runnable layers of a partial download, or None for a complete model."""
         if card.digest:
             return None if self.find(card) else self.pinned.replica_layers(card)
-        return runnable_layers(self.download_folder(card)) if is_hub_model(card) and self.find(card) is None else None
+        if is_hub_model(card) and self.find(card) is None:
+            return runnable_layers(self.download_folder(card))
+        return None
 
     def download_progress(self, card: ModelCard, layers: range | None = None) -> tuple[int, int]:
         """Return the downloaded and total bytes of the files needed for `layers`."""
-        complete = self.find(card, layers)
-        folder = complete or (self.download_folder(card) if card.revision else None)
-        if folder and (manifest := read_manifest(folder)) and manifest.commit == card.revision:
+        complete_path = self.find(card, layers)
+        folder = complete_path
+        if folder is None and card.revision:
+            folder = self.download_folder(card)
+        manifest = read_manifest(folder) if folder else None
+        if folder and manifest and manifest.commit == card.revision:
             required = manifest.select(file_selection(card, layers))
             return count_downloaded_bytes(folder, required), required.total_bytes
-        return (card.storage_bytes, card.storage_bytes) if complete else (0, 0)
+        return (card.storage_bytes, card.storage_bytes) if complete_path else (0, 0)
 
     def list_incomplete_files(self, card: ModelCard, layers: range | None) -> list[str]:
         """Return the files for `layers` that are in the local copy's manifest, but missing or of another size."""
         if (copy := self.describe_copy(card, layers)) is None:
             return []
-        sizes = copy[1].select(file_selection(card, layers)).files
-        return [name for name, size in sizes.items() if file_size(copy[0] / name) != size]
+        folder, manifest = copy
+        sizes = manifest.select(file_selection(card, layers)).files
+        return [name for name, size in sizes.items() if file_size(folder / name) != size]
 
     def describe_copy(self, card: ModelCard, layers: range | None) -> tuple[Path, Manifest] | None:
         """Return the directory that `layers` are loaded from or downloaded to, and its manifest."""
         if card.digest:
             folder, manifest = self.pinned.replica(card)
-        elif (path := self.find(card, layers)) and path.is_dir():
-            return path, integrity.describe_folder(path, card.model_id, card.commit or "")
         else:
-            manifest = read_manifest(folder := path.parent if path else self.download_folder(card))
+            path = self.find(card, layers)
+            if path and path.is_dir():
+                return path, integrity.describe_folder(path, card.model_id, card.commit or "")
+            folder = path.parent if path else self.download_folder(card)
+            manifest = read_manifest(folder)
         return (folder, manifest) if manifest and manifest.commit == card.revision else None
 
     # Directories
@@ -243,8 +259,10 @@ def is_path(name: str) -> bool:
 
 def _folder_matches_card(folder: Path, card: ModelCard) -> bool:
     """Return whether a directory has the card's commit, comparing weight sizes if either commit is unknown."""
-    if card.projector_bytes and not ((manifest := read_manifest(folder)) and manifest.projector_file):
-        return False
+    if card.projector_bytes:
+        manifest = read_manifest(folder)
+        if not manifest or not manifest.projector_file:
+            return False
     if card.commit and (commit := read_commit(folder)):
         return commit == card.commit
     return card.source != "gguf" and total_weight_bytes(folder) == card.storage_bytes

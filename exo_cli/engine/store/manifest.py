@@ -29,6 +29,7 @@ from exo_cli.engine.store.files import (
 from exo_cli.engine.system.filesystem.files import atomic_write, exclusive_lock, read_json
 
 _SAFE_FILENAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
+_SHA256_DIGITS = 64
 
 
 class Digest(Protocol):
@@ -82,7 +83,9 @@ class Manifest:
     def layers_without(self, missing: Collection[str]) -> LayerRanges:
         """Return the layers that can run without the `missing` files."""
         all_layers = {layer for file_layers in self.layers.values() for layer in file_layers}
-        return to_layer_ranges(all_layers.difference(*(self.layers.get(file, all_layers) for file in missing)))
+        # A file without an entry in `layers`, such as the config, is needed by every layer.
+        blocked_layers = (self.layers.get(file, all_layers) for file in missing)
+        return to_layer_ranges(all_layers.difference(*blocked_layers))
 
     def is_peer_verifiable(self, file: str) -> bool:
         """Return whether a checksum makes it safe to download `file` from a peer.
@@ -119,8 +122,10 @@ def parse_manifest(document: Mapping[str, object]) -> Manifest | None:
 
 def _parse_layers(document: object, sizes: Mapping[str, int]) -> dict[str, list[int]]:
     """Parse the file-to-layers map. An invalid map becomes empty, which makes all files required."""
+    if not isinstance(document, dict):
+        return {}
     file_layers = dict[str, list[int]]()
-    for file, layers in document.items() if isinstance(document, dict) else ():
+    for file, layers in document.items():
         if file not in sizes or not isinstance(layers, list) or not all(isinstance(layer, int) for layer in layers):
             return {}
         file_layers[file] = layers
@@ -151,11 +156,13 @@ def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], 
     previous = read_manifest(folder)
 
     def matches_manifest(file: str) -> bool:
+        if file_size(folder / file) != manifest.files.get(file):
+            return False
         expected_hash = manifest.hashes.get(file, "")
-        is_unchanged = previous is not None and previous.hashes.get(file) == expected_hash != "etag:"
-        return file_size(folder / file) == manifest.files.get(file) and (
-            is_unchanged or is_intact(folder / file, expected_hash, on_read)
-        )
+        has_same_hash = previous is not None and previous.hashes.get(file) == expected_hash
+        if has_same_hash and expected_hash != "etag:":  # An empty ETag identifies nothing.
+            return True
+        return is_intact(folder / file, expected_hash, on_read)
 
     old_parts = previous.files if previous and previous.gguf_file else {}
     for path in folder.iterdir():
@@ -166,11 +173,20 @@ def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], 
     for file in dict.fromkeys([*weights, *old_parts, *manifest.files]):
         if os.path.lexists(folder / file) and not matches_manifest(file):
             (folder / file).unlink()
-    for partial in (path for name in names if (path := folder / name).match(".*.partial")):
-        file = relative_name(folder, partial.parent / partial.name[1 : -len(".partial")])
+    _delete_stale_partials(folder, names, previous, manifest)
+    manifest.write(folder)
+
+
+def _delete_stale_partials(folder: Path, names: list[str], previous: Manifest | None, manifest: Manifest) -> None:
+    """Delete the partial files among `names`, except those that have the same hash in both manifests."""
+    for name in names:
+        partial = folder / name
+        if not partial.match(".*.partial"):
+            continue
+        final_name = partial.name.removeprefix(".").removesuffix(".partial")
+        file = relative_name(folder, partial.parent / final_name)
         if previous is None or file not in manifest.files or previous.hashes.get(file) != manifest.hashes.get(file):
             partial.unlink()
-    manifest.write(folder)
 
 
 def is_safe_filename(name: str) -> bool:
@@ -211,7 +227,10 @@ def new_digest(expected_hash: str, size: int) -> Digest | None:
     """Create a digest of the same algorithm as `expected_hash`, or return None if that is not a checksum."""
     if not is_checksum(expected_hash):
         return None
-    return hashlib.sha256() if len(expected_hash) == 64 else hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
+    if len(expected_hash) == _SHA256_DIGITS:
+        return hashlib.sha256()
+    git_blob_header = b"blob %d\0" % size
+    return hashlib.sha1(git_blob_header, usedforsecurity=False)
 
 
 def is_intact(file: Path, expected_hash: str, on_read: Callable[[int], None] = lambda _n_bytes: None) -> bool:
@@ -228,9 +247,11 @@ def is_intact(file: Path, expected_hash: str, on_read: Callable[[int], None] = l
 
 def etag_conflicts(expected_hash: str, etag: str) -> bool:
     """Return whether an ETag shows that the server has a different file. Incomparable formats never conflict."""
-    if (version := expected_hash.removeprefix("etag:")) != expected_hash:
-        return bool(version and etag) and etag != version
-    return len(expected_hash) == 64 == len(etag) and etag.lower() != expected_hash
+    if expected_hash.startswith("etag:"):
+        expected_etag = expected_hash.removeprefix("etag:")
+        return bool(expected_etag and etag) and etag != expected_etag
+    both_are_sha256 = len(expected_hash) == len(etag) == _SHA256_DIGITS
+    return both_are_sha256 and etag.lower() != expected_hash
 
 
 def lock_model_folder(folder: Path) -> AbstractContextManager[None]:
@@ -285,10 +306,11 @@ class PartialFile:
         fd = os.open(self._partial, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
         with ExitStack() as cleanup:
             self._stream = cleanup.enter_context(os.fdopen(fd, "r+b", buffering=0))
-            self.offset, self._digest = 0, new_digest(self._hash, self.size)
+            self.offset = 0
+            self._digest = new_digest(self._hash, self.size)
             if os.fstat(fd).st_size > self.size:
                 self.reset()
-            for chunk in iter(lambda: self._stream.read(_CHUNK_BYTES), b""):
+            while chunk := self._stream.read(_CHUNK_BYTES):
                 self._advance(chunk)
                 on_read(len(chunk))
             cleanup.pop_all()
@@ -300,12 +322,14 @@ class PartialFile:
     def reset(self) -> None:
         self._stream.seek(0)
         self._stream.truncate()
-        self.offset, self._digest = 0, new_digest(self._hash, self.size)
+        self.offset = 0
+        self._digest = new_digest(self._hash, self.size)
 
     def write(self, chunk: bytes) -> None:
         rest = memoryview(chunk)
-        while rest:
-            rest = rest[self._stream.write(rest) :]
+        while rest:  # An unbuffered write may be partial.
+            n_written = self._stream.write(rest)
+            rest = rest[n_written:]
         self._advance(chunk)
 
     def flush(self) -> None:
@@ -318,11 +342,12 @@ class PartialFile:
 
     def finish(self) -> bool:
         """Verify size and hash, then rename the file into place. On a mismatch, delete it and return False."""
-        if self.offset == self.size and (self._digest is None or self._digest.hexdigest() == self._hash):
-            self.flush()
-            self._partial.replace(self._path)
-            if self._digest is not None and len(checksum := self._digest.hexdigest()) == 64:
-                record_download(self._path, checksum)
-            return True
-        self._partial.unlink()
-        return False
+        checksum = None if self._digest is None else self._digest.hexdigest()
+        if self.offset != self.size or checksum not in (None, self._hash):
+            self._partial.unlink()
+            return False
+        self.flush()
+        self._partial.replace(self._path)
+        if checksum is not None and len(checksum) == _SHA256_DIGITS:
+            record_download(self._path, checksum)
+        return True

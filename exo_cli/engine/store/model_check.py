@@ -67,6 +67,7 @@ class ModelChecker:
             return card
 
     async def _wait(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
+        """Start or join the check of a model, wait up to `WAIT_SECONDS` for it, and raise its error."""
         if (check := self._running.get(marker)) is None:
             check = self._running[marker] = _Check()
             trio.lowlevel.spawn_system_task(self._run, card, folder, marker)
@@ -86,10 +87,15 @@ class ModelChecker:
         return self._cache / hashlib.sha256(ascii([__version__, install_fingerprint(), content]).encode()).hexdigest()
 
     async def _run(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
+        """Run a check. Write `marker` if it passes, and keep the error for its waiters if it refuses the model."""
         try:
             with tempfile.NamedTemporaryFile(prefix="exo-") as report:
                 flags = (SPLIT_REPORT_FLAG, report.name) if _needs_report(card) else ()
-                if await (self._build(card, folder, *flags) if folder else self._build_from_hub(card, *flags)):
+                if folder:
+                    has_passed = await self._build(card, folder, *flags)
+                else:
+                    has_passed = await self._build_from_hub(card, *flags)
+                if has_passed:
                     await trio.Path(self._cache).mkdir(parents=True, exist_ok=True)
                     await trio.to_thread.run_sync(atomic_write, marker, report.read())
         except Exception as error:  # An exception in a system task would stop the node.
@@ -102,8 +108,10 @@ class ModelChecker:
             self._running.pop(marker).done.set()
 
     async def _build_from_hub(self, card: ModelCard, *flags: str) -> bool:
+        """Download a model's skeleton into a temporary directory and check it. Return whether it passed."""
         with tempfile.TemporaryDirectory(prefix="exo-") as parent:
-            (folder := Path(parent, _short_name(card))).mkdir()
+            folder = Path(parent, _short_name(card))
+            folder.mkdir()  # noqa: ASYNC240 - as brief as creating its parent
             with trio.fail_after(_MAX_SKELETON_SECONDS):
                 reference = f"{card.model_id.partition('@')[0]}@{card.commit}"
                 await client.call_hub("skeleton", reference, self._environment, folder)
@@ -127,7 +135,9 @@ def _short_name(card: ModelCard) -> str:
 
 
 def _refusal(card: ModelCard, folder: Path | None, error: ExoError) -> ExoError:
-    search = f"exo models search {quote_path(_QUANTIZATION_SUFFIX.sub('', _short_name(card)))}"
+    """Build the user's error for a model that failed its check, with hints for finding another upload."""
+    base_name = _QUANTIZATION_SUFFIX.sub("", _short_name(card))
+    search = f"exo models search {quote_path(base_name)}"
     if error.code == "unsupported_model":
         message = f"the mlx engine cannot run {card.model_id}: {error.message}"
         hints: list[str] = [
@@ -135,6 +145,8 @@ def _refusal(card: ModelCard, folder: Path | None, error: ExoError) -> ExoError:
             "exo place ORG/NAME-GGUF --engine llamacpp",
         ]
         return InfeasibleError(message, *hints, code=error.code, details=PERMANENT)
-    hints = [*([f"ls -l {quote_path(folder)}"] if folder else []), Hint(search, "other uploads")]
+    hints = [Hint(search, "other uploads")]
+    if folder:
+        hints.insert(0, f"ls -l {quote_path(folder)}")
     message = f"{card.model_id} cannot be loaded: {error.message}"
     return BadDataError(message, *hints, code=error.code, details=PERMANENT)

@@ -68,6 +68,7 @@ class ModelStore(ModelLibrary):
         return card
 
     async def _load_card(self, name: str) -> ModelCard:
+        """Build the card of a preset, path or name. A name is tried in the store, then remotely, then as a replica."""
         name = await trio.to_thread.run_sync(self.resolve_preset, name)
         if is_path(name):
             return await trio.to_thread.run_sync(inventory.card_from_path, Path(name))
@@ -110,10 +111,13 @@ class ModelStore(ModelLibrary):
         if card.digest:
             await self.check_files(card, lambda _read_bytes, _total_bytes: None)
             file: Path | None = await trio.to_thread.run_sync(self.model_path, card)
+        elif card.path:
+            file = Path(card.path)
         else:
-            file = Path(card.path) if card.path else await trio.to_thread.run_sync(self.find, card)
+            file = await trio.to_thread.run_sync(self.find, card)
         if file:
-            return (await trio.to_thread.run_sync(inventory.read_gguf, file, card.model_id))[1]
+            _, headers = await trio.to_thread.run_sync(inventory.read_gguf, file, card.model_id)
+            return headers
         return await self._hub.read_gguf_headers(card)
 
     async def search(self, query: str) -> list[Mapping[str, object]]:
@@ -144,9 +148,9 @@ class ModelStore(ModelLibrary):
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None
     ) -> Path:
         """Try the hub for a pinned model that no peer supplied: it may be another program's copy of a repository."""
-        has_replica = (await trio.to_thread.run_sync(self.pinned.replica, card))[1] is not None
+        _, replica_manifest = await trio.to_thread.run_sync(self.pinned.replica, card)
         transient_error = None
-        if card.source == "hub" and "/" in card.model_id and not has_replica:
+        if card.source == "hub" and "/" in card.model_id and replica_manifest is None:
             try:
                 await self.fetch(card.unpinned(), on_progress)
             except (AuthError, BadDataError, NotFoundError, UnavailableError) as error:
@@ -183,7 +187,9 @@ class ModelStore(ModelLibrary):
         if is_skipped or card.source not in {"hub", "folder"} or not card.supports("completion"):
             return card
         folder = await trio.to_thread.run_sync(self.find, card)
-        return await self._checker.check(card, folder) if folder or self._hub.has_supplied(card) else card
+        if folder or self._hub.has_supplied(card):
+            return await self._checker.check(card, folder)
+        return card
 
     async def corruption_warning(self, card: ModelCard) -> str | None:
         """Return a warning if the local copy of a model may be a corrupt GGUF import."""

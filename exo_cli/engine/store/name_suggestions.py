@@ -23,8 +23,8 @@ def resolve_tagged_name(name: str) -> str | None:
     entry = load_catalog().get(family)  # A name without a size, such as smollm2, has one in its repository.
     if entry and re.fullmatch(_SIZE, size) and size in entry.repository.lower().split("-"):
         return family
-    pattern = re.compile(rf"{re.escape(dashed)}-a\d+b")
-    return next(filter(pattern.fullmatch, load_catalog()), None)
+    mixture_of_experts = re.compile(rf"{re.escape(dashed)}-a\d+b")  # The suffix counts the active parameters.
+    return next(filter(mixture_of_experts.fullmatch, load_catalog()), None)
 
 
 def unknown_model_error(name: str, known: Iterable[str]) -> NotFoundError:
@@ -32,10 +32,10 @@ def unknown_model_error(name: str, known: Iterable[str]) -> NotFoundError:
     message = f"unknown model {name!a}"
     typed = name.lower().removesuffix(":latest")
     family = re.split(rf":|-(?={_SIZE})", typed)[0]
-    members = [each for each in load_catalog() if f"{each}-".startswith(f"{family}-")]
-    members = [each for each in members if not each.endswith(_PRECISION_SUFFIXES)]
+    members = _list_family_members(family)
     candidates = sorted(set(known) - {name})
-    suggestions = [] if typed == family and len(members) > 1 else _match_words(typed, candidates)
+    is_ambiguous = typed == family and len(members) > 1
+    suggestions = [] if is_ambiguous else _match_words(typed, candidates)
     size = re.search(_SIZE, typed.removeprefix(family))
     if size and not suggestions and (same_size := resolve_tagged_name(f"{family}:{size[0]}")):
         suggestions = [same_size]  # The rest of the tag names a variant, as in 7b-instruct-q4_0.
@@ -43,13 +43,19 @@ def unknown_model_error(name: str, known: Iterable[str]) -> NotFoundError:
         hints: list[str] = [Hint(f"exo models fit {quote(family)}", "which of these fit")]
         if size:
             # The hub's names have a dash before the version, as in gemma-3-270m.
-            word = re.split(r"[\d-]", family)[0]
-            hints.append(Hint(f"exo models search {quote(word)} {quote(size[0])}", "look on Hugging Face"))
+            unversioned = re.split(r"[\d-]", family)[0]
+            hints.append(Hint(f"exo models search {quote(unversioned)} {quote(size[0])}", "look on Hugging Face"))
         listing = "".join(f"\n  {member}" for member in members)
         return NotFoundError(f"{message}; the catalog has:{listing}", *hints, details=PERMANENT)
     suggestions = suggestions or _match_spelling(typed, candidates)
-    hints = [f"exo place {quote(each)}" for each in suggestions] or [f"exo models search {quote(family)}"]
+    hints = [f"exo place {quote(suggestion)}" for suggestion in suggestions] or [f"exo models search {quote(family)}"]
     return NotFoundError(message, *hints, details={**PERMANENT, "suggestions": suggestions})
+
+
+def _list_family_members(family: str) -> list[str]:
+    """Return the catalog's names in a family, without the variants at higher precision."""
+    members = [name for name in load_catalog() if name == family or name.startswith(f"{family}-")]
+    return [name for name in members if not name.endswith(_PRECISION_SUFFIXES)]
 
 
 def _match_words(name: str, candidates: Iterable[str]) -> list[str]:
@@ -59,12 +65,14 @@ def _match_words(name: str, candidates: Iterable[str]) -> list[str]:
         return set(re.split(r"[-:/_ ]", text.lower())) - {""}
 
     words = split_words(name)
-    matches = [each for each in candidates if words and words <= split_words(f"{each} {resolve_short_name(each)}")]
+    if not words:
+        return []
+    matches = [known for known in candidates if words <= split_words(f"{known} {resolve_short_name(known)}")]
     return [min(matches, key=len)] if matches else []
 
 
 def _match_spelling(name: str, candidates: Iterable[str]) -> list[str]:
     """Return the candidates that are spelled like `name` and have the same numbers."""
     numbers = re.findall(r"\d+", name)
-    alike = [each for each in candidates if re.findall(r"\d+", each) == numbers]
+    alike = [known for known in candidates if re.findall(r"\d+", known) == numbers]
     return get_close_matches(name.replace(":", "-"), alike, n=2)

@@ -36,12 +36,16 @@ def read_format_warning(name: str, path: Path) -> str | None:
         if not path.is_file():
             return None
         with path.open("rb") as stream:
-            if may_be_ollama_file(stream.read(_HEAD_BYTES)) and (refusal := _explain(*read_gguf(path, name))):
-                return f"{refusal.predicate}; instead: {refusal.hint}"
+            if not may_be_ollama_file(stream.read(_HEAD_BYTES)):
+                return None
+        card, headers = read_gguf(path, name)
+        if refusal := _explain(card, headers):
+            return f"{refusal.predicate}; instead: {refusal.hint}"
     return None
 
 
 def _explain(card: ModelCard, headers: Sequence[Header]) -> _Refusal | None:
+    """Return why a file in Ollama's own format cannot run and what to place instead, or None for standard GGUF."""
     if (found := detect_ollama_file(headers)) is None:
         return None
     predicate = f"is in Ollama's own GGUF format ({found.difference}), which neither MLX nor llama.cpp supports"

@@ -56,7 +56,9 @@ class TransferSource:
 
     def read(self, file: str, start: int) -> bytes:
         """Read a chunk at offset `start`. Return empty bytes past the end, or for an unknown or unreadable file."""
-        path, end = self._readable_extent(file) if file in self.manifest.files else (self.folder, 0)
+        if file not in self.manifest.files:
+            return b""
+        path, end = self._readable_extent(file)
         if start >= end:
             return b""
         try:
@@ -72,10 +74,13 @@ class TransferSource:
         return not is_code_file(file) and not is_in_linked_subfolder(self.folder, file)
 
     def _readable_extent(self, file: str) -> tuple[Path, int]:
+        """Return the path of a file's data and how many bytes may be served. A partial file withholds its last byte."""
         size = self.manifest.files[file]
         complete = self.folder / file
+        if file_size(complete) == size:
+            return complete, size
         partial = partial_path(self.folder, file)
-        return (complete, size) if file_size(complete) == size else (partial, max(0, min(file_size(partial), size - 1)))
+        return partial, max(0, min(file_size(partial), size - 1))
 
 
 class ExternalSource(TransferSource):
@@ -88,12 +93,12 @@ class ExternalSource(TransferSource):
     def __init__(self, folder: Path, manifest: Manifest, files: Mapping[str, Path]) -> None:
         """`files` maps the manifest's names to paths. Raises OSError."""
         super().__init__(folder, manifest)
-        self._targets = {
-            name: file.resolve()
-            for name, file in files.items()
-            if is_weight_file(name) or blob_checksum(file) or file.resolve().as_posix().endswith(f"/{name}")
-            if not is_code_file(name)
-        }
+        self._targets = dict[str, Path]()
+        for name, file in files.items():
+            target = file.resolve()
+            has_safe_target = is_weight_file(name) or blob_checksum(file) or target.as_posix().endswith(f"/{name}")
+            if has_safe_target and not is_code_file(name):
+                self._targets[name] = target
         self._identities = {name: identify_file(target) for name, target in self._targets.items()}
 
     def _may_serve(self, file: str, stat: os.stat_result, /) -> bool:
@@ -126,12 +131,15 @@ class TransferSink:
         if folder.is_symlink():
             raise OSError(f"{folder} is a symlink")
         folder.mkdir(parents=True, exist_ok=True)
-        self._folder, self._manifest = folder, (manifest := full_manifest.select(selection))
+        manifest = full_manifest.select(selection)
+        self._folder = folder
+        self._manifest = manifest
         self._partials = dict[str, PartialFile]()
         with ExitStack() as cleanup:
             cleanup.enter_context(lock_model_folder(folder))
             cleanup.callback(self._close_files)
-            if (previous := read_manifest(folder)) is None or previous.commit != full_manifest.commit:
+            previous = read_manifest(folder)
+            if previous is None or previous.commit != full_manifest.commit:
                 prepare_download(full_manifest, folder, _check_cancelled)
             else:
                 adopt_checksums(full_manifest, previous, previous.files).write(folder)
@@ -144,7 +152,8 @@ class TransferSink:
                 sizes = f"needs {format_bytes(needed)}, {format_bytes(free)} available"
                 raise OSError(errno.ENOSPC, f"not enough disk space in {folder}: {sizes}")
             for file, size in manifest.files.items():
-                if self.offsets[file] == size != file_size(folder / file) or not size:
+                awaits_rename = self.offsets[file] == size and file_size(folder / file) != size
+                if awaits_rename or size == 0:
                     self.open(file)
                     self.append(file, b"")  # Already complete: verify and rename it.
             self._cleanup = cleanup.pop_all()
@@ -168,7 +177,8 @@ class TransferSink:
         partial = self._partials[file]
         partial.write(chunk)
         self.offsets[file] = partial.offset
-        if partial.offset % _FSYNC_INTERVAL_BYTES < len(chunk):
+        has_crossed_interval = partial.offset % _FSYNC_INTERVAL_BYTES < len(chunk)
+        if has_crossed_interval:
             partial.flush()
         if partial.offset < partial.size:
             return True
@@ -184,22 +194,25 @@ def _check_cancelled(_read_bytes: int) -> None:
 
 def resume_offsets(folder: Path, manifest: Manifest) -> dict[str, int]:
     """Return the offset at which each file resumes; an oversized partial file restarts at 0."""
-    sizes = {file: (size, file_size(partial_path(folder, file))) for file, size in manifest.files.items()}
-    return {
-        file: size if file_size(folder / file) == size else partial_size if partial_size <= size else 0
-        for file, (size, partial_size) in sizes.items()
-    }
+    offsets = dict[str, int]()
+    for file, size in manifest.files.items():
+        partial_size = file_size(partial_path(folder, file))
+        if file_size(folder / file) == size:
+            offsets[file] = size
+        else:
+            offsets[file] = partial_size if partial_size <= size else 0
+    return offsets
 
 
 def adopt_checksums(manifest: Manifest, other: Manifest, files: Iterable[str]) -> Manifest:
     """Return `manifest` with the checksums that only `other`, a manifest of the same commit, has for `files`."""
-    adopted = {
-        file: checksum
-        for file in files
-        if is_checksum(checksum := other.hashes.get(file, ""))
-        and not is_checksum(manifest.hashes.get(file, ""))
-        and other.files.get(file) == manifest.files.get(file)
-    }
+    adopted = dict[str, str]()
+    for file in files:
+        checksum = other.hashes.get(file, "")
+        lacks_checksum = not is_checksum(manifest.hashes.get(file, ""))
+        has_same_size = other.files.get(file) == manifest.files.get(file)
+        if lacks_checksum and has_same_size and is_checksum(checksum):
+            adopted[file] = checksum
     return replace(manifest, hashes=manifest.hashes | adopted)
 
 

@@ -30,7 +30,7 @@ from exo_cli.engine.store.locations import (
 )
 from exo_cli.engine.store.manifest import Manifest, create_subfolder, read_manifest, total_weight_bytes
 
-_REPLICA_NAME = re.compile(r"([^@]+)@local-[0-9a-f]{12}")
+_REPLICA_NAME = re.compile(r"(?P<model>[^@]+)@local-[0-9a-f]{12}")
 
 
 def content_digest(hashes: Mapping[str, str]) -> str:
@@ -63,7 +63,8 @@ class PinnedModels:
     def find(self, card: ModelCard, selection: FileSelection) -> Path | None:
         """Return the path of a copy whose selected files are known to match the card's digest."""
         if original := self.find_original(card):
-            return original[0]
+            path, _, _ = original
+            return path
         folder, manifest = self.replica(card)
         if manifest is None or self._unverified_files(folder, manifest.select(selection)):
             return None
@@ -97,7 +98,8 @@ class PinnedModels:
         for file in (path, *identify_model_files(path)):
             if fault := check_readable(file):
                 return fault
-        if path.is_dir() and (names := missing_files(path)) and (fault := check_readable(path / names[0])):
+        missing = missing_files(path) if path.is_dir() else []
+        if missing and (fault := check_readable(path / missing[0])):
             return fault
         try:
             inventory.card_from_path(path)
@@ -126,7 +128,9 @@ class PinnedModels:
         """Return the directory of a model's replica, and its manifest if a transfer has started."""
         folder = choose_download_folder(self._locations, stored_name(card), card.storage_bytes)
         manifest = None if folder.is_symlink() else read_manifest(folder)
-        return folder, manifest if manifest and has_digest(manifest, card.digest or "") else None
+        if manifest and has_digest(manifest, card.digest or ""):
+            return folder, manifest
+        return folder, None
 
     def replica_layers(self, card: ModelCard) -> LayerRanges:
         """Return the layers whose files in the replica are complete and verified."""
@@ -135,22 +139,22 @@ class PinnedModels:
 
     def list_replicas(self, name: str) -> dict[str, Path]:
         """Return the directories of the replicas that `name` or `name@local-DIGEST` refers to, by stored name."""
-        return {
-            stored: folder
-            for location in self._locations
-            if location.is_writable
-            for stored, folder in location.models()
-            if (match := _REPLICA_NAME.fullmatch(stored)) and name in (stored, match[1])
-        }
+        replicas = dict[str, Path]()
+        for location in self._locations:
+            if not location.is_writable:
+                continue
+            for replica_name, folder in location.models():
+                match = _REPLICA_NAME.fullmatch(replica_name)
+                if match and name in (replica_name, match["model"]):
+                    replicas[replica_name] = folder
+        return replicas
 
     def replica_card(self, name: str) -> ModelCard | None:
         """Build the card of the most recently transferred replica of `name` that is complete."""
-        for folder in sorted(self.list_replicas(name).values(), key=lambda path: -path.stat().st_mtime_ns):
-            if (
-                (manifest := read_manifest(folder))
-                and has_digest(manifest, manifest.commit)
-                and not missing_files(folder)
-            ):
+        newest_first = sorted(self.list_replicas(name).values(), key=lambda path: -path.stat().st_mtime_ns)
+        for folder in newest_first:
+            manifest = read_manifest(folder)
+            if manifest and has_digest(manifest, manifest.commit) and not missing_files(folder):
                 card = inventory.card_from_folder(folder, name, "hub")
                 return card.model_copy(update={"commit": None, "digest": manifest.commit})
         return None
@@ -159,14 +163,18 @@ class PinnedModels:
         """Hard-link identical files from earlier replicas and hub downloads, so that weights are stored only once."""
         download = folder.with_name(folder.name.partition("@")[0])
         downloads = [download] if not download.is_symlink() and read_manifest(download) else []
-        for other in (*self.list_replicas(manifest.repository).values(), *downloads):
+        donors = [*self.list_replicas(manifest.repository).values(), *downloads]
+        for donor in donors:
             for name in manifest.files:
-                if not (folder / name).exists() and self._checksums.get(other / name) == manifest.hashes[name]:
-                    with suppress(OSError):
-                        create_subfolder(folder, name)
-                        (folder / name).hardlink_to(other / name)
-                        for file in (folder / name, other / name):  # Linking changes the ctime.
-                            record_download(file, manifest.hashes[name])
+                source = donor / name
+                link = folder / name
+                if link.exists() or self._checksums.get(source) != manifest.hashes[name]:
+                    continue
+                with suppress(OSError):
+                    create_subfolder(folder, name)
+                    link.hardlink_to(source)
+                    for file in (link, source):  # Linking changes the ctime, which invalidates cached checksums.
+                        record_download(file, manifest.hashes[name])
 
     def _unverified_files(self, folder: Path, manifest: Manifest) -> list[str]:
         return [name for name in manifest.files if self._checksums.get(folder / name) != manifest.hashes[name]]

@@ -68,13 +68,13 @@ class Preset(OptionsModel, FrozenModel, PresetOptions):
 
     def _insert_messages(self, messages: tuple[ChatMessage, ...]) -> tuple[ChatMessage, ...]:
         """Insert the preset's messages after the request's system prompt, which replaces the preset's."""
-        own = [ChatMessage(role="system", content=self.system)] if self.system else []
-        own += [ChatMessage(role=message.role, content=message.content) for message in self.messages or ()]
+        inserted = [ChatMessage(role="system", content=self.system)] if self.system else []
+        inserted += [ChatMessage(role=message.role, content=message.content) for message in self.messages or ()]
         is_system = [message.role in {"system", "developer"} for message in messages]
         if any(is_system):
-            own = [message for message in own if message.role != "system"]
-        start = is_system.index(False) if False in is_system else len(messages)
-        return (*messages[:start], *own, *messages[start:])
+            inserted = [message for message in inserted if message.role != "system"]
+        system_prompt_end = len(messages) if all(is_system) else is_system.index(False)
+        return (*messages[:system_prompt_end], *inserted, *messages[system_prompt_end:])
 
 
 class PresetStore:
@@ -111,7 +111,8 @@ class PresetStore:
         presets: list[Preset] = []
         for name in self.names():
             with suppress(BadDataError):
-                presets += filter(None, [self.get(name)])
+                if preset := self.get(name):
+                    presets.append(preset)
         return presets
 
     def names(self) -> list[str]:
@@ -136,7 +137,8 @@ class PresetStore:
 
     def remove(self, name: str) -> Path:
         """Delete a preset's file and return its path."""
-        (file := self._preset_path(name)).unlink(missing_ok=True)
+        file = self._preset_path(name)
+        file.unlink(missing_ok=True)
         self._placements_path(name).unlink(missing_ok=True)
         return file
 
@@ -165,4 +167,6 @@ def validate_preset_name(name: str) -> str | None:
         return None
     if error := validate_model_name(name):
         return error.replace("name or org/name[@revision]", "name or name:tag")
-    return f"invalid name {name!a}: must not contain / or @" if {"/", "@"} & set(name) else None
+    if "/" in name or "@" in name:
+        return f"invalid name {name!a}: must not contain / or @"
+    return None

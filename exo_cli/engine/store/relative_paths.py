@@ -23,7 +23,8 @@ def is_model_path(argument: str) -> bool:
         elif "/" in argument:
             is_path = path.exists() or path.is_symlink()
         elif path.is_dir():
-            is_path = CONFIG not in missing_files(path) or any(path.glob("*.gguf")) or bool(find_snapshot(path))
+            has_config = CONFIG not in missing_files(path)
+            is_path = has_config or any(path.glob("*.gguf")) or bool(find_snapshot(path))
         else:
             is_path = is_gguf_file(path)
         return is_path and argument.removeprefix("model/") not in ModelStore(find_paths().models).names()

@@ -104,12 +104,13 @@ async def _kill_and_reap(process: trio.Process) -> None:
 
 
 def _unwrap_response(response: object, repository: str, code: int) -> dict[str, object]:
+    """Return the answer in the subprocess's final message, or raise the error in it. `code` is its exit code."""
     match response:
         case {"answer": dict() as result}:
             return result
         case {"error": {"exit": int(), "code": str(), "message": str(), "hints": list(), "details": dict()} as error}:
-            raise error_class_for_exit_code(error["exit"])(
-                error["message"], *map(str, error["hints"]), code=error["code"], details=error["details"]
-            )
+            error_class = error_class_for_exit_code(error["exit"])
+            hints = map(str, error["hints"])
+            raise error_class(error["message"], *hints, code=error["code"], details=error["details"])
         case _:
             raise FailedError(f"hub request for {repository} exited with code {code}", details=_TRANSIENT)

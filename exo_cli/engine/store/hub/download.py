@@ -61,14 +61,17 @@ class ProgressTracker:
         return self.peak_bytes - previous_bytes >= min(_MIN_PROGRESS_BYTES, (self._total - previous_bytes) // 8)
 
     def update(self, file: str, count: int) -> None:
+        """Record that `count` bytes of a file have arrived. Report the total if it has reached a new peak."""
         with self._lock:
             self._downloaded[file] = count
             downloaded = min(sum(self._downloaded.values()), self._total)
-            if downloaded > self.peak_bytes:
-                self.peak_bytes = downloaded
-                if time.monotonic() - self._reported_at >= _PROGRESS_INTERVAL_SECONDS or downloaded == self._total:
-                    self._reported_at = time.monotonic()
-                    self._on_progress(downloaded, self._total)
+            if downloaded <= self.peak_bytes:
+                return
+            self.peak_bytes = downloaded
+            is_report_due = time.monotonic() - self._reported_at >= _PROGRESS_INTERVAL_SECONDS
+            if is_report_due or downloaded == self._total:
+                self._reported_at = time.monotonic()
+                self._on_progress(downloaded, self._total)
 
 
 class FileDownload:
@@ -95,7 +98,8 @@ class FileDownload:
             OSError: the file cannot be written. Partial data is kept.
         """
         reason = None
-        for source in (copy if is_checksum(self._hash) else None, None):
+        verifiable_copy = copy if is_checksum(self._hash) else None
+        for source in (verifiable_copy, None):  # The second attempt uses only the hub.
             with closing(PartialFile(self._manifest, self._file, self._folder)) as target:
                 reason = self._download_remainder(target, source)
                 if target.offset == target.size and not is_checksum(self._hash):
@@ -120,7 +124,7 @@ class FileDownload:
         self._progress.update(self._file, target.offset)
         if copy is not None and not target.offset:
             with copy.open("rb") as source:
-                for chunk in iter(lambda: source.read(_CHUNK_BYTES), b""):
+                while chunk := source.read(_CHUNK_BYTES):
                     self._write(target, chunk)
         retrier = self._hub.new_retrier(self._manifest.repository)
         peak_bytes = self._progress.peak_bytes
@@ -129,7 +133,7 @@ class FileDownload:
                 if reason := self._download_once(target):
                     return reason
             except TransientError as error:
-                if error.status == 416:
+                if error.status == 416:  # Range Not Satisfiable
                     return "cannot be resumed"
                 retrier.back_off(error, made_progress=self._progress.has_advanced(peak_bytes))
                 peak_bytes = self._progress.peak_bytes
@@ -151,6 +155,7 @@ class FileDownload:
         return None
 
     def _download_over_http(self, target: PartialFile) -> str | None:
+        """Append one response body to `target`. Return the reason if the response does not match, else None."""
         byte_range = f"{target.offset}-" if target.offset else ""
         with self._hub.get(self._manifest.repository, self._url, byte_range) as response:
             start, total_bytes = content_range(response)
@@ -158,7 +163,7 @@ class FileDownload:
                 return "cannot be resumed"
             if total_bytes not in {None, target.size} or etag_conflicts(self._hash, self._hub.etag(response)):
                 return "does not match the hub's file list"
-            if start != target.offset:
+            if start != target.offset:  # The server ignored the range and sends the whole file.
                 target.reset()
                 self._progress.update(self._file, 0)
             with suppress(httpx2.RemoteProtocolError):  # the caller reports where the connection closed
@@ -175,13 +180,15 @@ class FileDownload:
             if target.offset > target.size:
                 return
             yield chunk
-            if (now := time.monotonic()) - window_start >= policy.slow_seconds:
-                if (received := target.offset - window_offset) < policy.slow_bytes:
-                    raise TransientError(
-                        f"{self._file}: download too slow ({received} bytes in {now - window_start:.0f} s)"
-                    )
-                window_start = now
-                window_offset = target.offset
+            now = time.monotonic()
+            elapsed = now - window_start
+            if elapsed < policy.slow_seconds:
+                continue
+            received = target.offset - window_offset
+            if received < policy.slow_bytes:
+                raise TransientError(f"{self._file}: download too slow ({received} bytes in {elapsed:.0f} s)")
+            window_start = now
+            window_offset = target.offset
 
     def _write(self, target: PartialFile, chunk: bytes) -> None:
         target.write(chunk)
@@ -216,16 +223,12 @@ def download_model(
         if full_manifest is None or (selection.projector and not full_manifest.projector_file):
             full_manifest = fetch_manifest(hub, name, projector=selection.projector)
             prepare_download(full_manifest, folder)
-        manifest, missing = full_manifest.select(selection), missing_files(folder, selection)
+        manifest = full_manifest.select(selection)
+        missing = missing_files(folder, selection)
         downloaded = {
             file: file_size(partial_path(folder, file) if file in missing else folder / file) for file in manifest.files
         }
-        needed = manifest.total_bytes - sum(downloaded.values())
-        free = shutil.disk_usage(folder).free
-        if needed > free:
-            raise no_space_error(
-                name, folder, f"needs {format_bytes(needed)}, {format_bytes(free)} available", needed - free
-            )
+        _check_disk_space(name, folder, manifest.total_bytes - sum(downloaded.values()))
         progress = ProgressTracker(manifest.total_bytes, downloaded, on_progress)
         urls = {file: hub.file_url(name, manifest.commit, file) for file in missing}
         if missing and manifest.gguf_file:  # the manifest does not record subdirectories
@@ -233,14 +236,23 @@ def download_model(
             urls |= list_files(hub, reference, projector=manifest.projector_file in missing).urls
 
         def download_file(file: str) -> None:
-            local_copies = (copy / file for copy in copies if file_size(copy / file) == manifest.files[file] > 0)
+            size = manifest.files[file]
+            local_copies = (copy / file for copy in copies if size > 0 and file_size(copy / file) == size)
             FileDownload(hub, full_manifest, file, urls[file], folder, progress).run(next(local_copies, None))
 
+        # The small files come first, so that a model that cannot load is refused before its weights are downloaded.
         weights = sorted(filter(is_weight_file, missing), key=manifest.files.__getitem__)
         download_concurrently(download_file, [file for file in missing if file not in weights])
         if weights and not manifest.gguf_file:
             check_config_and_tokenizer(manifest.repository, folder, trusts_code=selection.code)
         download_concurrently(download_file, weights)
+
+
+def _check_disk_space(name: str, folder: Path, needed_bytes: int) -> None:
+    free_bytes = shutil.disk_usage(folder).free
+    if needed_bytes > free_bytes:
+        reason = f"needs {format_bytes(needed_bytes)}, {format_bytes(free_bytes)} available"
+        raise no_space_error(name, folder, reason, needed_bytes - free_bytes)
 
 
 def download_concurrently(download_file: Callable[[str], None], files: list[str]) -> None:
@@ -257,7 +269,8 @@ def download_concurrently(download_file: Callable[[str], None], files: list[str]
 def no_space_error(name: str, folder: Path | None, reason: str, missing_bytes: int = 0) -> FailedError:
     """Build the error for insufficient disk space. `missing_bytes` is the shortfall, if known."""
     details: dict[str, object] = {"permanent": True, "path": str(folder)}
-    details |= {"missing_bytes": missing_bytes} if missing_bytes else {}
+    if missing_bytes:
+        details["missing_bytes"] = missing_bytes
     return FailedError(
         f"not enough disk space for {name} in {folder}: {reason}",
         f"df -h {quote(folder)}",
@@ -278,8 +291,10 @@ def _wait_for_lock(folder: Path, selection: FileSelection, on_progress: Progress
             except BlockingIOError:
                 if full_manifest := read_manifest(folder):
                     manifest = full_manifest.select(selection)
-                    if (downloaded := count_downloaded_bytes(folder, manifest)) > reported:
-                        on_progress(reported := downloaded, manifest.total_bytes)
+                    downloaded = count_downloaded_bytes(folder, manifest)
+                    if downloaded > reported:
+                        reported = downloaded
+                        on_progress(downloaded, manifest.total_bytes)
                 time.sleep(_LOCK_POLL_SECONDS)
         yield
 

@@ -97,7 +97,9 @@ class HubEndpoint:
                 ).xet_file_data
         except ExoError:
             return None  # Some mirrors reject HEAD. The GET request reports any real problem.
-        return (xet.file_hash, xet.refresh_route) if xet and self._is_own_url(xet.refresh_route) else None
+        if xet and self._is_own_url(xet.refresh_route):  # That URL receives the hub token.
+            return xet.file_hash, xet.refresh_route
+        return None
 
     @contextlib.contextmanager
     def get(self, name: str, url: str, byte_range: str = "") -> Iterator[httpx2.Response]:
@@ -107,9 +109,9 @@ class HubEndpoint:
             ExoError: the request failed permanently.
             TransientError: a retry may succeed.
         """
-        headers = (
-            self.headers | {"Accept-Encoding": "identity"} | ({"Range": f"bytes={byte_range}"} if byte_range else {})
-        )
+        headers = self.headers | {"Accept-Encoding": "identity"}
+        if byte_range:
+            headers["Range"] = f"bytes={byte_range}"
         with self._translate_errors(name), self._session.stream("GET", url, headers=headers) as response:
             yield response.raise_for_status()
 
@@ -118,7 +120,8 @@ class HubEndpoint:
         etags = [hop.headers.get("X-Linked-Etag") for hop in (*response.history, response)]
         if self._is_own_url(response.url):
             etags.append(response.headers.get("ETag"))
-        match = _ETAG.fullmatch(next(filter(None, etags), "").strip())
+        first_etag = next(filter(None, etags), "")
+        match = _ETAG.fullmatch(first_etag.strip())
         return match[1] if match else ""
 
     def with_retries(self, subject: str, attempt: Callable[[], T]) -> T:
@@ -140,7 +143,9 @@ class HubEndpoint:
         try:
             yield
         except (HfHubHTTPError, httpx2.HTTPStatusError) as error:
-            url, status, headers = error.response.url, error.response.status_code, error.response.headers
+            url = error.response.url
+            status = error.response.status_code
+            headers = error.response.headers
             # Errors from a redirect target are transient: signed URLs expire.
             if self._is_own_url(url) and (permanent := self._permanent_error(name, status, headers)):
                 raise permanent from None
@@ -151,9 +156,7 @@ class HubEndpoint:
         except httpx2.DecodingError:
             raise TransientError(f"{self._host} sent invalid compressed data") from None
         except (httpx2.HTTPError, httpx2.InvalidURL) as error:
-            cause: BaseException = error
-            while not isinstance(cause, OSError) and (inner := cause.__cause__ or cause.__context__):
-                cause = inner
+            cause = _find_root_cause(error)
             if isinstance(cause, ssl.SSLCertVerificationError):
                 message = f"the certificate of {self._host} is not trusted: {cause.verify_message}"
                 hint = Hint("export SSL_CERT_FILE=FILE", "to trust your own CA")
@@ -162,6 +165,7 @@ class HubEndpoint:
             raise TransientError(f"{self._host} cannot be reached ({reason})") from None
 
     def _permanent_error(self, name: str, status: int, headers: httpx2.Headers) -> ExoError | None:
+        """Return the error for an HTTP status from the hub, or None if a retry may succeed."""
         page = f"{self.address}/{parse_hub_name(name).repository}"
         details: dict[str, object] = {"permanent": True, "status": status}
         match status:
@@ -187,16 +191,32 @@ class HubEndpoint:
                 return FailedError(f"the hub at {self.address} returned HTTP {status} for {name}", details=details)
 
 
+def _find_root_cause(error: BaseException) -> BaseException:
+    """Return the first OSError in an exception's chain of causes, or else the end of the chain."""
+    while not isinstance(error, OSError):
+        inner = error.__cause__ or error.__context__
+        if not inner:
+            break
+        error = inner
+    return error
+
+
 def content_range(response: httpx2.Response) -> tuple[int | None, int | None]:
     """Return the file offset of the decoded body and the size of the whole file, each None if unknown."""
     is_partial = response.status_code == 206
-    if response.headers.get("Content-Encoding", "identity") != "identity":  # the headers count compressed bytes
-        return (None if is_partial else 0), None
+    is_compressed = response.headers.get("Content-Encoding", "identity") != "identity"
+    if is_compressed:  # The headers count compressed bytes.
+        offset = None if is_partial else 0
+        return offset, None
     if not is_partial:
         length = response.headers.get("Content-Length", "")
-        return 0, int(length) if length.isdecimal() else None
-    match = re.fullmatch(r"bytes (\d+)-\d+/(?:(\d+)|\*)", response.headers.get("Content-Range", ""))
-    return (int(match[1]), int(match[2]) if match[2] else None) if match else (None, None)
+        size = int(length) if length.isdecimal() else None
+        return 0, size
+    match = re.fullmatch(r"bytes (?P<offset>\d+)-\d+/(?:(?P<size>\d+)|\*)", response.headers.get("Content-Range", ""))
+    if match is None:
+        return None, None
+    size = int(match["size"]) if match["size"] else None
+    return int(match["offset"]), size
 
 
 def _reject_downgrade(response: httpx2.Response) -> None:

@@ -30,14 +30,17 @@ def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
         raise NotFoundError(f"{parsed.repository} has no GGUF files", hint, details=PERMANENT)
     matches = match_gguf_tag(list(variants), parsed.tag, parsed.repository)
     if len(matches) != 1:
-        tags = gguf_tags(matches or list(dict.fromkeys([*exclude_draft_heads(variants), *variants])))
+        drafts_last = list(dict.fromkeys([*exclude_draft_heads(variants), *variants]))
+        tags = gguf_tags(matches or drafts_last)
         problem = "several matching GGUF models" if matches else f"no {parsed.tag} file"
-        raise (UsageError if matches else NotFoundError)(
+        error_class = UsageError if matches else NotFoundError
+        raise error_class(
             f"{parsed.repository} has {problem} (available: {', '.join(tags)})",
             Hint(f"exo place {quote(parsed._replace(tag=tags[0]))}", "or another of them"),
             details=PERMANENT,
         )
-    parts = [str(part) for part in gguf_parts(Path(variants[matches[0]]))]
+    first_part = Path(variants[matches[0]])
+    parts = [str(part) for part in gguf_parts(first_part)]
     if missing := [part for part in parts if part not in paths]:
         raise BadDataError(f"{name} is missing {missing[0]}", details=PERMANENT)
     return parts
@@ -50,6 +53,7 @@ def fetch_gguf_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes
     from exo_cli.engine.store.gguf_reader import MAX_HEADER_BYTES
 
     def read_header() -> bytes:
+        """Stream the start of the file. The header's length is unknown, so try to parse whenever the data doubles."""
         if not size:
             raise ValueError("the file is empty")
         head = bytearray()
@@ -58,13 +62,16 @@ def fetch_gguf_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes
         with hub.get(name, url, f"0-{limit - 1}") as response:
             for chunk in response.iter_bytes():
                 head += chunk
-                if len(head) >= min(parse_at, limit):
-                    try:
-                        return bytes(head[: parse_header(bytes(head), size).data_offset])
-                    except ShortHeaderError:
-                        if len(head) >= limit:
-                            raise
-                        parse_at = 2 * len(head)
+                if len(head) < min(parse_at, limit):
+                    continue
+                try:
+                    header = parse_header(bytes(head), size)
+                except ShortHeaderError:
+                    if len(head) >= limit:
+                        raise
+                    parse_at = 2 * len(head)
+                else:
+                    return bytes(head[: header.data_offset])
         raise TransientError("the connection was closed")
 
     try:

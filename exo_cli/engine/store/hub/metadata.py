@@ -69,7 +69,8 @@ def fetch_manifest(hub: HubEndpoint, name: str, *, projector: bool = False) -> M
     listing = list_files(hub, name, projector=projector)
     manifest = listing.manifest
     weight_map = listing.weight_map
-    if len(set(weight_map.values())) < 2:
+    n_weight_files = len(set(weight_map.values()))
+    if n_weight_files < 2:
         return manifest
     model_config = _fetch_json(hub, name, listing.urls[CONFIG], _MAX_CONFIG_BYTES)
     is_shardable = is_known_architecture(model_config) and has_native_weights(model_config, manifest.files.__contains__)
@@ -85,9 +86,10 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projec
     top_level = {path: entry for path, entry in entries.items() if "/" not in path}
     has_safetensors = CONFIG in top_level and any(path.endswith(".safetensors") for path in top_level)
     weight_map = dict[str, str]()
-    if diffusers_layout.is_diffusion_model(entries.__contains__) and not parse_hub_name(name).tag:
+    tag = parse_hub_name(name).tag
+    if diffusers_layout.is_diffusion_model(entries.__contains__) and not tag:
         paths = _select_diffusion_paths(hub, name, commit, entries)
-    elif accepts_gguf and (parse_hub_name(name).tag or (not has_safetensors and gguf_variants(entries))):
+    elif accepts_gguf and (tag or (not has_safetensors and gguf_variants(entries))):
         paths = select_gguf_paths(name, entries)
         read_header = partial(_fetch_parsed_header, hub, name, commit, entries)
         if projector and (found := select_projector(paths[0], entries, read_header, is_repository=True)):
@@ -102,7 +104,8 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projec
         file = path.rpartition("/")[2] if path.endswith(".gguf") else path
         urls[file] = hub.file_url(name, commit, path)
         files[file], hashes[file] = _listed_size_and_hash(entries[path]) or _fetch_size_and_hash(hub, name, urls[file])
-    return Listing(Manifest(name.partition("@")[0], commit, files, hashes), urls, weight_map)
+    manifest = Manifest(repository=name.partition("@")[0], commit=commit, files=files, hashes=hashes)
+    return Listing(manifest, urls, weight_map)
 
 
 def _fetch_parsed_header(
@@ -135,6 +138,7 @@ def _select_safetensors_paths(
 
 
 def _select_diffusion_paths(hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, object]) -> list[str]:
+    """Return the config, tokenizer and weight files of a diffusion model. Raises ExoError if it is incomplete."""
     if missing := diffusers_layout.missing_components(entries):
         message = f"{name} is not a supported diffusion model: it has no {missing[0]}"
         raise NotFoundError(message, "exo image --help", details=PERMANENT)
@@ -156,9 +160,8 @@ def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, "RepoSib
         # Mirrors may use commit IDs that are not git hashes.
         if info.sha is None or info.siblings is None or not is_safe_filename(info.sha):
             raise ValueError
-        return info.sha, {
-            entry.rfilename: entry for entry in info.siblings if all(map(is_safe_filename, entry.rfilename.split("/")))
-        }
+        safe_entries = [entry for entry in info.siblings if all(map(is_safe_filename, entry.rfilename.split("/")))]
+        return info.sha, {entry.rfilename: entry for entry in safe_entries}
     except HFValidationError:
         raise NotFoundError(f"{name} is not a valid hub repository name", details=PERMANENT) from None
     except _PARSE_ERRORS:
@@ -200,9 +203,8 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
     model_config = fetch_json_file(CONFIG)
     has_code = any(map(is_code_file, manifest.files))
     model_config |= read_pooling_settings(manifest.files.__contains__, fetch_json_file)
-    remote_code = requires_remote_code(
-        model_config, fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
-    )
+    tokenizer_config = fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
+    remote_code = requires_remote_code(model_config, tokenizer_config)
     has_adapter = ADAPTER_CONFIG in manifest.files
     return metadata | {"config": model_config, "own_code": remote_code, "has_unused_adapter": has_adapter}
 
@@ -238,8 +240,10 @@ def _summarize_hit(hit: "ModelInfo") -> dict[str, object]:
     counts = hit.safetensors.parameters if hit.safetensors else {}
     bits = _read_bits(hit)
     size = None
-    if counts and all(isinstance(count, int) for count in counts.values()) and (bits or "U32" not in counts):
-        dtype_bytes = {**_DTYPE_BYTES, "U32": ((bits or 0) + _SCALE_BITS) / 8}
+    has_counts = bool(counts) and all(isinstance(count, int) for count in counts.values())
+    if has_counts and (bits or "U32" not in counts):
+        bytes_per_packed_weight = ((bits or 0) + _SCALE_BITS) / 8
+        dtype_bytes = {**_DTYPE_BYTES, "U32": bytes_per_packed_weight}
         size = int(sum(count * dtype_bytes.get(dtype, 1) for dtype, count in counts.items()))
     downloads = hit.downloads if isinstance(hit.downloads, int) else None
     return {"repository": str(hit.id), "bytes": size, "bits": bits, "downloads": downloads, "gated": bool(hit.gated)}
@@ -251,11 +255,12 @@ def _read_bits(hit: "ModelInfo") -> int | None:
         case {"quantization_config": {"bits": int(bits)}} if 0 < bits <= 8:
             return bits
         case _:
-            named = re.search(r"(?<![\d.])([2-8])-?bit|(?:mx|nv)fp([48])", str(hit.id).lower())
-            return int(named[1] or named[2]) if named else None
+            match = re.search(r"(?<![\d.])(?P<int>[2-8])-?bit|(?:mx|nv)fp(?P<float>[48])", str(hit.id).lower())
+            return int(match["int"] or match["float"]) if match else None
 
 
 def _require_weight_files(name: str, files: Mapping[str, object], index: Mapping[str, object] | None) -> list[str]:
+    """Select a repository's weight files. Raises ExoError if they or its config are missing."""
     try:
         weights = select_weight_files(files, index)
     except ValueError as error:
@@ -283,13 +288,16 @@ def _fetch_size_and_hash(hub: HubEndpoint, name: str, url: str) -> tuple[int, st
     def measure() -> tuple[int, str]:
         with hub.get(name, url) as response:
             etag = hub.etag(response)
-            (_, size) = content_range(response)
+            _, size = content_range(response)
             if size is None:
                 size = 0
                 for chunk in response.iter_bytes():
-                    if (size := size + len(chunk)) > _MAX_INDEX_BYTES:
+                    size += len(chunk)
+                    if size > _MAX_INDEX_BYTES:
                         raise BadDataError(f"the hub did not report the size of {url}", details=PERMANENT)
-            return size, etag if re.fullmatch(r"[0-9a-f]{64}", etag) else f"etag:{etag}"
+            is_sha256 = re.fullmatch(r"[0-9a-f]{64}", etag)
+            file_hash = etag if is_sha256 else f"etag:{etag}"
+            return size, file_hash
 
     return hub.with_retries(name, measure)
 

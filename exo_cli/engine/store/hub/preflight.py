@@ -77,5 +77,6 @@ def run_check(*arguments: str | Path) -> bool:
         if line.startswith("note: "):  # The reason of a self-check, such as why a cut is invalid.
             _LOG.info("model check: %s", line.removeprefix("note: "))
     if code := _REFUSALS.get(result.returncode):
-        raise BadDataError(output.strip().rpartition("\n")[2][:600], code=code)
+        last_line = output.strip().rpartition("\n")[2]
+        raise BadDataError(last_line[:600], code=code)
     return result.returncode == 0

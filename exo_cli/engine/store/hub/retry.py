@@ -62,10 +62,9 @@ class Retrier:
             details: dict[str, object] = {"permanent": False, "status": error.status or None}
             raise UnavailableError(f"{self._subject}: {error.reason}", self._hint, details=details) from None
         backoff_seconds = self._retry_policy.initial_backoff_seconds * 2 ** (self._failures - 1)
+        requested_seconds = min(error.retry_after_seconds, self._retry_policy.max_retry_after_seconds)
         # Jitter keeps rate-limited nodes from retrying in lockstep.
-        seconds = random.uniform(1.0, 1.25) * max(
-            backoff_seconds, min(error.retry_after_seconds, self._retry_policy.max_retry_after_seconds)
-        )
+        seconds = random.uniform(1.0, 1.25) * max(backoff_seconds, requested_seconds)
         self._log(f"{self._subject}: {error.reason}; retrying in {seconds:.1f} s")
         time.sleep(seconds)
 

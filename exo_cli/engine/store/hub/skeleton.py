@@ -21,7 +21,8 @@ def download_skeleton(hub: HubEndpoint, name: str, folder: Path) -> dict[str, ob
         ExoError: a request failed. The code is `bad_model` if a weight file is damaged on the hub.
     """
     listing = list_files(hub, name)
-    manifest, progress = listing.manifest, ProgressTracker(listing.manifest.total_bytes, {}, lambda *_: None)
+    manifest = listing.manifest
+    progress = ProgressTracker(manifest.total_bytes, {}, lambda *_: None)
 
     def download(file: str) -> None:
         if is_auxiliary_file(file):
@@ -51,10 +52,13 @@ def _fetch_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes:
         return bytes(head[:n_bytes])
 
     head = hub.with_retries(name, lambda: read_start(min(size, _FIRST_READ_BYTES))) if size else b""
-    end = 8 + int.from_bytes(head[:8], "little")
-    if end > min(size, MAX_HEADER_BYTES):
+    header_end = 8 + int.from_bytes(head[:8], "little")  # The header follows its 8-byte length.
+    if header_end > min(size, MAX_HEADER_BYTES):
         raise ValueError("it has no safetensors header")
-    head = head[:end] if end <= len(head) else hub.with_retries(name, lambda: read_start(end))
-    if (expected := end + safetensors_data_bytes(parse_json_object(head[8:], "header"))) > size:
-        raise ValueError(f"it has {size} of {expected} bytes")
+    if len(head) < header_end:
+        head = hub.with_retries(name, lambda: read_start(header_end))
+    head = head[:header_end]
+    expected_size = header_end + safetensors_data_bytes(parse_json_object(head[8:], "header"))
+    if expected_size > size:
+        raise ValueError(f"it has {size} of {expected_size} bytes")
     return head

@@ -58,7 +58,7 @@ def _session(policy: RetryPolicy) -> Any:
         "telemetry.enabled": False,
         **({} if constants.HF_XET_HIGH_PERFORMANCE else _BUFFER_SETTINGS),
     }
-    unset = {
+    defaults = {
         key: value for key, value in settings.items() if f"HF_XET_{key.replace('.', '_').upper()}" not in os.environ
     }
-    return hf_xet.XetSession(hf_xet.XetConfig().with_config(unset))
+    return hf_xet.XetSession(hf_xet.XetConfig().with_config(defaults))
