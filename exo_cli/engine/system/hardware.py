@@ -178,39 +178,45 @@ def _has_cpu_kernels(capabilities: Backends) -> bool:
 def _has_int8_dot_products() -> bool:
     """Return whether Linux lists the least of the instruction sets in `mlx.cpu.codegen.dot_products`."""
     with suppress(OSError):
-        return not {"avx2", "asimddp"}.isdisjoint(Path("/proc/cpuinfo").read_text().split())
+        cpu_flags = Path("/proc/cpuinfo").read_text().split()
+        return "avx2" in cpu_flags or "asimddp" in cpu_flags
     return False
 
 
 def _default_gpu_limit_bytes(total_bytes: int) -> int:
     """Return the RAM that a GPU may use if MLX does not say. macOS allows at least two thirds by default."""
     limit_mb = wired_limit_mb()
-    return total_bytes if limit_mb is None else limit_mb << 20 or total_bytes * 2 // 3
+    if limit_mb is None:  # The system has no such setting.
+        return total_bytes
+    if limit_mb == 0:  # The system's default.
+        return total_bytes * 2 // 3
+    return limit_mb << 20
 
 
 def interface_addresses() -> tuple[str, ...]:
     """Return this machine's addresses: IPv4, IPv6, then link-local with zone. Use loopback only as a last resort."""
     up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
-    addresses = [
-        address.address
-        for name, entries in psutil.net_if_addrs().items()
-        if name in up
-        for address in entries
-        if address.family in (socket.AF_INET, socket.AF_INET6)
-    ]
+    addresses = list[str]()
+    for name, entries in psutil.net_if_addrs().items():
+        if name in up:
+            addresses += (entry.address for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6))
     external = [address for address in addresses if not _is_loopback(address)]
-    return tuple(dict.fromkeys(sorted(external or addresses, key=_address_priority)))
+    by_priority = sorted(external or addresses, key=_address_priority)
+    return tuple(dict.fromkeys(by_priority))
 
 
 def _link_megabits(address: str) -> int | None:
     """Return the link speed in Mbit/s of the interface for `host:port`, if known."""
     host = address_host(address)
     try:
-        interfaces, stats = psutil.net_if_addrs(), psutil.net_if_stats()
+        interfaces = psutil.net_if_addrs()
+        stats = psutil.net_if_stats()
     except OSError:
         return None  # Some containers do not allow listing interfaces.
     name = next((name for name, entries in interfaces.items() if host in {entry.address for entry in entries}), "")
-    return int(stats[name].speed) or None if name in stats else None
+    if name not in stats:
+        return None
+    return int(stats[name].speed) or None  # psutil reports an unknown speed as 0.
 
 
 def free_disk_bytes(folder: Path) -> int:
@@ -238,9 +244,8 @@ def _probe_backends_cached(cache: Path | None, fingerprint: str) -> Backends:
         with suppress(OSError):
             file.parent.mkdir(parents=True, exist_ok=True)
             temporary = file.with_name(f"{file.name}.{os.getpid()}")
-            atomic_write(
-                file, json.dumps({"installed": fingerprint, "found": asdict(result)}).encode(), temporary=temporary
-            )
+            content = json.dumps({"installed": fingerprint, "found": asdict(result)})
+            atomic_write(file, content.encode(), temporary=temporary)
     return result
 
 
@@ -269,6 +274,7 @@ def install_fingerprint() -> str:
 
 
 def _read_probe_cache(file: Path, fingerprint: str) -> Backends | None:
+    """Return the stored probe result if it is valid and was made for this `fingerprint`, else None."""
     with suppress(OSError, ValueError):
         match json.loads(file.read_bytes()):
             case {"installed": installed, "found": {"names": list(names), "engines": list(engines)} as fields}:
@@ -281,6 +287,7 @@ def _read_probe_cache(file: Path, fingerprint: str) -> Backends | None:
 
 
 def _run_probe_process() -> Backends:
+    """Run the probe subprocess and parse its result. A failure is returned as `fault`, not raised."""
     try:
         process = run_probe(PROBE_COMMAND, PROBE_TIMEOUT_SECONDS)
         result: object = json.loads(process.stdout) if process.returncode == 0 else None
@@ -296,7 +303,8 @@ def _run_probe_process() -> Backends:
             return replace(found, kernel_fault=cast("dict[str, str]", result).get("kernel_fault"))
         case _:
             lines = (process.stdout or process.stderr).strip().splitlines()
-            return Backends(fault=lines[-1][:500] if lines else f"mlx probe exited with code {process.returncode}")
+            fault = lines[-1][:500] if lines else f"mlx probe exited with code {process.returncode}"
+            return Backends(fault=fault)
 
 
 def _parse_bandwidth(result: Mapping[str, object]) -> float | None:

@@ -25,6 +25,8 @@ TRUST_LOCAL_USERS_ENV = "EXO_RUNNER_TRUSTS_LOCAL_USERS"
 SERVE_OFF = "off"
 NO_GPU_NAMES = ("cpu", "none")
 EMULATE_GPU_ENV = "EXO_EMULATE_GPU"
+_MIN_CAP_BYTES = 1 << 20
+_MAX_CAP_BYTES = 1 << 60
 
 
 def emulates_gpu() -> bool:
@@ -53,7 +55,7 @@ def parse_device_option(values: Iterable[str]) -> list[tuple[str, int | None]]:
                     f"--device: {name} selects no GPU, so it cannot be listed with one; a node always uses its CPU",
                     "exo node start --device cpu",
                 )
-        elif has_cap and (cap is None or not 1 << 20 <= cap < 1 << 60):
+        elif has_cap and (cap is None or not _MIN_CAP_BYTES <= cap < _MAX_CAP_BYTES):
             raise UsageError(f"--device: invalid size {size!a} (e.g. 800MB or 24GB)", "exo node start --device ID=8GB")
         else:
             devices.append((name, cap))
@@ -125,7 +127,9 @@ class NodeOptions:
     @property
     def argv(self) -> list[str]:
         """The `exo node start` arguments that reproduce these options, except `solo`."""
-        keep_alive = self.keep_alive_seconds
+        keep_alive = None
+        if self.keep_alive_seconds is not None:
+            keep_alive = f"{self.keep_alive_seconds}s" if self.keep_alive_seconds else "forever"
         values = {
             "--listen": self.listen,
             "--advertise": self.advertise,
@@ -140,7 +144,7 @@ class NodeOptions:
             "--max-memory": self.max_memory_bytes and f"{self.max_memory_bytes}B",
             CPU_DTYPE_FLAG: self.cpu_dtype,
             "--threads": self.threads,
-            "--keep-alive": keep_alive if keep_alive is None else f"{keep_alive}s" if keep_alive else "forever",
+            "--keep-alive": keep_alive,
         }
         switches = {
             "--no-fsync": not self.fsync,
@@ -163,8 +167,10 @@ class NodeOptions:
         ]
 
     def runner_argv(self, prefix_cache_dir: Path) -> list[str]:
-        cache_args = (
-            [PREFIX_CACHE_FLAG, str(prefix_cache_dir), str(self.prefix_cache_bytes)] if self.prefix_cache_bytes else []
-        )
-        dtype_args = [CPU_DTYPE_FLAG, self.cpu_dtype] if self.cpu_dtype else []
-        return [*([TRUST_REMOTE_CODE_FLAG] if self.trust_remote_code else []), *cache_args, *dtype_args]
+        """Return the arguments that pass these options to a runner process."""
+        argv = [TRUST_REMOTE_CODE_FLAG] if self.trust_remote_code else []
+        if self.prefix_cache_bytes:
+            argv += [PREFIX_CACHE_FLAG, str(prefix_cache_dir), str(self.prefix_cache_bytes)]
+        if self.cpu_dtype:
+            argv += [CPU_DTYPE_FLAG, self.cpu_dtype]
+        return argv

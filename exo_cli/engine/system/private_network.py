@@ -59,6 +59,7 @@ class PrivateNetwork(SharedNetwork):
             raise
 
     def create_socket(self) -> socket.socket:
+        """Ask the helper for a socket. It replies with a descriptor, or with the reason why it has none."""
         with self._lock:
             self._control.sendall(b"?")
             reply, descriptors, _, _ = socket.recv_fds(self._control, _REPLY_BYTES, 1)
@@ -87,27 +88,31 @@ def has_private_networks() -> bool:
 
 
 def _call_libc(name: str, *arguments: int) -> None:
-    """`os` has `unshare` and `setns` only from Python 3.12."""
-    if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments):
+    """Call a libc function, raising OSError if it fails. `os` has `unshare` and `setns` only from Python 3.12."""
+    function = getattr(ctypes.CDLL(None, use_errno=True), name)
+    if function(*arguments) != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _create_namespace() -> None:
+    """Move this process into a new network namespace, and bring its loopback interface up."""
     uid = os.geteuid()
     gid = os.getegid()
     try:
         _call_libc("unshare", _CLONE_NEWNET)
     except PermissionError:  # Only root may, unless a new user namespace owns it.
         _call_libc("unshare", _CLONE_NEWUSER | _CLONE_NEWNET)
-        for name, text in (("setgroups", "deny"), ("uid_map", f"{uid} {uid} 1"), ("gid_map", f"{gid} {gid} 1")):
+        identity_mapping = {"setgroups": "deny", "uid_map": f"{uid} {uid} 1", "gid_map": f"{gid} {gid} 1"}
+        for name, text in identity_mapping.items():
             with open(f"/proc/self/{name}", "w") as file:  # noqa: PTH123
                 file.write(text)
     with socket.socket() as handle:
-        fcntl.ioctl(handle, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
+        ifreq = struct.pack("16sH22x", b"lo", _IFF_UP)
+        fcntl.ioctl(handle, _SIOCSIFFLAGS, ifreq)
 
 
 def _serve_sockets(control: socket.socket) -> None:
-    """Answer each byte with a socket in a new namespace, or the first with the reason why there is none."""
+    """Create a namespace and answer each request, one byte, with a socket in it. If that fails, reply why and end."""
     try:
         _create_namespace()
     except OSError as error:
@@ -120,9 +125,10 @@ def _serve_sockets(control: socket.socket) -> None:
 
 
 def _run_in_namespace(helper_pid: str, argv: list[str]) -> None:
-    for kind in ("user", "net"):
-        descriptor = os.open(f"/proc/{helper_pid}/ns/{kind}", os.O_RDONLY)
-        if not os.path.samestat(os.fstat(descriptor), os.stat(f"/proc/self/ns/{kind}")):  # noqa: PTH116
+    """Join those of the helper's user and network namespaces that this process is not in, then exec `argv`."""
+    for namespace in ("user", "net"):
+        descriptor = os.open(f"/proc/{helper_pid}/ns/{namespace}", os.O_RDONLY)
+        if not os.path.samestat(os.fstat(descriptor), os.stat(f"/proc/self/ns/{namespace}")):  # noqa: PTH116
             _call_libc("setns", descriptor, 0)
     os.execv(argv[0], argv)
 

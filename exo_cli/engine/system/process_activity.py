@@ -54,11 +54,17 @@ class ProcessSampler:
                 self._processes = [root, *root.children(recursive=True)]
         previous = self._counters
         self._counters = {}
-        cpu_seconds, is_runnable, has_disk_io, suspension = 0.0, False, False, ""
+        cpu_seconds = 0.0
+        is_runnable = False
+        has_disk_io = False
+        suspension = ""
         for process in self._processes:
             with suppress(psutil.Error, OSError), process.oneshot():
-                status, times = process.status(), process.cpu_times()
-                cpu, io = self._counters[process.pid] = times.user + times.system, _count_disk_io(process)
+                status = process.status()
+                times = process.cpu_times()
+                cpu = times.user + times.system
+                io = _count_disk_io(process)
+                self._counters[process.pid] = cpu, io
                 previous_cpu, previous_io = previous.get(process.pid, (0.0, 0))
                 cpu_seconds += cpu - previous_cpu
                 has_disk_io |= io != previous_io
@@ -67,13 +73,19 @@ class ProcessSampler:
                 # A tracer or a CPU limiter also stops a process, but lets it run in between.
                 if cpu == previous_cpu and not suspension:
                     suspension = self._describe_suspension(process, status)
-        return Activity(cpu_seconds, is_runnable or not self._counters, has_disk_io, suspension)
+        is_unreadable = not self._counters
+        return Activity(cpu_seconds, is_runnable or is_unreadable, has_disk_io, suspension)
 
     def _describe_suspension(self, process: psutil.Process, status: str) -> str:
-        if not (status in _STOPPED_STATUSES or is_frozen(process.pid)):
+        """Say how a process is suspended, or return an empty string if it is not."""
+        if status in _STOPPED_STATUSES:
+            state = "stopped by a signal"
+        elif is_frozen(process.pid):
+            state = "frozen by its cgroup"
+        else:
             return ""
         name = "its process" if process.pid == self._pid else f"its {process.name()} process"
-        return f"{name} is {'stopped by a signal' if status in _STOPPED_STATUSES else 'frozen by its cgroup'}"
+        return f"{name} is {state}"
 
 
 def _count_disk_io(process: psutil.Process) -> int:
@@ -134,23 +146,30 @@ def read_thread_usage(pid: int, root: Path = ROOT) -> dict[str, ThreadUsage]:
     usage = dict[str, ThreadUsage]()
     with suppress(psutil.Error, OSError):
         pids += [child.pid for child in psutil.Process(pid).children(recursive=True)]
-    for each in pids:
+    for process_id in pids:
         with suppress(OSError, ValueError, LookupError):  # A thread may end meanwhile.
-            for task in (root / "proc" / str(each) / "task").iterdir():
-                cpu_ns, queued_ns, n_time_slices = map(int, (task / "schedstat").read_text().split())
-                io = dict(line.split(": ") for line in (task / "io").read_text().splitlines())
-                # A network file system may count only characters, and a mapped file only bytes.
-                io_bytes = max(int(io["rchar"]), int(io["read_bytes"])) + int(io["wchar"])
-                stat = (task / "stat").read_bytes().rpartition(b")")[2].split()
-                usage[task.name] = ThreadUsage(
-                    cpu_seconds=cpu_ns / 1e9,
-                    queued_seconds=queued_ns / 1e9,
-                    n_time_slices=n_time_slices,
-                    io_bytes=io_bytes,
-                    resident_bytes=int(stat[_RSS_FIELD]) * mmap.PAGESIZE if task.name == str(each) else 0,
-                    is_blocked=stat[0] == b"D",
-                )
+            for task in (root / "proc" / str(process_id) / "task").iterdir():
+                usage[task.name] = _read_task_usage(task, is_main_thread=task.name == str(process_id))
     return usage
+
+
+def _read_task_usage(task: Path, *, is_main_thread: bool) -> ThreadUsage:
+    """Read the totals of one thread from its directory in /proc."""
+    cpu_ns, queued_ns, n_time_slices = map(int, (task / "schedstat").read_text().split())
+    io = dict(line.split(": ") for line in (task / "io").read_text().splitlines())
+    # A network file system may count only characters, and a mapped file only bytes.
+    io_bytes = max(int(io["rchar"]), int(io["read_bytes"])) + int(io["wchar"])
+    _, _, after_name = (task / "stat").read_bytes().rpartition(b")")  # The name may contain spaces.
+    fields = after_name.split()
+    state = fields[0]
+    return ThreadUsage(
+        cpu_seconds=cpu_ns / 1e9,
+        queued_seconds=queued_ns / 1e9,
+        n_time_slices=n_time_slices,
+        io_bytes=io_bytes,
+        resident_bytes=int(fields[_RSS_FIELD]) * mmap.PAGESIZE if is_main_thread else 0,
+        is_blocked=state == b"D",
+    )
 
 
 def sum_usage_since(before: Mapping[str, ThreadUsage], now: Mapping[str, ThreadUsage]) -> ThreadUsage:

@@ -80,6 +80,7 @@ def _establish(
     key: Secret | None,
     is_interrupted: Callable[[], bool],
 ) -> Connection:
+    """Accept on `listener`, or dial `address` if there is none, until a handshake succeeds. Raises TimeoutError."""
     deadline = time.monotonic() + CONNECT_SECONDS
     is_server = listener is not None
     context = _create_context(key, is_server=is_server) if key else None
@@ -87,9 +88,13 @@ def _establish(
     while time.monotonic() < deadline and not is_interrupted():
         raw = None
         try:
-            raw = listener.accept()[0] if listener else socket.create_connection(address, _HANDSHAKE_SECONDS)
+            if listener:
+                raw, _ = listener.accept()
+            else:
+                raw = socket.create_connection(address, _HANDSHAKE_SECONDS)
             return _shake_hands(raw, context, is_server=is_server)
         except OSError as error:
+            # Remember the last failed handshake, but never in place of a key mismatch.
             if raw is not None and not _is_key_mismatch(handshake_error):
                 handshake_error = error
             time.sleep(0 if is_server else _RETRY_SECONDS)
@@ -113,17 +118,23 @@ def _explain_failure(handshake_error: OSError | None, port: str) -> str:
 
 
 def _shake_hands(connection: socket.socket, context: ssl.SSLContext | None, *, is_server: bool) -> Connection:
+    """Authenticate with TLS if there is a `context`, pass a session key from server to client, then drop TLS."""
     session_key = None
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.settimeout(_HANDSHAKE_SECONDS)
         if context is not None:
-            connection = secured = context.wrap_socket(connection, server_side=is_server)
+            secured = context.wrap_socket(connection, server_side=is_server)
+            connection = secured  # It has taken over the descriptor, so an error must close this one.
             if is_server:
-                secured.sendall(key := secrets.token_bytes(SECRET_BYTES))
-            elif len(key := secured.recv(SECRET_BYTES)) != SECRET_BYTES:
-                raise ConnectionError("the peer left after the handshake")
-            connection, session_key = socket.socket(fileno=secured.unwrap().detach()), Secret(key)
+                key = secrets.token_bytes(SECRET_BYTES)
+                secured.sendall(key)
+            else:
+                key = secured.recv(SECRET_BYTES)
+                if len(key) != SECRET_BYTES:
+                    raise ConnectionError("the peer left after the handshake")
+            connection = socket.socket(fileno=secured.unwrap().detach())
+            session_key = Secret(key)
     except OSError:
         connection.close()
         raise

@@ -40,20 +40,25 @@ def read_home_id(paths: Paths) -> str | None:
     home has another inode, and a new home that reuses the inode has another node ID.
     """
     try:
-        return f"{paths.node_id.read_text('ascii').strip()}:{(lock := paths.lock.stat()).st_dev}:{lock.st_ino}"
+        node_id = paths.node_id.read_text("ascii").strip()
+        lock = paths.lock.stat()
     except (OSError, ValueError):
         return None
+    return f"{node_id}:{lock.st_dev}:{lock.st_ino}"
 
 
 def list_marked_processes(home_id: str | None) -> list[MarkedProcess]:
-    """Return the live processes that runners of a home have started or are. This reads every process's environment."""
+    """Return the live runners of a home and their descendants. This reads every process's environment."""
+    if not home_id:
+        return []
     marked: list[MarkedProcess] = []
-    for pid in psutil.pids() if home_id else ():
+    for pid in psutil.pids():
         with suppress(Exception):  # Any program may be read here, and psutil does not wrap every error.
             process = psutil.Process(pid)
             environment = process.environ()
             if environment.get(HOME_ID_ENV) == home_id and pid != os.getpid():
-                runner_id, resident_bytes = environment.get(RUNNER_ID_ENV, ""), process.memory_info().rss
+                runner_id = environment.get(RUNNER_ID_ENV, "")
+                resident_bytes = process.memory_info().rss
                 marked.append(MarkedProcess(process, runner_id, os.getsid(pid), process.create_time(), resident_bytes))
     return marked
 
@@ -63,19 +68,25 @@ def find_strays(marked: Sequence[MarkedProcess], runner_pids: Mapping[str, int])
 
     An engine may start a helper in a session of its own. One that is older than its runner is an earlier attempt's.
     """
-    sessions = set(runner_pids.values())
-    started_at = dict.fromkeys(runner_pids, -inf)
-    started_at |= {each.runner_id: each.started_at for each in marked if each.process.pid in sessions}
-    return [
-        each
-        for each in marked
-        if each.session_id not in sessions and each.started_at < started_at.get(each.runner_id, inf)
-    ]
+    runner_sessions = set(runner_pids.values())  # Each runner leads a session, whose ID is its PID.
+    runner_started_at = dict.fromkeys(runner_pids, -inf)
+    runners = [candidate for candidate in marked if candidate.process.pid in runner_sessions]
+    for runner in runners:
+        runner_started_at[runner.runner_id] = runner.started_at
+
+    def is_stray(process: MarkedProcess) -> bool:
+        if process.session_id in runner_sessions:
+            return False
+        if process.runner_id not in runner_started_at:
+            return True
+        return process.started_at < runner_started_at[process.runner_id]
+
+    return list(filter(is_stray, marked))
 
 
 def kill_processes(marked: Iterable[MarkedProcess], wait_seconds: float = 0.0) -> None:
     """Send SIGKILL, which also ends a stopped process, and wait for the exits. psutil refuses to hit a reused PID."""
-    processes = [each.process for each in marked]
+    processes = [marked_process.process for marked_process in marked]
     for process in processes:
         with suppress(psutil.Error):
             process.kill()

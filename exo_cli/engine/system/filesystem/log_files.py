@@ -37,32 +37,38 @@ def read_lines_after(
     """
     try:
         with path.open("rb") as file:
-            inode, size = os.fstat(file.fileno()).st_ino, os.fstat(file.fileno()).st_size
+            stat = os.fstat(file.fileno())
             if cursor is None:
-                cursor = LogCursor(inode, max(0, size - MAX_READ_BYTES))
-            elif cursor.inode != inode:
-                return _read_rotated_tail(path, cursor), LogCursor(inode, 0)
-            elif cursor.offset > size:
-                cursor = LogCursor(inode, 0)
+                cursor = LogCursor(stat.st_ino, max(0, stat.st_size - MAX_READ_BYTES))
+            elif cursor.inode != stat.st_ino:  # The file was rotated.
+                return _read_rotated_tail(path, cursor), LogCursor(stat.st_ino, 0)
+            elif cursor.offset > stat.st_size:  # The file was truncated.
+                cursor = LogCursor(stat.st_ino, 0)
             return _read_lines(file, cursor, include_partial=include_partial)
     except FileNotFoundError:
         return [], cursor  # not created yet, or being rotated
 
 
 def _read_rotated_tail(path: Path, cursor: LogCursor) -> list[str]:
+    """Return the lines after `cursor` in the rotated file, or none if that is not the cursor's file."""
     try:
         with rotated_path(path).open("rb") as file:
-            is_same_file = os.fstat(file.fileno()).st_ino == cursor.inode
-            return _read_lines(file, cursor, include_partial=True)[0] if is_same_file else []
+            if os.fstat(file.fileno()).st_ino != cursor.inode:
+                return []
+            lines, _ = _read_lines(file, cursor, include_partial=True)
+            return lines
     except FileNotFoundError:
         return []
 
 
 def _read_lines(file: BinaryIO, cursor: LogCursor, *, include_partial: bool) -> tuple[list[str], LogCursor]:
+    """Return the lines after `cursor` and the next cursor. A very long unterminated line is never withheld."""
     file.seek(cursor.offset)
     data = file.read(MAX_READ_BYTES)
-    if not include_partial and (end := data.rfind(b"\n") + 1) + _MAX_PARTIAL_LINE_BYTES > len(data):
-        data = data[:end]
+    last_line_end = data.rfind(b"\n") + 1
+    partial_line_bytes = len(data) - last_line_end
+    if not include_partial and partial_line_bytes < _MAX_PARTIAL_LINE_BYTES:
+        data = data[:last_line_end]
     return data.decode(errors="replace").splitlines(), LogCursor(cursor.inode, cursor.offset + len(data))
 
 
@@ -143,7 +149,8 @@ class RotatingFile:
                 self._size_bytes = 0
             self._size_bytes += len(data)
             while data:
-                data = data[os.write(fd, data) :]
+                n_written = os.write(fd, data)
+                data = data[n_written:]
         except OSError:
             self.close()
             return False
@@ -157,6 +164,7 @@ class RotatingFile:
                 os.close(fd)
 
     def _open(self) -> int:
+        """Open the file and return its descriptor. With `whole_lines`, terminate an unfinished last line."""
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = self._fd = _open_for_append(self._path)
         self._size_bytes = os.fstat(fd).st_size

@@ -30,7 +30,8 @@ def explain_json_error(error: json.JSONDecodeError) -> TextError:
         return TextError("trailing comma", before)
     if rest.startswith(("]", "}")) and before.rstrip().endswith(","):
         return TextError("trailing comma", before.rstrip()[:-1])
-    return TextError(find_mistake(_JSON_MISTAKES, rest, re.sub("( starting)? at$", "", error.msg)), before)
+    parser_message = re.sub("( starting)? at$", "", error.msg)
+    return TextError(find_mistake(_JSON_MISTAKES, rest, parser_message), before)
 
 
 def find_mistake(mistakes: Collection[tuple[str, str]], rest: str, parser_message: str) -> str:

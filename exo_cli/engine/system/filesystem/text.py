@@ -37,7 +37,8 @@ def _normalize_newlines(text: str) -> str:
 def decode_text(data: bytes, encoding: str | None = None) -> str:
     """Decode text and convert its line endings to LF. Raises TextError for binary data or a legacy encoding."""
     encoding = encoding or detect_encoding(data)
-    problem = f"not UTF-{encoding.split('-')[1]} text"
+    n_bits = encoding.split("-")[1]
+    problem = f"not UTF-{n_bits} text"
     try:
         text = _normalize_newlines(data.decode(encoding))
     except UnicodeDecodeError as error:
@@ -63,7 +64,8 @@ class Utf8Reader(io.RawIOBase):
         """Take ownership of `stream` and read enough of it to detect the encoding."""
         self._stream = stream
         head = stream.readline(_HEAD_BYTES)  # a pipe may pause after a shorter first line
-        if head.startswith((codecs.BOM_UTF16_LE, b"\n")) or b"\0" in head:
+        may_be_wide_encoding = head.startswith((codecs.BOM_UTF16_LE, b"\n")) or b"\0" in head
+        if may_be_wide_encoding:
             head += stream.read(_HEAD_BYTES - len(head))
         codec = detect_encoding(head)
         self._decoder = None if codec.startswith("utf-8") else codecs.getincrementaldecoder(codec)("surrogatepass")
@@ -79,20 +81,23 @@ class Utf8Reader(io.RawIOBase):
         super().close()
 
     def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
+        """Move transcoded bytes into `buffer` and return their count, which is 0 only at the end of the stream."""
         while not self._output:
             chunk = self._stream.read1(_CHUNK_BYTES)
             self._output = memoryview(self._transcode(chunk))
             if not chunk:
                 break
         n = min(len(buffer), len(self._output))
-        buffer[:n], self._output = self._output[:n], self._output[n:]
+        buffer[:n] = self._output[:n]
+        self._output = self._output[n:]
         return n
 
     def _transcode(self, chunk: bytes) -> bytes:
+        """Convert a chunk to UTF-8; an empty one ends the input. After invalid input, the rest passes unchanged."""
         if self._decoder is None:
             return chunk
         try:
             return self._decoder.decode(chunk, final=not chunk).encode("utf-8", "surrogatepass")
         except UnicodeDecodeError:
             self._decoder = None
-            return b"\xff"
+            return b"\xff"  # Never valid in UTF-8.

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from exo_cli.engine.core.devices import MAX_DEVICES, Backend
 from exo_cli.engine.core.errors import UsageError
@@ -63,7 +64,8 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     if build and build.program and build.fault and resolve_setting(options.llama_server) != AUTO:
         raise UsageError(f"--llama-server: {build.fault}", f"exo node start --llama-server {AUTO}")
     environment = {LLAMA_SERVER_ENV: build.setting if build and not build.fault else WHEEL}
-    gpus = [gpu for gpu in merge_devices(list_gpus(root), build.devices if build else ()) if not gpu.is_hidden]
+    llama_devices = build.devices if build else ()
+    gpus = [gpu for gpu in merge_devices(list_gpus(root), llama_devices) if not gpu.is_hidden]
     if not options.devices:
         return DeviceInventory(tuple(gpus[:MAX_DEVICES]), build, environment=environment)
     caps = _select_gpus(gpus, options.devices)
@@ -71,7 +73,8 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     if any(gpu.cuda_index is not None for gpu in gpus):
         selected, visible_devices = _restrict_cuda_devices(selected)
         environment[VISIBLE_DEVICES_ENV] = visible_devices
-    if find_mlx_gpu(gpus) and not find_mlx_gpu(selected):
+    excludes_mlx_gpu = find_mlx_gpu(gpus) and not find_mlx_gpu(selected)
+    if excludes_mlx_gpu:
         environment |= {CPU_ONLY_ENV: "1", EMULATE_GPU_ENV: ""}
     limits = {gpu.device_id: cap for gpu, cap in caps.items() if cap is not None}
     return DeviceInventory(tuple(selected[:MAX_DEVICES]), build, limits, environment)
@@ -81,7 +84,8 @@ def _select_gpus(gpus: Sequence[Gpu], entries: Sequence[str]) -> dict[Gpu, int |
     """Return the GPUs that `--device` names, in its order, each with its limit in bytes."""
     caps: dict[Gpu, int | None] = {}
     for name, cap in parse_device_option(entries):
-        if (gpu := _find_gpu(gpus, name)) in caps:
+        gpu = _find_gpu(gpus, name)
+        if gpu in caps:
             raise UsageError(f"--device: {gpu.device_id} is listed twice", f"exo node start --device {gpu.device_id}")
         caps[gpu] = cap
     return caps
@@ -102,25 +106,34 @@ def find_mlx_gpu(gpus: Iterable[Gpu]) -> Gpu | None:
 def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[Gpu]:
     """Give each card its names in llama.cpp. A device that matches no card is added under its own name."""
     gpus = list(cards)
-    order = [*_BACKENDS.values(), "other"]
-    for device in sorted(listed, key=lambda device: order.index(_backend_of(device.name))):
-        backend = _backend_of(device.name)
-        if (gpu := _match_card(gpus, device)) is None:
+    backend_order = [*_BACKENDS.values(), "other"]
+    by_preference = sorted(listed, key=lambda device: backend_order.index(_backend_of(device.name)))
+    for device in by_preference:
+        gpu = _match_card(gpus, device)
+        if gpu is None:
+            backend = _backend_of(device.name)
             is_unified = backend == "metal" or device.looks_integrated or device.is_software
             gpu = Gpu(device.name.lower(), _vendor_of(device), device.description, backend, shares_ram=is_unified)
             gpus.append(gpu)
-        merged = replace(gpu, aliases=(*gpu.aliases, device.name))
-        if gpu.cuda_index is None and not gpu.uuid:
-            merged = replace(merged, cuda_index=_cuda_index(device))
-        if gpu.llamacpp_name is None:
-            merged = replace(merged, llamacpp_name=device.name, backend=backend)
-            if not gpu.uuid:  # sysfs has no product name.
-                merged = replace(merged, name=device.description)
-            # A Mac's limit may change while the node runs.
-            if (gpu.shares_ram or not gpu.memory_bytes) and backend != "metal":
-                merged = replace(merged, memory_bytes=device.memory_bytes, free_bytes=device.free_bytes)
-        gpus[gpus.index(gpu)] = merged
+        gpus[gpus.index(gpu)] = _merge_device(gpu, device)
     return gpus
+
+
+def _merge_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
+    """Add a llama.cpp device to its card as an alias. The first one also sets the backend and fills in unknowns."""
+    merged = replace(gpu, aliases=(*gpu.aliases, device.name))
+    if gpu.cuda_index is None and not gpu.uuid:
+        merged = replace(merged, cuda_index=_cuda_index(device))
+    if gpu.llamacpp_name is not None:
+        return merged
+    backend = _backend_of(device.name)
+    merged = replace(merged, llamacpp_name=device.name, backend=backend)
+    if not gpu.uuid:  # sysfs has no product name.
+        merged = replace(merged, name=device.description)
+    # A Mac's limit may change while the node runs.
+    if (gpu.shares_ram or not gpu.memory_bytes) and backend != "metal":
+        merged = replace(merged, memory_bytes=device.memory_bytes, free_bytes=device.free_bytes)
+    return merged
 
 
 def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
@@ -128,27 +141,41 @@ def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
     backend = _backend_of(device.name)
     vendor = _vendor_of(device)
     cuda_index = _cuda_index(device)
+    # A backend lists each card once.
     candidates = [gpu for gpu in gpus if backend not in map(_backend_of, gpu.aliases)]
     for gpu in candidates:
         is_same_index = cuda_index is not None and gpu.cuda_index == cuda_index
-        if is_same_index or (device.pci_address and gpu.pci_address == device.pci_address.lower()):
+        is_same_address = bool(device.pci_address) and gpu.pci_address == device.pci_address.lower()
+        if is_same_index or is_same_address:
             return gpu
     if cuda_index is not None:  # nvidia-smi is missing, or this is a MIG instance.
         candidates = [gpu for gpu in candidates if not gpu.uuid and not gpu.is_hidden]
+    same_vendor = [gpu for gpu in candidates if vendor and gpu.vendor == vendor]
+    return min(same_vendor, key=lambda gpu: _measure_mismatch(gpu, device), default=None)
 
-    has_generic_name = _matches(_GENERIC_PATTERN, device)
 
-    def difference(gpu: Gpu) -> tuple[bool, bool, bool, bool, int, int]:
-        return (
-            gpu.is_hidden and not gpu.uuid,  # Only `CUDA_VISIBLE_DEVICES` hides a card from us but not from Vulkan.
-            gpu.name != device.description,
-            has_generic_name and (gpu.shares_ram or abs(gpu.memory_bytes - device.memory_bytes) > 1 << 30),
-            gpu.shares_ram != device.looks_integrated,
-            round(abs(gpu.memory_bytes - device.memory_bytes) / (1 << 30)),
-            round(abs(gpu.free_bytes - device.free_bytes) / (1 << 30)),
-        )
+class _Mismatch(NamedTuple):
+    """How a card differs from a llama.cpp device, as a sort key."""
 
-    return min((gpu for gpu in candidates if vendor and gpu.vendor == vendor), key=difference, default=None)
+    is_unreachable: bool
+    has_other_name: bool
+    contradicts_generic_name: bool
+    differs_in_integration: bool
+    memory_gap_gib: int
+    free_gap_gib: int
+
+
+def _measure_mismatch(gpu: Gpu, device: LlamaDevice) -> _Mismatch:
+    memory_gap_gib = abs(gpu.memory_bytes - device.memory_bytes) / (1 << 30)
+    return _Mismatch(
+        # Only `CUDA_VISIBLE_DEVICES` hides a card from us but not from Vulkan.
+        is_unreachable=gpu.is_hidden and not gpu.uuid,
+        has_other_name=gpu.name != device.description,
+        contradicts_generic_name=_matches(_GENERIC_PATTERN, device) and (gpu.shares_ram or memory_gap_gib > 1),
+        differs_in_integration=gpu.shares_ram != device.looks_integrated,
+        memory_gap_gib=round(memory_gap_gib),
+        free_gap_gib=round(abs(gpu.free_bytes - device.free_bytes) / (1 << 30)),
+    )
 
 
 def _backend_of(name: str) -> Backend:
@@ -169,6 +196,7 @@ def _matches(pattern: str, device: LlamaDevice) -> bool:
 
 
 def _find_gpu(gpus: Sequence[Gpu], name: str) -> Gpu:
+    """Return the GPU with this ID or alias, in any case. Raises UsageError if there is none."""
     for gpu in gpus:
         if name.lower() in map(str.lower, (gpu.device_id, *gpu.aliases)):
             return gpu

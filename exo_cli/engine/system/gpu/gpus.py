@@ -47,9 +47,11 @@ class Gpu:
 def list_gpus(root: Path = ROOT) -> list[Gpu]:
     """List the GPUs. An ID is the vendor and the position among its cards in PCI order, such as `nvidia0`."""
     if emulates_gpu() or (sys.platform == "darwin" and platform.machine() == "arm64"):
-        return [Gpu("metal", "Apple", "emulated GPU" if emulates_gpu() else "Apple GPU", "metal", shares_ram=True)]
+        name = "emulated GPU" if emulates_gpu() else "Apple GPU"
+        return [Gpu("metal", "Apple", name, "metal", shares_ram=True)]
     by_address = {gpu.pci_address: gpu for gpu in _scan_pci_bus(root)}
-    if cards := list_nvidia_cards(root):
+    cards = list_nvidia_cards(root)
+    if cards:  # An NVIDIA card on the bus stays hidden unless nvidia-smi lists it too, which replaces it below.
         by_address |= {key: replace(gpu, is_hidden=True) for key, gpu in by_address.items() if gpu.vendor == "NVIDIA"}
     visible = list_visible_uuids(cards)
     for card in cards:
@@ -92,28 +94,34 @@ def is_suspended(pci_address: str, root: Path = ROOT) -> bool:
 
 
 def _scan_pci_bus(root: Path) -> Iterator[Gpu]:
+    """Yield the NVIDIA, AMD and Intel GPUs in sysfs, without IDs."""
     for folder in (root / _PCI_DEVICES).glob("*"):
-        is_display = read_text(folder / "class").startswith(_DISPLAY_CLASS_PREFIX)
-        if not is_display or (vendor := _VENDORS.get(read_text(folder / "vendor"))) is None:
+        if not read_text(folder / "class").startswith(_DISPLAY_CLASS_PREFIX):
             continue
-        vram_bytes, gtt_bytes = (_read_size(folder / f"mem_info_{kind}_total") for kind in ("vram", "gtt"))
+        vendor = _VENDORS.get(read_text(folder / "vendor"))
+        if vendor is None:
+            continue
+        vram_bytes = _read_size(folder / "mem_info_vram_total")
+        gtt_bytes = _read_size(folder / "mem_info_gtt_total")  # The host RAM that an AMD GPU may map.
         # Only AMD's APUs have a northbridge voltage. RAM that the firmware reserves for one is not the host's.
         is_apu = any(read_text(label) == "vddnb" for label in folder.glob("hwmon/*/in1_label"))
         # The GTT limit may be set above the RAM that is left. Then the reserved part can still be the larger one.
         uses_gtt = is_apu and vram_bytes < min(gtt_bytes, host_memory_bytes(root)[0])
-        shares_ram = uses_gtt or (vendor, folder.name) == ("Intel", _INTEL_INTEGRATED_ADDRESS)
+        is_intel_integrated = vendor == "Intel" and folder.name == _INTEL_INTEGRATED_ADDRESS
+        shares_ram = uses_gtt or is_intel_integrated
         render_nodes = [root / "dev/dri" / node.name for node in folder.glob("drm/renderD*")]
+        lacks_device_file = bool(render_nodes) and not any(node.exists() for node in render_nodes)
         is_passed_through = (folder / "driver").resolve().name == "vfio-pci"
         yield Gpu(
             device_id="",
             vendor=vendor,
             name=read_text(folder / "product_name") or f"{vendor} GPU {read_text(folder / 'device')}".strip(),
             backend="cuda" if vendor == "NVIDIA" else "vulkan",
-            memory_bytes=vram_bytes + gtt_bytes * shares_ram,
+            memory_bytes=vram_bytes + gtt_bytes if shares_ram else vram_bytes,
             free_bytes=read_free_vram_bytes(folder.name, root) or 0,
             shares_ram=shares_ram,
             pci_address=folder.name,
-            is_hidden=is_passed_through or (bool(render_nodes) and not any(node.exists() for node in render_nodes)),
+            is_hidden=is_passed_through or lacks_device_file,
         )
 
 

@@ -27,16 +27,19 @@ def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Ad
     discrete one, or if it is slower than the CPU. MLX is emulated on a system that has no Metal.
     """
     has_discrete = any(not device.shares_ram for device in devices)
-    relevant = [
-        device
-        for device in devices
-        if not (has_discrete and device.shares_ram) and (device.backend != "metal" or sys.platform == "darwin")
-    ]
+    relevant = list[Device]()
+    for device in devices:
+        is_superseded = has_discrete and device.shares_ram
+        is_emulated = device.backend == "metal" and sys.platform != "darwin"
+        if not is_superseded and not is_emulated:
+            relevant.append(device)
     has_gpu = any(device.runs_mlx if engine == "mlx" else device.llamacpp_name for device in relevant)
+    engine_lacks_gpu = engine is not None and not has_gpu
+    is_mlx_taken = any(device.runs_mlx for device in devices)
     return {
-        device.device_id: _advise_device(device, engine, is_mlx_taken=any(other.runs_mlx for other in devices))
+        device.device_id: _advise_device(device, engine, is_mlx_taken=is_mlx_taken)
         for device in relevant
-        if not device.is_basic and (device.is_idle or (engine is not None and not has_gpu))
+        if not device.is_basic and (device.is_idle or engine_lacks_gpu)
     }
 
 
@@ -46,25 +49,33 @@ def may_be_slow(device: Device) -> bool:
 
 
 def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) -> Advice:
+    """Explain why a GPU is idle and how to use it. `is_mlx_taken` means that MLX already runs on a GPU."""
     subject = f"{device.device_id} ({device.name})"
     is_nvidia = device.backend == "cuda" or device.device_id.startswith("nvidia")
     if is_nvidia and device.is_idle and not device.memory_bytes:
         command = Hint("sudo ubuntu-drivers install", "or your distribution's package of NVIDIA's driver, then reboot")
         return Advice(f"{subject} is idle: nvidia-smi does not list it", (command,))
-    backend = "metal" if device.backend == "metal" else "cuda" if is_nvidia else "vulkan"
-    llamacpp = llamacpp_install_command(backend)
-    gguf = (_GGUF_COMMAND,) if device.llamacpp_name else (llamacpp,)
+    if device.backend == "metal":
+        backend = "metal"
+    elif is_nvidia:
+        backend = "cuda"
+    else:
+        backend = "vulkan"
+    install_llamacpp = llamacpp_install_command(backend)
+    use_gguf = _GGUF_COMMAND if device.llamacpp_name else install_llamacpp
     if may_be_slow(device):
-        return Advice(f"{subject} is idle: GGUF models could use it, but an integrated GPU may not beat the CPU", gguf)
+        message = f"{subject} is idle: GGUF models could use it, but an integrated GPU may not beat the CPU"
+        return Advice(message, (use_gguf,))
     if engine == "llamacpp":
-        return Advice(f"{subject} is idle for GGUF models: no installed llama.cpp build drives it", (llamacpp,))
+        message = f"{subject} is idle for GGUF models: no installed llama.cpp build drives it"
+        return Advice(message, (install_llamacpp,))
     if backend == "vulkan":
-        how = "a GGUF file" if device.llamacpp_name else "a GGUF file on a GPU build of llama.cpp"
-        return Advice(f"{subject} is idle: MLX cannot use it, but {how} can", gguf)
+        alternative = "a GGUF file" if device.llamacpp_name else "a GGUF file on a GPU build of llama.cpp"
+        return Advice(f"{subject} is idle: MLX cannot use it, but {alternative} can", (use_gguf,))
     if is_mlx_taken:
-        node = f"EXO_HOME=~/exo-{device.device_id} exo node start --device {device.device_id}"
-        return Advice(f"{subject} is idle: MLX uses one card per node, and llama.cpp all", (*gguf, node))
-    return Advice(f"{subject} is idle: MLX has no GPU backend installed", (_mlx_install_command(), *gguf))
+        start_node = f"EXO_HOME=~/exo-{device.device_id} exo node start --device {device.device_id}"
+        return Advice(f"{subject} is idle: MLX uses one card per node, and llama.cpp all", (use_gguf, start_node))
+    return Advice(f"{subject} is idle: MLX has no GPU backend installed", (_mlx_install_command(), use_gguf))
 
 
 def llamacpp_install_command(backend: str) -> str:
@@ -74,7 +85,7 @@ def llamacpp_install_command(backend: str) -> str:
 
 
 def _mlx_install_command() -> str:
-    """In a checkout, `make` would undo what pip installs."""
+    """Return the command that installs MLX's GPU backend. In a checkout, `make` would undo what pip installs."""
     checkout = Path(sys.prefix).parent
     is_managed = sys.platform == "linux" and Path(sys.prefix, "key").is_file() and (checkout / "Makefile").is_file()
     make = shlex.join(["make", "-C", str(checkout), "chat", "BACKEND=cuda"])

@@ -41,22 +41,27 @@ def has_nvidia_driver(root: Path = ROOT) -> bool:
 
 def list_nvidia_cards(root: Path = ROOT) -> list[NvidiaCard]:
     """List the cards in PCI order, whatever `CUDA_VISIBLE_DEVICES` says. This wakes suspended cards."""
-    cards = [
-        # The PCI domain has eight digits here, and four in sysfs.
-        NvidiaCard(row[0], row[1].lower()[-12:], _parse_mib(row[2]), _parse_mib(row[3]), ", ".join(row[4:]))
-        for row in _query(root, "--query-gpu=uuid,pci.bus_id,memory.total,memory.free,name")
-        if len(row) >= 5 and row[0].startswith("GPU-")
-    ]
+    cards = list[NvidiaCard]()
+    for row in _query(root, "--query-gpu=uuid,pci.bus_id,memory.total,memory.free,name"):
+        match row:
+            case [uuid, bus_id, total_mib, free_mib, *name_parts] if name_parts and uuid.startswith("GPU-"):
+                pci_address = bus_id.lower()[-12:]  # The PCI domain has eight digits here, and four in sysfs.
+                name = ", ".join(name_parts)
+                cards.append(NvidiaCard(uuid, pci_address, _parse_mib(total_mib), _parse_mib(free_mib), name))
     return sorted(cards, key=lambda card: card.pci_address)
 
 
 def read_process_bytes(root: Path = ROOT) -> dict[tuple[str, int], int]:
     """Return the memory that compute processes use, by card UUID and PID. WSL2 reports none."""
-    return {
-        (row[0], int(row[1])): size
-        for row in _query(root, "--query-compute-apps=gpu_uuid,pid,used_memory")
-        if len(row) == 3 and row[1].isdecimal() and (size := _parse_mib(row[2])) is not None
-    }
+    used_bytes = dict[tuple[str, int], int]()
+    for row in _query(root, "--query-compute-apps=gpu_uuid,pid,used_memory"):
+        if len(row) != 3:
+            continue
+        uuid, pid, used_mib = row
+        size = _parse_mib(used_mib)
+        if pid.isdecimal() and size is not None:
+            used_bytes[uuid, int(pid)] = size
+    return used_bytes
 
 
 def list_visible_uuids(cards: Sequence[NvidiaCard]) -> list[str]:
@@ -65,13 +70,19 @@ def list_visible_uuids(cards: Sequence[NvidiaCard]) -> list[str]:
     CUDA puts the fastest card first, so only its driver can resolve an index. If that fails, PCI order is assumed.
     """
     uuids = [card.uuid for card in cards]
-    if len(cards) > 1 and (ordered := [uuid for uuid in _run(CUDA_ORDER_COMMAND).split() if uuid in uuids]):
-        return ordered
-    if (variable := os.environ.get(VISIBLE_DEVICES_ENV)) is None:
+    if len(cards) > 1:
+        in_cuda_order = [uuid for uuid in _run(CUDA_ORDER_COMMAND).split() if uuid in uuids]
+        if in_cuda_order:
+            return in_cuda_order
+    variable = os.environ.get(VISIBLE_DEVICES_ENV)
+    if variable is None:
         return uuids
     visible: list[str] = []
     for entry in map(str.strip, variable.split(",")):
-        matches = [uuid for index, uuid in enumerate(uuids) if entry == str(index) or uuid.startswith(entry or "?")]
+        # An entry is an index or the start of a UUID.
+        matches = [
+            uuid for index, uuid in enumerate(uuids) if entry and (entry == str(index) or uuid.startswith(entry))
+        ]
         if len(matches) != 1 or matches[0] in visible:
             break  # CUDA ignores everything from the first invalid entry on.
         visible += matches
@@ -106,6 +117,7 @@ def _parse_mib(cell: str) -> int | None:
 
 
 def _print_cuda_order() -> None:
+    """Print each card's UUID in CUDA's order. Stop at the first driver call that fails, which returns nonzero."""
     driver = ctypes.CDLL("libcuda.so.1")
     count = ctypes.c_int()
     if driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count)):

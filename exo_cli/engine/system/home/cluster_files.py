@@ -23,9 +23,10 @@ def archive_cluster_files(paths: Paths, name: str) -> Path | None:
     """
     target = paths.data / "left" / name
     try:
-        for source in (paths.data / filename for filename in _CLUSTER_FILES):
+        for filename in _CLUSTER_FILES:
+            source = paths.data / filename
             if source.exists():
-                shutil.move(source, ensure_dir(target) / source.name)
+                shutil.move(source, ensure_dir(target) / filename)
         paths.next_secret.unlink(missing_ok=True)
         paths.secret.unlink(missing_ok=True)
     except OSError as error:

@@ -81,9 +81,9 @@ def ensure_private_dir(directory: Path) -> Path:
         raise AuthError(
             f"{directory} is owned by user {dir_stat.st_uid}, not {os.getuid()}", f"ls -ld {quote(directory)}", hint
         )
-    if dir_stat.st_mode & 0o022:
+    if dir_stat.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise AuthError(f"{directory} is writable by other users", f"chmod 700 {quote(directory)}", hint)
-    if dir_stat.st_mode & 0o077:
+    if dir_stat.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         directory.chmod(0o700)
     return directory
 
@@ -297,13 +297,14 @@ def _linux_paths(environment: Mapping[str, str], temporary: Path) -> Paths:
 
     def xdg_dir(variable: str, default: str) -> Path:
         base = environment.get(variable, "")
-        # The XDG specification says to ignore relative paths.
-        return (
-            Path(base if base.startswith("/") else f"{environment.get('HOME') or _passwd_home()}/{default}") / APP_NAME
-        )
+        if not base.startswith("/"):  # The XDG specification says to ignore relative paths.
+            home = environment.get("HOME") or _passwd_home()
+            base = f"{home}/{default}"
+        return Path(base) / APP_NAME
 
     session = environment.get("XDG_RUNTIME_DIR", "")
-    session = session if session.startswith("/") else f"/run/user/{os.getuid()}"
+    if not session.startswith("/"):
+        session = f"/run/user/{os.getuid()}"
     has_session = os.access(session, os.W_OK)
     data = xdg_dir("XDG_DATA_HOME", ".local/share")
     return Paths(

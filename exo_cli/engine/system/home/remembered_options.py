@@ -45,8 +45,8 @@ def read_options(paths: Paths) -> JsonObject:
     except ValueError as error:
         raise BadDataError(f"{file.parent}/{error}", hint) from None
     for name, value in options.items():
-        has_other_item = isinstance(value, list) and not all(isinstance(item, str) for item in value)
-        if type(value) is not REMEMBERED_TYPES.get(name) or has_other_item:
+        has_non_string_item = isinstance(value, list) and not all(isinstance(item, str) for item in value)
+        if type(value) is not REMEMBERED_TYPES.get(name) or has_non_string_item:
             raise BadDataError(f"{file}: unknown or invalid option {name!a:.40}", hint)
     return options
 
@@ -71,7 +71,9 @@ def without_one_offs(options: JsonObject) -> JsonObject:
 
 def merge_options(options: JsonObject, changes: JsonObject) -> JsonObject:
     """Apply changes to options. A memory limit for a client makes it a full member again."""
-    return {name: value for name, value in options.items() if name != "client" or "max_memory" not in changes} | changes
+    if "max_memory" in changes:
+        options = {name: value for name, value in options.items() if name != "client"}
+    return options | changes
 
 
 def to_arguments(options: JsonObject) -> list[str]:
@@ -81,8 +83,10 @@ def to_arguments(options: JsonObject) -> list[str]:
         flag = name.replace("_", "-")
         if isinstance(value, bool):
             arguments.append(f"--{flag}" if value else f"--no-{flag}")
+        elif isinstance(value, list):
+            arguments += [f"--{flag}={item}" for item in value]
         else:
-            arguments += [f"--{flag}={item}" for item in (value if isinstance(value, list) else [value])]
+            arguments.append(f"--{flag}={value}")
     return arguments
 
 

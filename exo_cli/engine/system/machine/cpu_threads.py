@@ -40,10 +40,12 @@ def rank_thread_count(threads: int, local_ranks: int, root: Path = ROOT) -> int:
     """
     if local_ranks == 1:
         return threads
-    names = "cpuset.cpus.effective", "cpuset.effective_cpus"
-    files = [*(each / name for each in cgroup_dirs(root, "cpuset") for name in names), root / _CPU_DIR / "online"]
-    cpus = next(filter(None, map(read_id_list, files)), None)
-    return max(1, min(threads, (_count_threads(cpus, root) if cpus else default_thread_count(root)) // local_ranks))
+    cpuset_names = "cpuset.cpus.effective", "cpuset.effective_cpus"  # cgroup v2 and v1
+    cpuset_files = [cgroup / name for cgroup in cgroup_dirs(root, "cpuset") for name in cpuset_names]
+    cpu_lists = map(read_id_list, [*cpuset_files, root / _CPU_DIR / "online"])
+    cpus = next(filter(None, cpu_lists), None)
+    machine_threads = _count_threads(cpus, root) if cpus else default_thread_count(root)
+    return max(1, min(threads, machine_threads // local_ranks))
 
 
 def share_threads(threads: int, n_runners: int) -> list[int]:
@@ -53,22 +55,31 @@ def share_threads(threads: int, n_runners: int) -> list[int]:
 
 def read_id_list(file: Path) -> frozenset[int]:
     """Read a kernel list of CPUs or NUMA nodes, such as `0-3,8`. A missing or malformed one is empty."""
-    spans = [span.split("-") for span in read_text(file).split(",")]
-    if not all(bound.isdecimal() for span in spans for bound in span):
-        return frozenset()
-    return frozenset(number for span in spans for number in range(int(span[0]), int(span[-1]) + 1))
+    ids = set[int]()
+    for span in read_text(file).split(","):
+        bounds = span.split("-")
+        if not all(bound.isdecimal() for bound in bounds):
+            return frozenset()
+        ids.update(range(int(bounds[0]), int(bounds[-1]) + 1))
+    return frozenset(ids)
 
 
 def _count_threads(cpus: frozenset[int], root: Path) -> int:
-    n_cores, n_fast = macos_memory.count_cores() or _count_cores(cpus, root)
-    count = n_fast if n_cores - n_fast <= _MAX_EFFICIENCY_CORES_PER_PERFORMANCE_CORE * n_fast else n_cores
+    """Count the performance cores, or all cores if efficiency cores dominate, within the cgroup quota."""
+    n_cores, n_performance = macos_memory.count_cores() or _count_cores(cpus, root)
+    n_efficiency = n_cores - n_performance
+    is_mostly_efficiency = n_efficiency > _MAX_EFFICIENCY_CORES_PER_PERFORMANCE_CORE * n_performance
+    count = n_cores if is_mostly_efficiency else n_performance
     return max(1, min(count, cpu_quota_count(root) or count))
 
 
 def _count_cores(cpus: frozenset[int], root: Path) -> tuple[int, int]:
     """Return how many physical cores the logical CPUs belong to, and how many of those are performance cores."""
+    # A physical core is identified by the set of its logical CPUs.
     cores = {cpu: read_id_list(root / _CPU_DIR / f"cpu{cpu}/topology/thread_siblings_list") | {cpu} for cpu in cpus}
     capacities = {cpu: read_int(root / _CPU_DIR / f"cpu{cpu}/cpu_capacity") or 0 for cpu in cpus}
     threshold = _MAX_EFFICIENCY_CAPACITY * max(capacities.values())
-    fast = {cpu for cpu in cpus if capacities[cpu] >= threshold} - read_id_list(root / "sys/devices/cpu_atom/cpus")
-    return len(set(cores.values())), len({cores[cpu] for cpu in fast})
+    intel_efficiency_cpus = read_id_list(root / "sys/devices/cpu_atom/cpus")
+    performance_cpus = {cpu for cpu in cpus if capacities[cpu] >= threshold} - intel_efficiency_cpus
+    performance_cores = {cores[cpu] for cpu in performance_cpus}
+    return len(set(cores.values())), len(performance_cores)

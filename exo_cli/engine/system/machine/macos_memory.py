@@ -60,25 +60,23 @@ def count_cores() -> tuple[int, int] | None:
 
 def _read_integer_sysctl(name: bytes) -> int | None:
     value = ctypes.c_uint64()  # Little-endian, so a 32-bit sysctl also reads correctly.
-    size = ctypes.c_size_t(ctypes.sizeof(value))
+    return value.value if _read_sysctl(name, value) else None
+
+
+def _read_sysctl(name: bytes, buffer: "ctypes.c_uint64 | ctypes.Array[ctypes.c_char]") -> bool:
+    """Read a sysctl into `buffer`, and return whether that succeeded."""
     library = _libsystem()
-    if library is None or library.sysctlbyname(
-        name, ctypes.pointer(value), ctypes.pointer(size), None, ctypes.c_size_t(0)
-    ):
-        return None
-    return value.value
+    if library is None:
+        return False
+    size = ctypes.c_size_t(ctypes.sizeof(buffer))
+    error_code = library.sysctlbyname(name, ctypes.pointer(buffer), ctypes.pointer(size), None, ctypes.c_size_t(0))
+    return not error_code
 
 
 def boot_session_id() -> str | None:
     """Return the UUID that the kernel drew when it booted."""
     value = ctypes.create_string_buffer(64)
-    size = ctypes.c_size_t(ctypes.sizeof(value))
-    library = _libsystem()
-    if library is None or library.sysctlbyname(
-        b"kern.bootsessionuuid", value, ctypes.pointer(size), None, ctypes.c_size_t(0)
-    ):
-        return None
-    return value.value.decode()
+    return value.value.decode() if _read_sysctl(b"kern.bootsessionuuid", value) else None
 
 
 def physical_footprint_bytes(pid: int) -> int | None:

@@ -61,12 +61,17 @@ class MemoryMonitor:
         self._nvidia = _NvidiaReading(clock())
 
     def read_host(self, free_bytes: int, runners: Sequence[RunnerProcess]) -> Host:
-        """Return the host, given its available RAM."""
+        """Return the host, given its available RAM.
+
+        The runners are charged their RSS. If they may also hold RAM that it omits, they are charged the rest of the
+        drop in free RAM since the last reading without such runners, up to what they may hold.
+        """
         resident = [sum(map(_resident_bytes, _process_tree(runner.pid))) for runner in runners]
         runner_bytes = sum(resident)
-        hidden_bytes = sum(map(self._bound_hidden_bytes, runners, resident))
-        if hidden_bytes:
-            runner_bytes += min(hidden_bytes, max(0, self._unloaded_ram_bytes - free_bytes - runner_bytes))
+        max_hidden_bytes = sum(map(self._bound_hidden_bytes, runners, resident))
+        if max_hidden_bytes:
+            unexplained_bytes = max(0, self._unloaded_ram_bytes - free_bytes - runner_bytes)
+            runner_bytes += min(max_hidden_bytes, unexplained_bytes)
         else:
             self._unloaded_ram_bytes = free_bytes + runner_bytes
         return Host(host_id=self._host_id, free_bytes=free_bytes, runner_bytes=runner_bytes)
@@ -78,8 +83,11 @@ class MemoryMonitor:
         """
         device_bytes = runner.device_bytes or {}
         gpus = [gpu for gpu in self.inventory.gpus if gpu.device_id in device_bytes and gpu.vendor not in ("", "Apple")]
+        if not gpus:
+            return 0
         integrated_bytes = sum(device_bytes[gpu.device_id] for gpu in gpus if gpu.shares_ram)
-        return integrated_bytes + max(0, runner.host_bytes - resident_bytes) if gpus else 0
+        max_pinned_bytes = max(0, runner.host_bytes - resident_bytes)
+        return integrated_bytes + max_pinned_bytes
 
     def read_devices(
         self, runners: Sequence[RunnerProcess], *, has_mlx_gpu: bool, shared_bytes: int
@@ -87,10 +95,11 @@ class MemoryMonitor:
         """Return the devices. `shared_bytes` is the most RAM that one of them may use, unless it knows better."""
         gpus = self.inventory.gpus
         mlx_gpu = find_mlx_gpu(gpus) if has_mlx_gpu else None
-        usable = [gpu for gpu in gpus if (gpu is mlx_gpu or gpu.llamacpp_name) and not gpu.shares_ram]
-        was_busy = self._busy_ids
-        self._busy_ids = {gpu.device_id for gpu in usable for r in runners if r.uses(gpu)}
-        self._query_nvidia([gpu for gpu in usable if gpu.uuid], was_busy)
+        usable_cards = [gpu for gpu in gpus if (gpu is mlx_gpu or gpu.llamacpp_name) and not gpu.shares_ram]
+        previous_busy_ids = self._busy_ids
+        self._busy_ids = {gpu.device_id for gpu in usable_cards if any(runner.uses(gpu) for runner in runners)}
+        nvidia_cards = [gpu for gpu in usable_cards if gpu.uuid]
+        self._query_nvidia(nvidia_cards, previous_busy_ids)
         devices = []
         for gpu in gpus:
             if gpu.shares_ram:  # The host reports the use.
@@ -98,8 +107,9 @@ class MemoryMonitor:
                 runner_bytes = 0
             else:
                 memory_bytes = gpu.memory_bytes
-                own = [runner for runner in runners if runner.uses(gpu) and gpu in usable]
-                free_bytes, runner_bytes = self._read_usage(gpu, own, was_busy=gpu.device_id in was_busy)
+                gpu_runners = [runner for runner in runners if runner.uses(gpu) and gpu in usable_cards]
+                was_busy = gpu.device_id in previous_busy_ids
+                free_bytes, runner_bytes = self._read_usage(gpu, gpu_runners, was_busy=was_busy)
             devices.append(
                 Device(
                     device_id=gpu.device_id,
@@ -117,29 +127,37 @@ class MemoryMonitor:
         return tuple(devices)
 
     def _query_nvidia(self, cards: Sequence[Gpu], was_busy: set[str]) -> None:
-        """Replace the reading with a new one if that is due, else with an empty one."""
+        """Run nvidia-smi if a card is busy or an idle query is due. Otherwise clear the figures of the last query."""
         now = self._clock()
         self._nvidia = _NvidiaReading(self._nvidia.at)
         is_busy = any(card.device_id in self._busy_ids for card in cards)
         is_awake = any(not is_suspended(card.pci_address, self._root) for card in cards)
-        if is_busy or (is_awake and not was_busy and now - self._nvidia.at >= IDLE_QUERY_SECONDS):
+        is_idle_query_due = is_awake and not was_busy and now - self._nvidia.at >= IDLE_QUERY_SECONDS
+        if is_busy or is_idle_query_due:
             free_bytes = {card.uuid: card.free_bytes for card in list_nvidia_cards(self._root)}
-            self._nvidia = _NvidiaReading(now, free_bytes, read_process_bytes(self._root) if is_busy else {})
+            process_bytes = read_process_bytes(self._root) if is_busy else {}
+            self._nvidia = _NvidiaReading(now, free_bytes, process_bytes)
 
     def _read_usage(self, gpu: Gpu, runners: Sequence[RunnerProcess], *, was_busy: bool) -> tuple[int, int]:
-        """Return the free bytes of a discrete GPU, and the bytes that `runners` use if those are not included."""
-        free_bytes = (
-            self._nvidia.free_bytes.get(gpu.uuid) if gpu.uuid else read_free_vram_bytes(gpu.pci_address, self._root)
-        )
-        sizes = [
+        """Return the free bytes of a discrete GPU, and the bytes that `runners` use on it.
+
+        If their use is unknown, return what was free without them, and 0.
+        """
+        if gpu.uuid:
+            free_bytes = self._nvidia.free_bytes.get(gpu.uuid)
+        else:
+            free_bytes = read_free_vram_bytes(gpu.pci_address, self._root)
+        bytes_per_runner = [
             sum(self._nvidia.process_bytes.get((gpu.uuid, process.pid), 0) for process in _process_tree(runner.pid))
             for runner in runners
         ]
         # A driver may take a moment to free the memory of a runner that has just exited.
-        if free_bytes is None or not all(sizes) or (was_busy and not runners):
+        has_just_exited = was_busy and not runners
+        if free_bytes is None or not all(bytes_per_runner) or has_just_exited:
             return self._unloaded_bytes[gpu.device_id], 0
-        self._unloaded_bytes[gpu.device_id] = free_bytes + sum(sizes)
-        return free_bytes, sum(sizes)
+        runner_bytes = sum(bytes_per_runner)
+        self._unloaded_bytes[gpu.device_id] = free_bytes + runner_bytes
+        return free_bytes, runner_bytes
 
 
 def _process_tree(pid: int | None) -> list[psutil.Process]:

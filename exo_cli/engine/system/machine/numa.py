@@ -32,10 +32,12 @@ def list_numa_nodes(root: Path = ROOT) -> list[int]:
 
 def interleave_memory(root: Path = ROOT) -> None:
     """Interleave what this thread and its later threads and children allocate, unless it already has a policy."""
-    if len(nodes := list_numa_nodes(root)) < 2:
+    nodes = list_numa_nodes(root)
+    if len(nodes) < 2:
         return
     try:
-        if _read_policy()[0] == _MPOL_DEFAULT:
+        mode, _ = _read_policy()
+        if mode == _MPOL_DEFAULT:
             mask = sum(1 << node for node in nodes).to_bytes(_MAX_NODES // 8, "little")
             _call("set_mempolicy", _MPOL_INTERLEAVE, mask, _MAX_NODES)
     except OSError as error:
@@ -70,9 +72,11 @@ def _read_policy() -> tuple[int, list[int]]:
 
 
 def _call(name: str, *arguments: object) -> None:
+    """Make a Linux system call by name. Raises OSError."""
     numbers = _SYSCALLS.get(platform.machine())
     if platform.system() != "Linux" or numbers is None:
         raise OSError(0, "unsupported platform")
-    words = [ctypes.c_long(each) if isinstance(each, int) else each for each in (numbers[name], *arguments)]
+    words = [ctypes.c_long(value) if isinstance(value, int) else value for value in (numbers[name], *arguments)]
     if ctypes.CDLL(None, use_errno=True).syscall(*words) < 0:
-        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))

@@ -2,7 +2,7 @@
 
 import mmap
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,24 +45,36 @@ class CpuQuota:
 
 def read_paging(pids: Iterable[int], root: Path = ROOT) -> dict[str, PagingCounters]:
     """Return the counters of `MACHINE` and, by path, of each cgroup of the processes that has reached its limit."""
-    counters = dict(_read_machine_paging(root))
+    counters = dict[str, PagingCounters]()
+    if machine := _read_machine_paging(root):
+        counters[MACHINE] = machine
     for directory in _list_cgroups(pids, "memory", root):
-        events = read_stat_file(directory / "memory.events")
-        failures = (read_int(directory / name) or 0 for name in ("memory.failcnt", "memory.memsw.failcnt"))
-        if reclaims := events.get("max", 0) + events.get("high", 0) + sum(failures):
-            stat = read_stat_file(directory / "memory.stat")
-            stat |= {name.removeprefix("total_"): value for name, value in stat.items() if name.startswith("total_")}
-            # Old cgroup v1 counts no refaults, so assume a page for each major fault.
-            refaults = [value for name, value in stat.items() if name.startswith("workingset_refault")]
-            major_faults = stat.get("pgmajfault", 0)
-            counters[str(directory)] = PagingCounters(
-                reclaims,
-                major_faults,
-                (sum(refaults) if refaults else major_faults) * mmap.PAGESIZE,
-                stat.get("workingset_refault_anon", 0) * mmap.PAGESIZE,
-                _read_stall_seconds(directory / "memory.pressure"),
-            )
+        if cgroup := _read_cgroup_paging(directory):
+            counters[str(directory)] = cgroup
     return counters
+
+
+def _read_cgroup_paging(directory: Path) -> PagingCounters | None:
+    """Return the counters of a v1 or v2 cgroup, or None if it has never reached its memory limit."""
+    v2_events = read_stat_file(directory / "memory.events")
+    v1_failures = sum(read_int(directory / name) or 0 for name in ("memory.failcnt", "memory.memsw.failcnt"))
+    reclaims = v2_events.get("max", 0) + v2_events.get("high", 0) + v1_failures
+    if not reclaims:
+        return None
+    stat = read_stat_file(directory / "memory.stat")
+    # In cgroup v1, only the `total_` counters include the descendants.
+    stat |= {name.removeprefix("total_"): value for name, value in stat.items() if name.startswith("total_")}
+    refaults = [value for name, value in stat.items() if name.startswith("workingset_refault")]
+    major_faults = stat.get("pgmajfault", 0)
+    # Old cgroup v1 counts no refaults, so assume a page for each major fault.
+    refaulted_pages = sum(refaults) if refaults else major_faults
+    return PagingCounters(
+        reclaims=reclaims,
+        major_faults=major_faults,
+        refaulted_bytes=refaulted_pages * mmap.PAGESIZE,
+        swapped_in_bytes=stat.get("workingset_refault_anon", 0) * mmap.PAGESIZE,
+        stall_seconds=_read_stall_seconds(directory / "memory.pressure"),
+    )
 
 
 def read_cpu_quotas(pids: Iterable[int], root: Path = ROOT) -> dict[str, CpuQuota]:
@@ -82,10 +94,11 @@ def read_oom_kills(pids: Iterable[int], root: Path = ROOT) -> dict[str, int]:
 
 def describe_oom_kill(samples: Iterable[Mapping[str, int]], root: Path = ROOT) -> str | None:
     """Describe the shortage if the kernel has killed a process since any of the samples of `read_oom_kills`."""
-    lowest = dict[str, int]()
+    earliest_counts = dict[str, int]()
     for sample in samples:
-        lowest = {**sample, **lowest}
-    scopes = [scope for scope, count in lowest.items() if _read_oom_kills(scope, root) > count]
+        for scope, count in sample.items():
+            earliest_counts.setdefault(scope, count)
+    scopes = [scope for scope, count in earliest_counts.items() if _read_oom_kills(scope, root) > count]
     if not scopes:
         return None
     cgroups = [Path(scope) for scope in scopes if scope != MACHINE]
@@ -109,23 +122,21 @@ def _list_cgroups(pids: Iterable[int], controller: str, root: Path) -> set[Path]
     return {directory for pid in pids for directory in cgroup_dirs(root, controller, pid)}
 
 
-def _read_machine_paging(root: Path) -> Iterator[tuple[str, PagingCounters]]:
+def _read_machine_paging(root: Path) -> PagingCounters | None:
+    """Return the machine's counters from /proc/vmstat, summed over zones and page types, or None without that file."""
     try:
         text = (root / "proc/vmstat").read_text()
     except OSError:
-        return
+        return None
     totals = dict.fromkeys(("pageoutrun", "allocstall", "pgmajfault", "pswpin", "workingset_refault"), 0)
     for name, value in _VMSTAT_COUNTER.findall(text):
         totals[name] += int(value)
-    yield (
-        MACHINE,
-        PagingCounters(
-            totals["pageoutrun"] + totals["allocstall"],
-            totals["pgmajfault"],
-            totals["workingset_refault"] * mmap.PAGESIZE,
-            totals["pswpin"] * mmap.PAGESIZE,
-            _read_stall_seconds(root / "proc/pressure/memory"),
-        ),
+    return PagingCounters(
+        reclaims=totals["pageoutrun"] + totals["allocstall"],
+        major_faults=totals["pgmajfault"],
+        refaulted_bytes=totals["workingset_refault"] * mmap.PAGESIZE,
+        swapped_in_bytes=totals["pswpin"] * mmap.PAGESIZE,
+        stall_seconds=_read_stall_seconds(root / "proc/pressure/memory"),
     )
 
 

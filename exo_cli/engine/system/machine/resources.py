@@ -31,11 +31,13 @@ def memory_cgroup_id(root: Path = ROOT) -> int | None:
 
     Unlike its path, the inode is the same inside and outside a container. Of equal limits, the outermost counts.
     """
-    tightest = host_memory_bytes(root)[0] - 1
+    host_bytes, _ = host_memory_bytes(root)
+    tightest = host_bytes - 1
     inode = None
-    for directory in cgroup_dirs(root, "memory"):
+    for directory in cgroup_dirs(root, "memory"):  # From the innermost outward.
         for limit_name, _, _ in _CGROUP_MEMORY_FILES:
-            if (limit := read_int(directory / limit_name)) is not None and limit <= tightest:
+            limit = read_int(directory / limit_name)
+            if limit is not None and limit <= tightest:
                 tightest = limit
                 inode = directory.stat().st_ino
     return inode
@@ -77,7 +79,9 @@ def host_memory_bytes(root: Path) -> tuple[int, int]:
 
     memory = psutil.virtual_memory()
     available = macos_memory.available_bytes()
-    return int(memory.total), int(memory.available) if available is None else available
+    if available is None:
+        available = int(memory.available)
+    return int(memory.total), available
 
 
 def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
@@ -87,8 +91,9 @@ def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
             limit = read_int(directory / limit_name)
             used = read_int(directory / used_name)
             if limit is not None:
-                cached = read_stat_file(directory / "memory.stat")
-                yield limit, max(0, (used or 0) - sum(cached.get(name, 0) for name in cached_names))
+                counters = read_stat_file(directory / "memory.stat")
+                reclaimable = sum(counters.get(name, 0) for name in cached_names)
+                yield limit, max(0, (used or 0) - reclaimable)
 
 
 def _cgroup_cpu_quotas(root: Path) -> Iterator[float]:
@@ -97,18 +102,21 @@ def _cgroup_cpu_quotas(root: Path) -> Iterator[float]:
 
 def read_cpu_quota(directory: Path) -> float | None:
     """Return the number of CPUs that a cgroup may use, or None if it has no quota."""
-    with suppress(OSError, ValueError, ZeroDivisionError):
+    with suppress(OSError, ValueError, ZeroDivisionError):  # cgroup v2 has "max" for no quota.
         quota, period = (directory / "cpu.max").read_text().split()
         return int(quota) / int(period)
-    quota_us = read_int(directory / "cpu.cfs_quota_us")
-    return quota_us / period_us if quota_us and (period_us := read_int(directory / "cpu.cfs_period_us")) else None
+    quota_us = read_int(directory / "cpu.cfs_quota_us")  # cgroup v1
+    if not quota_us:
+        return None
+    period_us = read_int(directory / "cpu.cfs_period_us")
+    return quota_us / period_us if period_us else None
 
 
 def is_frozen(pid: int, root: Path = ROOT) -> bool:
     """Return whether the cgroup freezer holds a process."""
     with suppress(OSError):
         if (root / f"proc/{pid}/cgroup").read_bytes() == (root / "proc/self/cgroup").read_bytes():
-            return False
+            return False  # It shares the cgroups of this process, which is running.
     for directory in cgroup_dirs(root, "freezer", pid):
         with suppress(OSError):
             if (directory / "freezer.state").read_text().strip() == "FROZEN":

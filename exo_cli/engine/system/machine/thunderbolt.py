@@ -59,34 +59,38 @@ def run_tool(command: str) -> str:
 def detect_rdma(*, has_jaccl: bool, address: str = "", run: Callable[[str], str] = run_tool) -> RdmaStatus:
     """Inspect this machine. `has_jaccl` describes its MLX build, and `address` is the node's advertised one."""
     os_version = platform.mac_ver()[0]
-    if tuple(map(int, re.findall("[0-9]+", os_version))) < MIN_MACOS:
+    version_numbers = tuple(map(int, re.findall("[0-9]+", os_version)))
+    is_ipv6 = address.startswith("[")
+    if version_numbers < MIN_MACOS:
         problem = Diagnostic("RDMA requires macOS 26.2 or newer")
     elif "enabled" not in run("rdma_ctl status").lower():
         problem = Diagnostic("RDMA is disabled", Hint("rdma_ctl enable", "in macOS Recovery"))
     elif not has_jaccl:
         problem = Diagnostic("MLX lacks the jaccl backend; reinstall exo on this version of macOS")
-    elif address.startswith("["):
+    elif is_ipv6:
         problem = Diagnostic("the RDMA coordinator requires an IPv4 address; set one with --advertise")
     elif results := list(_check_cables(run)):
         ports = tuple(result for result in results if isinstance(result, RdmaPort))
-        return RdmaStatus(os_version, ports, tuple(result for result in results if isinstance(result, Diagnostic)))
+        problems = tuple(result for result in results if isinstance(result, Diagnostic))
+        return RdmaStatus(os_version, ports, problems)
     else:
         problem = Diagnostic("no Thunderbolt cable leads to another Mac", _LIST_PORTS)
     return RdmaStatus(os_version, problems=(problem,))
 
 
 def _check_cables(run: Callable[[str], str]) -> Iterator[RdmaPort | Diagnostic]:
+    """Yield, for each cable to another host, its RDMA port or the reason why it has none."""
     hardware_ports = run("networksetup -listallhardwareports")
     devices = run("ibv_devices").split()
     interfaces = dict(re.findall(r"Hardware Port: Thunderbolt (\d+)\s+Device: (\w{1,16})", hardware_ports))
+    # ifconfig prints each interface's name at the start of a line, and indents its other lines.
     configs: dict[str, str] = dict(re.findall(r"(?m)^(\w+):(.*(?:\n[ \t].*)*)", run("ifconfig -a")))
-    bridges = {
-        member: name
-        for name, text in configs.items()
-        if "<UP," in text
-        for member in re.findall(r"member: (\w+)", text)
-    }
-    for cable in sorted(_parse_cables(run(f"{_LIST_PORTS} -json")), key=lambda cable: cable.receptacle):
+    bridges = dict[str, str]()  # By member interface.
+    for name, config in configs.items():
+        if "<UP," in config:
+            bridges |= dict.fromkeys(re.findall(r"member: (\w+)", config), name)
+    cables = _parse_cables(run(f"{_LIST_PORTS} -json"))
+    for cable in sorted(cables, key=lambda cable: cable.receptacle):
         interface = interfaces.get(cable.receptacle)
         port = f"Thunderbolt port {cable.receptacle}"
         if cable.gigabits is not None and cable.gigabits < _THUNDERBOLT_5_GIGABITS:

@@ -39,8 +39,9 @@ def read_networking_mode() -> str:
 
 def firewall_command(tcp_ports: range, udp_port: int) -> str:
     """Return the PowerShell command that opens ports in the Hyper-V firewall."""
+    ports_by_protocol = {"TCP": f"{tcp_ports[0]}-{tcp_ports[-1]}", "UDP": str(udp_port)}
     return "; ".join(
         f"New-NetFirewallHyperVRule -Name exo-{protocol} -DisplayName exo -Direction Inbound "
         f"-VMCreatorId '{_VM_CREATOR_ID}' -Protocol {protocol} -LocalPorts {ports}"
-        for protocol, ports in (("TCP", f"{tcp_ports[0]}-{tcp_ports[-1]}"), ("UDP", udp_port))
+        for protocol, ports in ports_by_protocol.items()
     )

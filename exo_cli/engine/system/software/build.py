@@ -5,6 +5,7 @@ import os
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 import exo_cli
 
@@ -12,6 +13,11 @@ BUILD_VARIABLE = "EXO_RUNNER_BUILD"
 """The build ID that a node found installed as it started this runner."""
 _BUILD_CHARS = 12
 _FileStat = tuple[str, int, int, int]
+
+
+class _CachedBuild(NamedTuple):
+    signature: int
+    build: str | None
 
 
 class Package:
@@ -22,23 +28,26 @@ class Package:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._cached: tuple[int, str | None] | None = None
+        self._cached: _CachedBuild | None = None
         self.build = self.read_build()
 
     def read_build(self) -> str | None:
         """Return the current build ID, or None if the source is unreadable. Unchanged files are not read again."""
         try:
             files = sorted(_stat_sources(str(self._root)))
-            signature, cached = hash(tuple(files)), self._cached
-            if cached is None or cached[0] != signature:
-                cached = self._cached = signature, self._hash_sources([path for path, *_ in files])
+            signature = hash(tuple(files))
+            cached = self._cached
+            if cached is None or cached.signature != signature:
+                cached = _CachedBuild(signature, self._hash_sources([path for path, *_ in files]))
+                self._cached = cached
         except OSError:
             return None
-        return cached[1]
+        return cached.build
 
     def describe_change(self) -> str | None:
-        """Name both builds if the files are no longer those of `build`."""
-        if (current := self.read_build()) == self.build or self.build is None:
+        """Describe how the installed build differs from the running one, or return None if it does not."""
+        current = self.read_build()
+        if self.build is None or current == self.build:
             return None
         if current is None and self._root.exists():
             return None  # an error such as EMFILE says nothing about the files

@@ -26,13 +26,14 @@ def discover_engine_plugins() -> dict[str, EntryPoint]:
 
 def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
     """Return `engine:capability` for each plugin among `engines` that is also in `exo.engines.v1.<capability>`."""
-    if not (plugins := {*engines} - ENGINES.keys()):
+    plugins = set(engines) - ENGINES.keys()
+    if not plugins:
         return ()
-    return tuple(
-        f"{name}:{capability}"
-        for capability in CAPABILITY_LABELS
-        for name in sorted(plugins & entry_points(group=f"{ENGINE_ENTRY_POINT_GROUP}.{capability}").names)
-    )
+    declared = list[str]()
+    for capability in CAPABILITY_LABELS:
+        capable_plugins = plugins & entry_points(group=f"{ENGINE_ENTRY_POINT_GROUP}.{capability}").names
+        declared += (f"{name}:{capability}" for name in sorted(capable_plugins))
+    return tuple(declared)
 
 
 def validate_engine(engine: str) -> str | None:

@@ -70,6 +70,7 @@ def resolve_install_hint(hint: str) -> str:
 
 
 def _build_install_command(extras: set[str], *, reinstall: bool = False) -> str:
+    """Return the command that installs exo-cli from its source with `extras`, keeping a uv tool's other packages."""
     options: list[str] = []
     if reinstall:
         options += ["--reinstall-package", PACKAGE] if _installed_by_uv() else ["--force-reinstall"]
@@ -77,19 +78,26 @@ def _build_install_command(extras: set[str], *, reinstall: bool = False) -> str:
     tool_requirements = _uv_tool_requirements()
     for requirement in [*tool_requirements, *_list_added_plugins(tool_requirements)]:
         name = requirement["name"]
-        previous = set(requirement.get("extras", ()))
-        if name == PACKAGE:
-            # Both backends ship the same library file, so one replaces the other.
-            extras = extras | (previous - _BACKEND_EXTRAS if extras & _BACKEND_EXTRAS else previous)
-        else:
-            plugin = _source_arguments(name, previous) or [
-                name + _format_extras(previous) + requirement.get("specifier", "")
-            ]
-            options += ["--with-editable" if plugin[0] == "--editable" else "--with", plugin[-1]]
+        installed_extras = set(requirement.get("extras", ()))
+        if name != PACKAGE:
+            options += _plugin_options(name, installed_extras, requirement.get("specifier", ""))
+            continue
+        if extras & _BACKEND_EXTRAS:  # Both backends ship the same library file, so one replaces the other.
+            installed_extras -= _BACKEND_EXTRAS
+        extras = extras | installed_extras
     source = _source_arguments(PACKAGE, extras)
     options += source or [f".{_format_extras(extras)}"]
     command = shlex.join(["uv", "tool", "install", *options]) if tool_requirements else pip_command("install", *options)
     return command if source else f"cd PATH/TO/{PACKAGE} && {command}"
+
+
+def _plugin_options(name: str, extras: Collection[str], specifier: str) -> list[str]:
+    """Return the options of `uv tool install` that keep a plugin, from its own source if that is known."""
+    source = _source_arguments(name, extras)
+    if not source:
+        return ["--with", name + _format_extras(extras) + specifier]
+    flag = "--with-editable" if source[0] == "--editable" else "--with"
+    return [flag, source[-1]]
 
 
 def _source_arguments(package: str, extras: Collection[str]) -> list[str] | None:
@@ -103,13 +111,16 @@ def _source_arguments(package: str, extras: Collection[str]) -> list[str] | None
         return None
     subdirectory = origin.get("subdirectory", "")
     if vcs := origin.get("vcs_info"):
-        revision = vcs.get("requested_revision")
-        url = f"{vcs['vcs']}+{url}" + (f"@{revision}" if revision else "")
+        url = f"{vcs['vcs']}+{url}"
+        if revision := vcs.get("requested_revision"):
+            url += f"@{revision}"
     elif url.startswith("file:"):
         path = Path(unquote(urlsplit(url).path), subdirectory)
         editable = ["--editable"] if origin.get("dir_info", {}).get("editable") else []
         return [*editable, f"{path}{_format_extras(extras)}"] if path.exists() else None
-    return [f"{package}{_format_extras(extras)} @ {url}" + (f"#subdirectory={subdirectory}" if subdirectory else "")]
+    if subdirectory:
+        url += f"#subdirectory={subdirectory}"
+    return [f"{package}{_format_extras(extras)} @ {url}"]
 
 
 def _format_extras(extras: Collection[str]) -> str:
@@ -120,7 +131,8 @@ def _uv_tool_requirements() -> list[dict[str, Any]]:
     import tomllib
 
     try:
-        return list(tomllib.loads(Path(sys.prefix, "uv-receipt.toml").read_text("utf-8"))["tool"]["requirements"])
+        receipt = tomllib.loads(Path(sys.prefix, "uv-receipt.toml").read_text("utf-8"))
+        return list(receipt["tool"]["requirements"])
     except (OSError, ValueError, KeyError):
         return []
 
@@ -131,9 +143,12 @@ def _list_added_plugins(tool_requirements: list[dict[str, Any]]) -> list[dict[st
 
     if not tool_requirements:
         return []
-    packages = (each for each in distributions() if any(entry.group.startswith("exo.") for entry in each.entry_points))
-    names = {re.sub(r"[-_.]+", "-", package.name).lower() for package in packages}
-    return [{"name": name} for name in sorted(names - {requirement["name"] for requirement in tool_requirements})]
+    plugins = set[str]()
+    for package in distributions():
+        if any(entry.group.startswith("exo.") for entry in package.entry_points):
+            plugins.add(re.sub(r"[-_.]+", "-", package.name).lower())  # The normalized name of PEP 503.
+    in_receipt = {requirement["name"] for requirement in tool_requirements}
+    return [{"name": name} for name in sorted(plugins - in_receipt)]
 
 
 def _installed_by_uv() -> bool:

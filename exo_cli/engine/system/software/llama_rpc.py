@@ -10,7 +10,7 @@ from exo_cli.engine.system.node_options import TRUST_LOCAL_USERS_ENV
 from exo_cli.engine.system.private_network import PrivateNetwork, SharedNetwork, has_private_networks
 from exo_cli.engine.system.software.llama_server import build_command, file_stamp, find_rpc_server, run_listing
 
-_VERSION = re.compile(r"version: (?:\S+ \(build )?(\d{1,9})(?:, commit | \()(\w{1,7})", re.ASCII)
+_VERSION = re.compile(r"version: (?:\S+ \(build )?(?P<number>\d{1,9})(?:, commit | \()(?P<commit>\w{1,7})", re.ASCII)
 
 
 def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users: bool) -> LlamaRpcFacts | None:
@@ -35,14 +35,17 @@ def _read_build(llama_server: Path, _stamp: tuple[int, ...]) -> tuple[str, str |
         return UNKNOWN_BUILD, None
     build = parse_build(version_text)
     match = _VERSION.search(version_text)
-    return build, match[2] if match and match[2] not in (build, UNKNOWN_BUILD) else None
+    if match is None or match["commit"] in (build, UNKNOWN_BUILD):
+        return build, None
+    return build, match["commit"]
 
 
 def parse_build(version_text: str) -> str:
     """Return a name such as `b9222`. A build from an archive or a shallow clone has at most a commit."""
     if (match := _VERSION.search(version_text)) is None:
         return UNKNOWN_BUILD
-    return f"b{match[1]}" if int(match[1]) > 1 else match[2]
+    has_build_number = int(match["number"]) > 1
+    return f"b{match['number']}" if has_build_number else match["commit"]
 
 
 def create_rpc_network() -> SharedNetwork:

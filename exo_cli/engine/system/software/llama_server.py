@@ -108,9 +108,14 @@ def locate_program(setting: str | None = None) -> Path | None:
     path = os.path.expanduser(setting)  # noqa: PTH111  # Path drops a leading "./", and raises for an unknown user.
     if found := shutil.which(path):
         return Path(found).absolute()
-    problem = "is not an executable file" if os.path.lexists(path) else "does not exist"
+    if os.sep not in path:
+        problem = "is not on PATH"
+    elif os.path.lexists(path):
+        problem = "is not an executable file"
+    else:
+        problem = "does not exist"
     raise UsageError(
-        f"--llama-server: {setting!a} {problem if os.sep in path else 'is not on PATH'}",
+        f"--llama-server: {setting!a} {problem}",
         Hint("exo config set node.start.llama-server /path/to/llama-server", f"or {AUTO}, or {WHEEL}"),
     )
 
@@ -140,15 +145,20 @@ def choose_build(setting: str | None = None, root: Path = ROOT) -> LlamaBuild | 
     A configured or installed program always wins. One on PATH replaces the wheel only if it is recent and ranks higher.
     """
     setting = resolve_setting(setting)
-    if (program := locate_program(setting)) is None:
+    program = locate_program(setting)
+    if program is None:
         return _inspect_wheel()
-    if setting != AUTO or program == find_installed_program() or (wheel := _inspect_wheel()) is None:
+    always_wins = setting != AUTO or program == find_installed_program()
+    wheel = None if always_wins else _inspect_wheel()
+    if wheel is None:
         return _inspect_program(program, file_stamp(program))
     if sys.platform == "darwin" and find_rpc_server(program) is None:  # The wheel drives a Mac's only GPU.
         return wheel
     server = _inspect_program(program, file_stamp(program))
-    if server.fault or wheel.fault:
-        return wheel if server.fault else server
+    if server.fault:
+        return wheel
+    if wheel.fault:
+        return server
     is_better = _rank(server, root) > _rank(wheel, root) and _is_supported(program, file_stamp(program))
     return server if is_better else wheel
 
@@ -161,7 +171,7 @@ class _Rank(NamedTuple):
 
 
 def _rank(build: LlamaBuild, root: Path) -> _Rank:
-    """Count the cards of the backend that has the most, since several may list one.
+    """Return the sort key of a build. Its cards are those of the backend with the most, since several may list one.
 
     The name of an integrated GPU may look like that of a card, so sysfs limits the count if it knows of any card.
     """
@@ -221,7 +231,8 @@ def _inspect_wheel() -> LlamaBuild | None:
 @lru_cache(maxsize=2)
 def _list_wheel_devices(_stamp: tuple[int, ...]) -> LlamaBuild:
     try:
-        rows = json.loads(run_listing(WHEEL_LIST_COMMAND).strip().rpartition("\n")[2])
+        last_line = run_listing(WHEEL_LIST_COMMAND).strip().rpartition("\n")[2]
+        rows = json.loads(last_line)
     except (OSError, ValueError) as error:
         return LlamaBuild(None, fault=f"the xllamacpp wheel cannot list its devices: {error}")
     return LlamaBuild(None, tuple(LlamaDevice(**row) for row in rows))

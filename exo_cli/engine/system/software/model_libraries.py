@@ -50,4 +50,5 @@ def list_model_types(library: Library) -> frozenset[str]:
     else:
         modules = [file.parent.name for file in root.glob("models/*/__init__.py")]
     remapping = _REMAPPING.search((root / "utils.py").read_text("utf-8"))
-    return frozenset([*modules, *re.findall(r'"([^"]+)":', remapping[1] if remapping else "")])
+    aliases = re.findall(r'"([^"]+)":', remapping[1]) if remapping else []
+    return frozenset([*modules, *aliases])
