@@ -64,7 +64,10 @@ def _patch_library(source: Path, cache_folder: Path) -> Path:
 
 
 def _can_preload(library: Path) -> bool:
-    """The loader splits LD_PRELOAD at spaces and colons, expands `$`, and cannot map a file on a noexec mount."""
+    """Return whether LD_PRELOAD can name a library.
+
+    The loader splits it at spaces and colons, expands `$`, and cannot map a file on a noexec mount.
+    """
     return not re.search(r"[\s:$]", str(library)) and os.access(library, os.X_OK)
 
 
@@ -81,15 +84,16 @@ def _copy_to_memory(library: Path) -> Path:
 
 
 def _copy_with_unprefixed_symbols(source: Path, staging: Path, name: str) -> None:
+    """Copy the library to `staging/name`, and remove the wheel's prefix from the symbols that MLX calls."""
     if (patchelf := _find_patchelf()) is None:
         raise FileNotFoundError("patchelf is not installed")
     staging.mkdir()
     copy = staging / name
-    names = staging / "names"
+    rename_map = staging / "names"
     shutil.copyfile(source, copy)
-    names.write_text("".join(f"{SYMBOL_PREFIX}{symbol} {symbol}\n" for symbol in _RENAMED_SYMBOLS))
+    rename_map.write_text("".join(f"{SYMBOL_PREFIX}{symbol} {symbol}\n" for symbol in _RENAMED_SYMBOLS))
     # Also change the soname, or the loader would treat the copy and the original as one library.
-    for option in (("--rename-dynamic-symbols", str(names)), ("--set-soname", name)):
+    for option in (("--rename-dynamic-symbols", str(rename_map)), ("--set-soname", name)):
         subprocess.run([patchelf, *option, copy], check=True, capture_output=True, timeout=_PATCHELF_TIMEOUT_SECONDS)
     copy.chmod(0o755)
 

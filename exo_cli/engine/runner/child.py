@@ -127,7 +127,8 @@ class RunnerLoop:
     def _run_next_command(self) -> bool:
         """Run one command, and return False if it is Stop."""
         try:
-            if isinstance(entry := self._step_until_command(), Stop):
+            entry = self._step_until_command()
+            if isinstance(entry, Stop):
                 return False
             self._dispatch(entry)
         except OperationCancelledError:
@@ -152,6 +153,7 @@ class RunnerLoop:
         return self._inbox.next()
 
     def _dispatch(self, entry: InboxEntry) -> None:
+        """Handle one inbox entry. Once Stop or Disconnect has arrived, skip setup commands and engine failures."""
         match entry:
             case Disconnect():
                 self._disconnect()
@@ -184,7 +186,8 @@ class RunnerLoop:
         shard = command.instance.shard_for_runner(command.runner_id)
         if shard is None or self._setting is not None:
             raise RunnerCommandError(f"{command.runner_id} has no shard in this instance, or is already assigned")
-        self._inbox.may_reject, self._reports_prefill = shard.rank == 0, command.reports_prefill
+        self._inbox.may_reject = shard.rank == 0
+        self._reports_prefill = command.reports_prefill
         self._setting = EngineConfig(command.instance, shard, command.threads, command.precision, *self._options)
         self._setting.resources.is_interrupted = self._inbox.is_stopping
         self._setting.resources.on_failure = self._inbox.fail
@@ -202,20 +205,22 @@ class RunnerLoop:
         setting.resources.ring_key = None if command.key is None else parse_secret(command.key)
         setting.resources.rdma_devices = command.rdma_devices
         self._engine.connect(ring, setting.shard.rank)
-        if len(ring) > 1 and not command.rdma_devices and isinstance(self._engine, RingEngine):
+        uses_tcp_ring = len(ring) > 1 and not command.rdma_devices
+        if uses_tcp_ring and isinstance(self._engine, RingEngine):
             self._ring_probe = RingProbe(ring, setting.shard.rank, is_star=setting.instance.uses_rpc)
         self._report_status(RunnerConnected())
 
     def _disconnect(self) -> None:
-        if self._worker is None or not isinstance(engine := self._engine, ReconnectableEngine):
+        if self._worker is None or not isinstance(self._engine, ReconnectableEngine):
             raise RunnerCommandError("this runner cannot join another group")
         self._ring_probe = None
-        engine.disconnect()
+        self._engine.disconnect()
         self._worker = None
         self._inbox.is_disconnecting = False
         self._report_status(RunnerIdle())
 
     def _load_model(self, command: Load) -> None:
+        """Load the shard and the files that go with it, reporting progress by layer."""
         if self._assigned_setting.shard.world_size == 1:
             self._require_status(command, "RunnerIdle", "RunnerConnected")
         else:
@@ -268,7 +273,10 @@ class RunnerLoop:
     def _limit_cache(self) -> None:
         """Apply the latest limit, if it is new."""
         limit = self._inbox.cache_limit
-        if limit is not None and limit is not self._cache_limit and isinstance(engine := self._engine, ElasticCache):
+        if limit is None or limit is self._cache_limit:
+            return
+        engine = self._engine
+        if isinstance(engine, ElasticCache):
             self._cache_limit = limit
             engine.set_spare_bytes(limit.spare_bytes)
             self._report_memory()
@@ -318,8 +326,11 @@ class RunnerLoop:
             raise RunnerCommandError(f"{command.type} in status {self._status.type} (expected {' or '.join(statuses)})")
 
     def _report_status(self, status: RunnerStatus) -> None:
+        """Set the status and send it. A ready or running status also carries the current fallbacks."""
         if self._reports_fallbacks and isinstance(status, RunnerReady | RunnerRunning):
-            status = type(status)(fallbacks=fallbacks) if (fallbacks := list_fallbacks()) else type(status)()
+            status_class = type(status)
+            fallbacks = list_fallbacks()
+            status = status_class(fallbacks=fallbacks) if fallbacks else status_class()
         self._status = status
         self._writer.send(StatusReport(status=status))
 
@@ -327,9 +338,12 @@ class RunnerLoop:
         worker = self._worker
         engine = self._engine
         child_pid = engine.child_pid if isinstance(engine, ParentEngine) else None
+        resident_bytes = oneshot.resident_bytes()
+        if child_pid:
+            resident_bytes += oneshot.resident_bytes(child_pid)
         self._writer.send(
             Memory(
-                resident_bytes=oneshot.resident_bytes() + (oneshot.resident_bytes(child_pid) if child_pid else 0),
+                resident_bytes=resident_bytes,
                 model_bytes=self._model_bytes,
                 cache_bytes=engine.cache_bytes,
                 prompt_tokens=worker.prompt_tokens if worker else 0,
@@ -377,9 +391,10 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument(CPU_DTYPE_FLAG, choices=CPU_DTYPES, help="weight dtype on a CPU")
     args = parser.parse_args(arguments)
-    folder, size = args.prefixes or (None, 0)
-    prefix_cache = (folder and Path(folder), int(size))
-    return _run_runner(RunnerOptions(args.cache or _default_cache(), args.trusts_code, *prefix_cache, args.cpu_dtype))
+    prefix_dir, prefix_bytes = args.prefixes or (None, 0)
+    prefix_path = prefix_dir and Path(prefix_dir)
+    cache = args.cache or _default_cache()
+    return _run_runner(RunnerOptions(cache, args.trusts_code, prefix_path, int(prefix_bytes), args.cpu_dtype))
 
 
 if __name__ == "__main__":

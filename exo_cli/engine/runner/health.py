@@ -36,9 +36,13 @@ class HealthJudge:
         return bool(self._held) or self._has_invalid_output
 
     def report(self, done: Done, error: Exception | None) -> None:
-        """Send a task's result, unless its `error` is suspect."""
+        """Send a task's result, or hold it back if its `error` may mean that the engine is broken.
+
+        Such an error makes a health check due. Shortages are counted until a request succeeds.
+        """
         if self._engine is None or error is None or not is_suspect(error):
-            if done.reason in {"stop", "length"} and (done.usage.tokens or done.embeddings):
+            has_succeeded = done.reason in {"stop", "length"} and (done.usage.tokens or done.embeddings)
+            if has_succeeded:
                 self._shortages.clear()
             self._send(done)
             return
@@ -48,9 +52,9 @@ class HealthJudge:
             self._send(done)
             return
         self._held.append(done)
-        # Other types of error may quote a request. Tasks that fail together count once.
-        is_system_error = isinstance(error, MemoryError | OSError | RuntimeError)
-        if is_system_error and len(self._held) == 1 and (shortage := find_shortage(done.error or "")):
+        is_system_error = isinstance(error, MemoryError | OSError | RuntimeError)  # Other types may quote a request.
+        is_first_held = len(self._held) == 1  # Tasks that fail together count once.
+        if is_system_error and is_first_held and (shortage := find_shortage(done.error or "")):
             self._shortages.append(shortage.evidence)
 
     def note_late_output(self, output: EngineOutput) -> None:

@@ -61,8 +61,16 @@ def run_self_test_llamacpp(folder: str, *devices: str) -> int:
     """Print llama.cpp's trials on the CPU and on `devices` (ID=NAME) as one JSON line and return the exit code."""
     from exo_cli.engine.inference.llamacpp.self_test import run_trials
 
-    names = {device_id: name for device_id, _, name in (device.partition("=") for device in devices)}
-    return _run_model_job(lambda: sys.stdout.write(f"\n{json.dumps(list(run_trials(Path(folder), names)))}\n"))
+    names = dict[str, str]()
+    for device in devices:
+        device_id, _, name = device.partition("=")
+        names[device_id] = name
+
+    def print_trials() -> None:
+        trials = list(run_trials(Path(folder), names))
+        sys.stdout.write(f"\n{json.dumps(trials)}\n")
+
+    return _run_model_job(print_trials)
 
 
 def run_inspect(model: str) -> int:
@@ -87,11 +95,13 @@ def run_check_model(model: str, n_layers: str, *flags: str) -> int:
         from exo_cli.engine.inference.mlx.loading.model_check import check_split, check_weights
 
         lazy_model = check_weights(Path(model), int(n_layers), headers_only=HEADERS_ONLY_FLAG in flags)
-        if "auto_map" not in load_optional_model_json(Path(model), "tokenizer_config.json"):
+        has_remote_tokenizer = "auto_map" in load_optional_model_json(Path(model), "tokenizer_config.json")
+        if not has_remote_tokenizer:
             _check_tokenizer(Path(model), trusts_code=False)
         if SPLIT_REPORT_FLAG in flags:
             report = check_split(Path(model), lazy_model)
-            Path(flags[flags.index(SPLIT_REPORT_FLAG) + 1]).write_text(report.model_dump_json(), "utf-8")
+            report_file = Path(flags[flags.index(SPLIT_REPORT_FLAG) + 1])
+            report_file.write_text(report.model_dump_json(), "utf-8")
 
     return _run_check(check)
 
@@ -118,7 +128,8 @@ def _run_check(check: Callable[[], None]) -> int:
         detect_backends()  # mlx-lm cannot be imported without a backend.
         check()
     except EngineError as error:
-        sys.stderr.write(f"\n{' '.join(str(error).split())}\n")
+        one_line = " ".join(str(error).split())  # The node reads only the last line of stderr.
+        sys.stderr.write(f"\n{one_line}\n")
         return int(PERMANENT_EXIT_CODES.get(error.code, 1))
     return 0
 
@@ -191,7 +202,8 @@ def print_redacted_traceback(error: BaseException) -> None:
 def resident_bytes(pid: int | None = None) -> int:
     """Return the resident set size of a process, by default this one, or 0 if it has exited."""
     try:
-        return int(Path(f"/proc/{pid or 'self'}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        resident_pages = Path(f"/proc/{pid or 'self'}/statm").read_text().split()[1]
+        return int(resident_pages) * os.sysconf("SC_PAGE_SIZE")
     except OSError:
         import psutil  # Imported lazily to save 15 ms of startup where /proc exists.
 

@@ -69,7 +69,11 @@ class Postmortem:
                 self._files |= await trio.to_thread.run_sync(identify_model_files, Path(path), abandon_on_cancel=True)
 
     async def explain(self, status: RunnerFailed, exit_code: int | None) -> RunnerFailed:
-        """Complete a failure. `status` has what the runner reported, or the cause for which its node killed it."""
+        """Add the exit status and the cause to a failure that the runner reported, or for which its node killed it.
+
+        The first cause that applies wins: the network, a kill from outside, what the error states, a faulty model
+        file, a failed health check, and the cause already in `status`.
+        """
         message = status.error_message or ""
         # Only a reported exit code counts: a library may exit with any.
         is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
@@ -90,14 +94,16 @@ class Postmortem:
     def _explain_kill(self, status: RunnerFailed) -> RunnerFailed | None:
         """Name the cause if the runner, or its engine's server, was killed from outside."""
         match = _KILL_SIGNAL.search(status.error_message or "")
-        if match is None or (number := int(match[1])) not in EXTERNAL_SIGNALS:
+        signal_number = int(match[1]) if match else None
+        if signal_number not in EXTERNAL_SIGNALS:
             return None
-        if number == signal.SIGKILL and (shortage := describe_oom_kill(self._kill_counts, self._root)):
+        if signal_number == signal.SIGKILL and (shortage := describe_oom_kill(self._kill_counts, self._root)):
             message = f"{shortage}: {status.error_message}"
             return status.model_copy(update={"cause": FailureCause.HOST_MEMORY, "error_message": message})
         return status.model_copy(update={"cause": FailureCause.SIGNAL})
 
     async def _find_file_fault(self) -> FileFault | None:
+        """Return the first recorded file that has changed or cannot be read. A disk that hangs is a fault too."""
         if not self._files:
             return None
         with trio.move_on_after(_DISK_SECONDS):

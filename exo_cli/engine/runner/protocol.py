@@ -243,6 +243,7 @@ def encode_command(command: RunnerCommand) -> bytes:
     if not isinstance(command, Generate):
         return encode(command)
     with suppress(ValueError):
-        if len(line := encode(command)) <= MAX_COMMAND_BYTES:
+        line = encode(command)
+        if len(line) <= MAX_COMMAND_BYTES:
             return line
     return json.dumps({"type": command.type, "task_id": command.task_id, "params": "unencodable"}).encode() + b"\n"

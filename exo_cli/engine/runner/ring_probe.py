@@ -34,9 +34,13 @@ class RingProbe:
     def __init__(self, ring: Sequence[str], rank: int, *, is_star: bool = False) -> None:
         """`ring` has every rank's `host:port`. Each rank dials the next one, or in a star rank 0 dials all others."""
         ports = [int(address.rpartition(":")[2]) for address in ring]
-        dialed = (range(0) if rank else range(1, len(ring))) if is_star else [(rank + 1) % len(ring)]
+        if is_star:
+            dialed = list(range(1, len(ring))) if rank == 0 else []
+            self._caller = 0
+        else:
+            dialed = [(rank + 1) % len(ring)]
+            self._caller = (rank - 1) % len(ring)
         self._dialed_ports = {other: ports[other] for other in dialed}
-        self._caller = 0 if is_star else (rank - 1) % len(ring)
         self._own_port = ports[rank]
         self._connections: set[Connection] = set()
         self._reached: set[int] = set()
@@ -45,15 +49,18 @@ class RingProbe:
         """Return a neighbor that has acknowledged none of this rank's data since the last call, or is disconnected."""
         previous = self._connections
         self._connections = set(list_connections())
-        stuck = [each for each in self._connections & previous if each.has_unacknowledged]
+        unchanged = self._connections & previous  # Their `delivered` counters have not moved.
+        stuck = [connection for connection in unchanged if connection.has_unacknowledged]
         for rank, port in self._dialed_ports.items():
-            if any(each.remote_port == port for each in self._connections):
+            is_connected = any(connection.remote_port == port for connection in self._connections)
+            if is_connected:
                 self._reached.add(rank)
             elif rank in self._reached:
                 return rank
-            if any(each.remote_port == port for each in stuck):
+            if any(connection.remote_port == port for connection in stuck):
                 return rank
-        return self._caller if any(each.local_port == self._own_port for each in stuck) else None
+        is_caller_stuck = any(connection.local_port == self._own_port for connection in stuck)
+        return self._caller if is_caller_stuck else None
 
 
 def list_connections() -> Iterator[Connection]:
@@ -72,6 +79,7 @@ def list_connections() -> Iterator[Connection]:
 
 
 def _read_counters(libc: ctypes.CDLL, fd: int) -> tuple[bool, int] | None:
+    """Return `has_unacknowledged` and `delivered` for a descriptor, or None unless it is an established TCP socket."""
     is_macos = sys.platform == "darwin"
     option, layout = (_MACOS_OPTION, _MACOS_INFO) if is_macos else (_LINUX_OPTION, _LINUX_INFO)
     info = ctypes.create_string_buffer(layout.size)
@@ -80,13 +88,21 @@ def _read_counters(libc: ctypes.CDLL, fd: int) -> tuple[bool, int] | None:
         return None
     if is_macos:
         state, window, buffered, sent, retransmitted = layout.unpack(info.raw)
-        return (bool(window and buffered), sent - retransmitted) if state == _MACOS_ESTABLISHED else None
+        if state != _MACOS_ESTABLISHED:
+            return None
+        return bool(window and buffered), sent - retransmitted
     state, n_probes, n_unacknowledged, acknowledged = layout.unpack(info.raw)
+    if state != _LINUX_ESTABLISHED:
+        return None
     # Data that cannot leave, because of a closed window or a local firewall, is probed for and not retransmitted.
-    return (n_unacknowledged > 0 or n_probes > 1, acknowledged) if state == _LINUX_ESTABLISHED else None
+    has_unacknowledged = n_unacknowledged > 0 or n_probes > 1
+    return has_unacknowledged, acknowledged
 
 
 def _read_port(get_address: Any, fd: int) -> int:
+    """Return the port that libc's `getsockname` or `getpeername` gives for a socket, or 0 if the call fails."""
     address = ctypes.create_string_buffer(_ADDRESS_BYTES)
     size = ctypes.c_uint32(_ADDRESS_BYTES)
-    return 0 if get_address(fd, address, ctypes.byref(size)) else int.from_bytes(address.raw[2:4])
+    if get_address(fd, address, ctypes.byref(size)):
+        return 0
+    return int.from_bytes(address.raw[2:4])  # sin_port and sin6_port

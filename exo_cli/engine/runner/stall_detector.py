@@ -38,9 +38,14 @@ class StallDetector:
         """Unless it `computes_on_cpu`, a runner may be busy while its CPU idles."""
         self._is_split = is_split
         self._computes_on_cpu = computes_on_cpu
-        self._suspended_seconds = self._unresponsive_seconds = self._unreachable_seconds = self._outage_seconds = 0.0
-        self._inactive_seconds = self._inactive_cpu_seconds = 0.0
-        self._spinning_seconds = self._longest_step_seconds = 0.0
+        self._suspended_seconds = 0.0
+        self._unresponsive_seconds = 0.0
+        self._unreachable_seconds = 0.0
+        self._outage_seconds = 0.0
+        self._inactive_seconds = 0.0
+        self._inactive_cpu_seconds = 0.0
+        self._spinning_seconds = 0.0
+        self._longest_step_seconds = 0.0
         self._n_reports = 0
         self._was_decoding = False
 
@@ -53,23 +58,32 @@ class StallDetector:
             self._check_inactive(liveness, activity),
             self._check_spinning(liveness, activity),
         )
-        self._n_reports, self._was_decoding = liveness.n_reports, liveness.phase == "decoding"
+        self._n_reports = liveness.n_reports
+        self._was_decoding = liveness.phase == "decoding"
         return next(filter(None, stalls), None)
 
     def _check_suspended(self, activity: Activity) -> Stall | None:
-        seconds = self._suspended_seconds = self._suspended_seconds + SAMPLE_SECONDS if activity.suspension else 0.0
+        seconds = self._suspended_seconds + SAMPLE_SECONDS if activity.suspension else 0.0
+        self._suspended_seconds = seconds
         if seconds < SUSPENDED_SECONDS:
             return None
         return Stall(activity.suspension, seconds, should_kill=seconds >= SUSPENDED_KILL_SECONDS)
 
     def _check_unresponsive(self, liveness: Liveness, activity: Activity) -> Stall | None:
-        """Native code can keep a healthy runner from answering, but only while it uses a CPU, disk or GPU."""
-        is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_disk_io
-        is_silent = liveness.pong is None and not is_active and not self._may_await_device(liveness)
-        if liveness.pong is not None and liveness.pong.is_server_silent:  # The runner itself uses some CPU.
+        """Find a runner, or its engine's server, that neither answers nor works.
+
+        Native code can keep a healthy runner from answering, but only while it uses a CPU, disk or GPU.
+        """
+        if liveness.pong is None:
+            is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_disk_io
+            is_silent = not is_active and not self._may_await_device(liveness)
+        elif liveness.pong.is_server_silent:  # The runner itself uses some CPU.
             is_busy = activity.cpu_seconds >= SAMPLE_SECONDS / 4 or activity.has_disk_io
             is_silent = not is_busy and liveness.n_reports == self._n_reports
-        seconds = self._unresponsive_seconds = self._unresponsive_seconds + SAMPLE_SECONDS if is_silent else 0.0
+        else:
+            is_silent = False
+        seconds = self._unresponsive_seconds + SAMPLE_SECONDS if is_silent else 0.0
+        self._unresponsive_seconds = seconds
         if seconds < UNRESPONSIVE_SECONDS:
             return None
         # A load may be waiting for a disk to spin up, and would only wait again.
@@ -78,16 +92,20 @@ class StallDetector:
         return Stall(f"its {subject} neither runs nor responds", seconds, should_kill)
 
     def _check_ring(self, liveness: Liveness, *, is_group_intact: bool) -> Stall | None:
-        if (pong := liveness.pong) is None:
+        """Find a rank that the runner's data does not reach. Time in which a node is not heard is an outage instead."""
+        pong = liveness.pong
+        if pong is None:
             return None
         if pong.unreachable_rank is None:
             self._unreachable_seconds = self._outage_seconds = 0.0
         elif is_group_intact:
             self._unreachable_seconds += SAMPLE_SECONDS
         else:
-            self._unreachable_seconds, self._outage_seconds = 0.0, self._outage_seconds + SAMPLE_SECONDS
+            self._unreachable_seconds = 0.0
+            self._outage_seconds += SAMPLE_SECONDS
         # After an outage, TCP's backoff can last as long again. A ring that redials has none, and needs no restart.
-        seconds = self._unreachable_seconds - (0.0 if pong.redials else self._outage_seconds)
+        backoff_seconds = 0.0 if pong.redials else self._outage_seconds
+        seconds = self._unreachable_seconds - backoff_seconds
         if seconds < UNREACHABLE_SECONDS:
             return None
         should_kill = seconds >= UNREACHABLE_KILL_SECONDS and not pong.redials
@@ -99,9 +117,8 @@ class StallDetector:
         self._inactive_seconds += SAMPLE_SECONDS
         self._inactive_cpu_seconds += activity.cpu_seconds
         is_computing = self._inactive_cpu_seconds > IDLE_CPU_SHARE * max(self._inactive_seconds, INACTIVE_SECONDS)
-        is_active = (
-            is_computing or activity.is_runnable or activity.has_disk_io or liveness.n_reports != self._n_reports
-        )
+        has_reported = liveness.n_reports != self._n_reports
+        is_active = is_computing or activity.is_runnable or activity.has_disk_io or has_reported
         if is_excused or is_active:
             self._inactive_seconds = self._inactive_cpu_seconds = 0.0
         if self._inactive_seconds < INACTIVE_SECONDS:
@@ -112,8 +129,10 @@ class StallDetector:
         """Find an endless loop, or a driver that polls a hung GPU. Only samples with half a core's work count."""
         is_decoding = liveness.phase == "decoding"
         has_reported = liveness.n_reports != self._n_reports
-        if has_reported and is_decoding and self._was_decoding:
-            self._longest_step_seconds = max(self._longest_step_seconds, self._spinning_seconds + SAMPLE_SECONDS)
+        has_finished_step = has_reported and is_decoding and self._was_decoding
+        if has_finished_step:
+            step_seconds = self._spinning_seconds + SAMPLE_SECONDS
+            self._longest_step_seconds = max(self._longest_step_seconds, step_seconds)
         if has_reported or not is_decoding or self._may_await_rank(liveness):
             self._spinning_seconds = 0.0
         elif activity.cpu_seconds >= SAMPLE_SECONDS / 2 and not activity.has_disk_io:

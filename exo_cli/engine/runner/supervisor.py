@@ -92,13 +92,17 @@ class PipeReader:
         self._stream.close()
 
     def _read_remaining(self) -> bytes:
+        """Read the next chunk of the bytes that the pipe held when the child exited, without waiting."""
         if not self._remaining_bytes:
             return b""
         try:
             rest = os.read(self._stream.fileno(), min(self._remaining_bytes, CHUNK_BYTES))
         except BlockingIOError:
             rest = b""
-        self._remaining_bytes = self._remaining_bytes - len(rest) if rest else 0
+        if rest:
+            self._remaining_bytes -= len(rest)
+        else:
+            self._remaining_bytes = 0
         return rest
 
 
@@ -140,13 +144,18 @@ class OutputTail:
         self._partial_line = b""
 
     def feed(self, chunk: bytes) -> None:
-        *lines, self._partial_line = (self._partial_line + chunk).replace(b"\r", b"\n").split(b"\n")
-        self._partial_line = self._partial_line[-4 * TAIL_LINE_CHARACTERS :]
-        self._lines.extend(line for line in map(_sanitize_line, lines[-4 * TAIL_LINES :]) if line)
+        """Append output. A carriage return ends a line too, and blank lines are dropped."""
+        *lines, partial_line = (self._partial_line + chunk).replace(b"\r", b"\n").split(b"\n")
+        max_line_bytes = 4 * TAIL_LINE_CHARACTERS  # A character has up to four bytes.
+        self._partial_line = partial_line[-max_line_bytes:]
+        recent_lines = lines[-4 * TAIL_LINES :]
+        self._lines.extend(line for line in map(_sanitize_line, recent_lines) if line)
 
     @property
     def text(self) -> str:
-        lines = [*self._lines, *([last] if (last := _sanitize_line(self._partial_line)) else [])]
+        lines = list(self._lines)
+        if partial_line := _sanitize_line(self._partial_line):
+            lines.append(partial_line)
         return "\n".join(lines[-TAIL_LINES:])
 
 
@@ -218,15 +227,18 @@ class ProcessHost:
         log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)
         runner = RunnerSupervisor(process, log, self._shutdown_timeouts, Watchdog(self._stall_timeouts))
         await runner.supervise(assign, on_start, on_report)
-        if isinstance(final_status := await runner.final_status(), RunnerFailed):
+        final_status = await runner.final_status()
+        if isinstance(final_status, RunnerFailed):
+            first_line = f"runner failed: {final_status.error_message}".partition("\n")[0]
             with closing(log):  # A runner that is killed says nothing itself.
-                log.write(f"runner failed: {final_status.error_message}".partition("\n")[0].encode() + b"\n")
+                log.write(f"{first_line}\n".encode())
         await on_report(StatusReport(status=final_status))
 
     async def _spawn(self, assign: Assign) -> trio.Process:
         # BLAS threads busy-wait, so the assigned count overrides the environment.
-        counts = dict.fromkeys(_THREAD_VARIABLES, str(assign.threads))
-        identity = {RUNNER_ID_ENV: assign.runner_id, BUILD_VARIABLE: (self._package and self._package.build) or ""}
+        thread_counts = dict.fromkeys(_THREAD_VARIABLES, str(assign.threads))
+        build = self._package.build if self._package else None
+        identity = {RUNNER_ID_ENV: assign.runner_id, BUILD_VARIABLE: build or ""}
         environment = await trio.to_thread.run_sync(self._environment, abandon_on_cancel=True)
         return await trio.lowlevel.open_process(
             self._command,
@@ -235,7 +247,7 @@ class ProcessHost:
             stderr=subprocess.PIPE,
             close_fds=True,
             start_new_session=True,
-            env={**os.environ, **environment, **counts, **identity},
+            env={**os.environ, **environment, **thread_counts, **identity},
         )
 
 
@@ -289,7 +301,9 @@ class RunnerSupervisor:
         if self._is_handling_reports or self._stopping.is_set():
             return None
         self._postmortem.sample()
-        if (liveness := self._watchdog.liveness).pong is not None:
+        liveness = self._watchdog.liveness
+        has_answered_last_ping = liveness.pong is not None
+        if has_answered_last_ping:
             with suppress(trio.WouldBlock, trio.BrokenResourceError):
                 self._outbox.send_nowait(Ping())
                 self._watchdog.on_command(Ping())  # A full pipe may keep it from being written.
@@ -322,7 +336,8 @@ class RunnerSupervisor:
         status = self._final_status or RunnerFailed(error_message=_describe_exit(code, self._tail.text))
         if not isinstance(status, RunnerFailed):
             return status
-        return await self._postmortem.explain(status.model_copy(update={"phase": status.phase or self._phase}), code)
+        status = status.model_copy(update={"phase": status.phase or self._phase})
+        return await self._postmortem.explain(status, code)
 
     def _request_stop(self) -> None:
         self._final_status = self._final_status or RunnerShutdown()
@@ -368,6 +383,7 @@ class RunnerSupervisor:
         self._kill_process_group()
 
     async def _escalate_shutdown(self, wait_scope: trio.CancelScope) -> None:
+        """Once the runner is stopping, wait for it to exit, then send SIGTERM, then SIGKILL. Its exit cancels this."""
         await self._stopping.wait()
         with trio.move_on_after(self._shutdown_timeouts.stop_seconds):
             if isinstance(self._final_status, RunnerShutdown):
@@ -384,6 +400,7 @@ class RunnerSupervisor:
         wait_scope.cancel()  # The process is stuck in the kernel. Release the waiters anyway.
 
     async def _read_reports(self, on_report: "Callable[[Report], Awaitable[None]]") -> None:
+        """Parse and forward reports until the pipe ends. An invalid one kills the runner."""
         lines = LineBuffer(MAX_REPORT_BYTES)
         while chunk := await self._reports.receive():
             self._is_handling_reports = True
@@ -404,11 +421,12 @@ class RunnerSupervisor:
             return
         if not isinstance(report, StatusReport):
             await on_report(report)
-        elif isinstance(report.status, RunnerFailed | RunnerShutdown):
-            unexpected = RunnerFailed(error_message="the runner shut down unexpectedly")
-            self._final_status = self._final_status or (
-                report.status if isinstance(report.status, RunnerFailed) else unexpected
-            )
+        elif isinstance(report.status, RunnerFailed):
+            self._final_status = self._final_status or report.status
+            self._stopping.set()
+        elif isinstance(report.status, RunnerShutdown):
+            # If the node asked for the shutdown, the final status is already set.
+            self._final_status = self._final_status or RunnerFailed(error_message="the runner shut down unexpectedly")
             self._stopping.set()
         else:
             self._phase = report.status.type
@@ -482,8 +500,9 @@ async def run_oneshot(*arguments: str | Path, on_progress: "Callable[[int, int],
             async with process.stdout:
                 async for data in process.stdout:
                     # Each line is one atomic write, and only the latest matters.
-                    if counts := re.findall(rb"progress (\d+) (\d+)\n", data):
-                        await on_progress(*map(int, counts[-1]))
+                    if updates := re.findall(rb"progress (\d+) (\d+)\n", data):
+                        done, total = updates[-1]
+                        await on_progress(int(done), int(total))
             await process.wait()
         finally:
             process.kill()

@@ -55,7 +55,9 @@ class StallTimeouts:
     def from_environment(cls, environ: Mapping[str, str] = os.environ) -> "StallTimeouts":
         """Use EXO_STALL_SECONDS for every phase if it is positive (`inf` disables timeouts), else the defaults."""
         seconds = read_stall_override(environ)
-        return cls(*([seconds] * len(cls.__slots__))) if seconds else cls()
+        if not seconds:
+            return cls()
+        return cls(**dict.fromkeys(cls.__slots__, seconds))
 
 
 def read_stall_override(environ: Mapping[str, str] = os.environ) -> float | None:
@@ -99,10 +101,13 @@ class Watchdog:
 
     @property
     def liveness(self) -> Liveness:
-        phase = self._phase_and_timeout()[0] or ("following rank 0" if self._tasks else None)
+        phase, _ = self._phase_and_timeout()
+        if phase is None and self._tasks:
+            phase = "following rank 0"
         return Liveness(phase, self._pending_setup is not None, self._n_reports, self._pong)
 
     def on_command(self, command: RunnerCommand) -> None:
+        """Record the work or the answer that a command makes the runner owe."""
         if isinstance(command, Assign):
             shard = command.instance.shard_for_runner(command.runner_id)
             # Other ranks report no steps. If one of them stalls, rank 0 stalls too.
@@ -114,7 +119,8 @@ class Watchdog:
             self._pong = None
         elif isinstance(command, Generate):
             # Every ready rank reports RunnerRunning at once, which exposes one that was suspended while idle.
-            self._awaiting_accept = self._awaiting_accept or (self._is_ready and not self._tasks)
+            if self._is_ready and not self._tasks:
+                self._awaiting_accept = True
             self._tasks[command.task_id] = None
 
     def on_report(self, report: Report) -> None:
@@ -123,19 +129,22 @@ class Watchdog:
             self._pong = report
             return
         if isinstance(report, Done):
-            is_first = report.task_id == next(iter(self._tasks), None)
+            is_oldest_task = report.task_id == next(iter(self._tasks), None)
             self._tasks.pop(report.task_id, None)
             self._decoding.discard(report.task_id)
-            if not is_first:
+            if not is_oldest_task:
                 return
-        self._silent_seconds, self._n_reports = 0.0, self._n_reports + 1
+        self._silent_seconds = 0.0
+        self._n_reports += 1
         if isinstance(report, Step):
             self._decoding.update(text.task_id for text in report.texts if text.tokens)
         elif isinstance(report, StatusReport):
             self._is_ready = isinstance(report.status, RunnerReady)
             self._awaiting_accept = False
-            if self._pending_setup and isinstance(report.status, _SETUP_PHASES[self._pending_setup][0]):
-                self._pending_setup = None
+            if self._pending_setup:
+                completing_status, _, _ = _SETUP_PHASES[self._pending_setup]
+                if isinstance(report.status, completing_status):
+                    self._pending_setup = None
 
     def tick(self, seconds: float) -> str | None:
         """Advance the timer and return an error message on timeout."""
@@ -149,6 +158,7 @@ class Watchdog:
         return f"no progress for {self._silent_seconds:.0f} s while {phase}"
 
     def _phase_and_timeout(self) -> tuple[str | None, float]:
+        """Return the runner's current work and the seconds that it may be silent, or None and 0 if none is timed."""
         if self._pending_setup is not None:
             _, phase, get_timeout = _SETUP_PHASES[self._pending_setup]
             # An RPC server waits for as long as rank 0 sends weights to the others.
@@ -158,6 +168,7 @@ class Watchdog:
             return "accepting a request", self._timeouts.accepting
         if self._is_follower or not self._tasks:
             return None, 0.0
-        if self._tasks.keys() <= self._decoding:
+        are_all_decoding = self._tasks.keys() <= self._decoding
+        if are_all_decoding:
             return "decoding", self._timeouts.decoding
         return "prefilling", self._timeouts.prefill

@@ -128,7 +128,10 @@ class Inbox:
             return self._skipped.popleft() if self._skipped else self._waiting.seat_next()
 
     def has_request(self, n_free_seats: int, n_spare_seats: int) -> bool:
-        """Return whether the next entry is a request that gets a seat, or cannot delay one, without blocking."""
+        """Return whether the next entry can be handled during a batch. This never blocks.
+
+        That is a request that gets a seat, or an entry that needs none: a skipped task or a cache limit.
+        """
         if self._peeked is None:
             with suppress(queue.Empty):
                 self._peeked = self._entries.get_nowait()
@@ -158,6 +161,7 @@ class Inbox:
             self._waiting.remove(task_id)
 
     def _read_commands(self) -> None:
+        """Read and handle command lines. EOF means that the node has died, and exits the process."""
         buffer = bytearray()
         while chunk := os.read(self._descriptor, _CHUNK_BYTES):
             buffer += chunk
@@ -209,13 +213,16 @@ class Inbox:
             self._send_done(Done(task_id=task_id, reason="cancelled"))
 
     def _admit_request(self, command: Generate) -> None:
+        """Queue a request, unless its task is already open. If the queue overflows, reject one request as busy."""
         with self._lock:
             if command.task_id in self._cancel_flags:
                 return
             self._cancel_flags[command.task_id] = False
-            self._waiting.add(command.task_id, command.params.client_id if command.params else (), command)
+            client_id = command.params.client_id if command.params else ()
+            self._waiting.add(command.task_id, client_id, command)
             is_full = self.may_reject and len(self._waiting) > MAX_WAITING_TASKS
-            if rejected_id := self._waiting.select_excess() if is_full else None:
+            rejected_id = self._waiting.select_excess() if is_full else None
+            if rejected_id:
                 self._withdraw(rejected_id)
         if rejected_id:
             error = f"the runner's queue is full ({MAX_WAITING_TASKS} tasks waiting), and this client has its share"
@@ -272,7 +279,8 @@ class ReportWriter:
         with self._lock:
             try:
                 while line:
-                    line = line[os.write(self._descriptor, line) :]
+                    n_written = os.write(self._descriptor, line)
+                    line = line[n_written:]
             except BrokenPipeError:
                 os._exit(0)
 
@@ -323,7 +331,8 @@ class Worker:
         Raises:
             GroupLostError: a rank was lost; the task's Done has been sent.
         """
-        self._digests[command.task_id], self._next_report = "", 0.0
+        self._digests[command.task_id] = ""  # This marks the task as running.
+        self._next_report = 0.0
         try:
             if command.params is None:
                 self._follow_rank0()
@@ -350,8 +359,9 @@ class Worker:
             with convert_panics():
                 outputs: list[tuple[str, EngineOutput]] = []
                 try:
-                    while self._step_engine(outputs) and time.monotonic() < self._next_report:
-                        pass
+                    is_quick = self._step_engine(outputs)
+                    while is_quick and time.monotonic() < self._next_report:
+                        is_quick = self._step_engine(outputs)
                 finally:
                     self._send_outputs(outputs)
         except Exception as error:
@@ -372,7 +382,8 @@ class Worker:
 
         It will if every task has decoded, or if a step only collects what a server has computed meanwhile.
         """
-        outputs += (latest := list(self._engine.step()))
+        latest = list(self._engine.step())
+        outputs.extend(latest)
         if not all(isinstance(output, TextDelta) and output.tokens for _, output in latest):
             return False
         return self._has_server or {task_id for task_id, _ in latest} == set(self._digests)
@@ -387,6 +398,7 @@ class Worker:
         self._engine.follow()
 
     def _send_outputs(self, outputs: list[tuple[str, EngineOutput]]) -> None:
+        """Send the text, progress and images in `outputs` as one Step, then a Done for each task that has ended."""
         texts: list[StepText] = []
         images: list[StepImage] = []
         results: list[tuple[str, GenerationResult | Exception]] = []
@@ -425,12 +437,14 @@ class Worker:
                 self._judge.note_late_output(result)
 
     def _finish_task(self, task_id: str, result: GenerationResult | Exception) -> None:
+        """Close a task, add its tokens to the cache counters, and pass its Done to the health judge to send."""
         error = result if isinstance(result, Exception) else None
         if isinstance(result, Exception):
             oneshot.print_redacted_traceback(result)
             code = result.code if isinstance(result, EngineError) else DEFAULT_ERROR_CODE
             result = GenerationResult("error", error=format_exception(result), code=code)
-        if result.usage.tokens or result.usage.first_token_seconds is not None:  # Counting tokens is no cache miss.
+        has_run_prefill = result.usage.tokens or result.usage.first_token_seconds is not None
+        if has_run_prefill:  # A request that only counts tokens is no cache miss.
             self.prompt_tokens += result.usage.prompt_tokens
             self.cached_tokens += result.usage.cached_tokens
         digest = self._digests.pop(task_id)
@@ -486,6 +500,7 @@ def select_exit_code(error: BaseException) -> int:
 
 
 def _prompt_digest(params: GenerationParams) -> str:
+    """Return a short hash of a request's input, without its sampling settings."""
     if isinstance(params, ChatParams):
         content: object = params.model_dump(
             include={"messages", "tools", "suffix", "prompt_token_ids"}, exclude_defaults=True
