@@ -18,6 +18,17 @@ class _Lag:
 
     position: tuple[int, int] | None  # None for a rival master, whose own records are no progress
     seconds: float = 0.0
+    excused_seconds: float = 0.0
+
+    def add_time(self, seconds: float, is_heard: bool) -> None:
+        """Count time without progress, except for as much silence as one pause of a member can last.
+
+        A follower whose connection keeps stalling is silent most of the time, but never long enough to be lost.
+        """
+        if is_heard or self.excused_seconds >= LOST_SECONDS:
+            self.seconds += seconds
+        else:
+            self.excused_seconds += seconds
 
 
 class LagMonitor:
@@ -47,8 +58,8 @@ class LagMonitor:
             lag = previous.get(node_id) or _Lag(position, LAG_SECONDS if node_id in logged else 0.0)
             if lag.position != position:
                 lag = _Lag(position)
-            elif node_id in previous and self._membership.is_alive(node_id, now):
-                lag.seconds += elapsed
+            elif node_id in previous:
+                lag.add_time(elapsed, is_heard=self._membership.is_alive(node_id, now))
             self._lags[node_id] = lag
             if lag.seconds >= LAG_SECONDS:
                 yield Condition(
