@@ -103,6 +103,13 @@ def test_missed_heartbeats_neither_cause_nor_end_lag(observer):
     assert observer.run(8, head=1) == observer.run(5) == [ConditionKind.LOG_LAGGING]
 
 
+def test_follower_that_is_heard_only_now_and_then_lags_too(observer):
+    for _ in range(4):
+        assert observer.run(0.5, head=1) + observer.run(5) == []
+    observer.run(0.5, head=1)
+    assert observer.run(5) == [ConditionKind.LOG_LAGGING]
+
+
 def test_new_master_takes_over_the_logged_lag(observer):
     log(observer.state, ConditionRaised(condition=make_condition(ConditionKind.LOG_LAGGING, "b", observer_id="c")))
     assert observer.run(0.5, head=1) == [ConditionKind.LOG_LAGGING]
