@@ -112,9 +112,11 @@ class _MatmulEmitter:
     def _dequantize_row(self, row: Any, offset: Any, out: Any) -> None:
         """Store a weight row as float32 at `out[offset:]`."""
         builder = self._builder
-        self._visit_row(
-            row, lambda _, column, weights: store_floats(builder, weights, out, builder.add(offset, column))
-        )
+
+        def store(_vector_index: int, column: Any, weights: Any) -> None:
+            store_floats(builder, weights, out, builder.add(offset, column))
+
+        self._visit_row(row, store)
 
     def _multiply_row(self, row: Any) -> None:
         """Compute the dot product of a weight row with every input position, one tile at a time."""
@@ -153,9 +155,11 @@ class _MatmulEmitter:
         """Sum all lanes of the accumulators in the order of `sum_each`, which `block_matmul` uses."""
         builder = self._builder
         lanes = reduce(builder.fadd, [builder.load(accumulator, typ=FLOAT_VECTOR) for accumulator in sums])
-        while (count := lanes.type.count // 2) > 0:
-            halves = [ir.Constant(ir.VectorType(INT, count), list(range(index, 2 * count, 2))) for index in (0, 1)]
-            lanes = builder.fadd(*(builder.shuffle_vector(lanes, lanes, half) for half in halves))
+        while lanes.type.count > 1:  # Each step adds adjacent lanes.
+            count = lanes.type.count // 2
+            masks = [ir.Constant(ir.VectorType(INT, count), list(range(first, 2 * count, 2))) for first in (0, 1)]
+            even, odd = (builder.shuffle_vector(lanes, lanes, mask) for mask in masks)
+            lanes = builder.fadd(even, odd)
         return builder.extract_element(lanes, INT(0))
 
 
@@ -200,7 +204,8 @@ def compile_rms_norm(eps: float) -> CompiledKernel:
 
     @jit(3, 2)
     def kernel(emitter: Emitter) -> None:
-        (x, weight, out), (rows, width) = emitter.pointers, emitter.integers
+        x, weight, out = emitter.pointers
+        rows, width = emitter.integers
         with emitter.loop(rows) as row:
             offset = row * width
             squares = emitter.accumulator(LANES)

@@ -97,13 +97,13 @@ def rope(
     if x.dtype != mx.float32 or x.ndim != 4:
         return _mlx_rope(x, dims, base=base, scale=scale, offset=offset, freqs=freqs, **options)
     offsets = tuple(np.asarray(offset).reshape(-1).tolist())
-    cosines, sines = _rope_cos_sin(
-        offsets, x.shape[2], dims, scale, base if freqs is None else np.asarray(freqs).tobytes()
-    )
-    interleaved = options["traditional"]
-    first, second = (
-        (slice(0, dims, 2), slice(1, dims, 2)) if interleaved else (slice(dims // 2), slice(dims // 2, dims))
-    )
+    base_or_freqs = base if freqs is None else np.asarray(freqs).tobytes()  # Bytes can be a cache key.
+    cosines, sines = _rope_cos_sin(offsets, x.shape[2], dims, scale, base_or_freqs)
+    is_interleaved = options["traditional"]
+    if is_interleaved:
+        first, second = slice(0, dims, 2), slice(1, dims, 2)
+    else:
+        first, second = slice(dims // 2), slice(dims // 2, dims)
     x_array = np.asarray(x)
     out = x_array.copy()
     out[..., first] = x_array[..., first] * cosines - x_array[..., second] * sines
@@ -142,7 +142,8 @@ def attention(
         return kernels.attention(queries, keys, values, scale=scale, mask=mask, sinks=options.get("sinks"))
     if queries.dtype != mx.float32 or options.get("sinks") is not None:
         return _mlx_attention(queries, keys, values, scale=scale, mask=mask, **options)
-    (batch_size, n_heads, length, head_dim), (n_kv_heads, kv_len) = queries.shape, keys.shape[1:3]
+    batch_size, n_heads, length, head_dim = queries.shape
+    n_kv_heads, kv_len = keys.shape[1:3]
     scores = (queries * scale).reshape(batch_size, n_kv_heads, -1, head_dim) @ keys.swapaxes(-1, -2)
     if mask is not None:
         scores = scores.reshape(batch_size, n_heads, length, kv_len) + to_additive_mask(mask, length, kv_len)

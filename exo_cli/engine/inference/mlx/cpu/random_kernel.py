@@ -29,8 +29,9 @@ def _compile_uniform() -> CompiledKernel:
 
     @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
-        [buffer], (count, *words) = emitter.pointers, emitter.integers
-        size, *key = (word.convert("trunc", INT).broadcast(_LANES) for word in words)
+        [buffer] = emitter.pointers
+        count, *size_and_key = emitter.integers
+        size, *key = (word.convert("trunc", INT).broadcast(_LANES) for word in size_and_key)
         key.append(key[0] ^ key[1] ^ _KEY_PARITY)
         half = (size + 1) >> 1
         with emitter.loop(count, _LANES) as start:
@@ -44,7 +45,8 @@ def _compile_uniform() -> CompiledKernel:
             for injection in range(1, _KEY_INJECTIONS + 1):
                 for bits in _ROTATIONS[(injection - 1) % 2]:
                     x += y
-                    y = (y << bits | y >> 32 - bits) ^ x
+                    rotated = y << bits | y >> (32 - bits)
+                    y = rotated ^ x
                 x = x + key[injection % 3]
                 y = y + key[(injection + 1) % 3] + injection
             uniform = y.replace(is_first, x).convert("uitofp", FLOAT) * 2.0**-32

@@ -43,7 +43,8 @@ class SumLimit(NamedTuple):
 
     def _sum_lanes(self, values: Value) -> Value:
         """Add up the values that share an int16 lane."""
-        for distance in (*(4 * self.words >> level for level in range(1, self.words.bit_length())), 1):
+        word_distances = [4 * self.words >> level for level in range(1, self.words.bit_length())]
+        for distance in (*word_distances, 1):  # The last step adds the two adjacent values within a word.
             firsts = [index for index in range(values.lanes) if not index & distance]
             values = values.shuffle(firsts) + values.shuffle([index + distance for index in firsts])
         return values
@@ -89,15 +90,19 @@ class InstructionSet(NamedTuple):
     ) -> Tile:
         """Add to int32 `sums` the dot products of codes up to `max_code` with `words` words at each position of x."""
         if self.is_arm:
-            flip = 0x80808080 if self.zero_point(max_code) else 0
+            sign_bits = 0x80808080 if self.zero_point(max_code) else 0
+
+            def load_signed(word: int) -> list[Value]:
+                return [weights ^ sign_bits for weights in load(word)]
+
             if "i8mm" in self.features and len(x) % 2 == 0:
-                return _multiply_pairs(sums, lambda word: [w ^ flip for w in load(word)], x, words)
-            return accumulate(sums, lambda word: [w ^ flip for w in load(word)], x, range(words), _sdot)
+                return _multiply_pairs(sums, load_signed, x, words)
+            return accumulate(sums, load_signed, x, range(words), _sdot)
         if self.has_dot_product:
             return accumulate(sums, load, x, range(words), _vpdpbusd)
-        run = limit.count_int16_words(max_code)
-        assert run, "the limit keeps one word's products within an int16"
-        return _multiply_in_int16(sums, load, x, words, run)
+        int16_words = limit.count_int16_words(max_code)
+        assert int16_words, "the limit keeps one word's products within an int16"
+        return _multiply_in_int16(sums, load, x, words, int16_words)
 
 
 INSTRUCTION_SETS = (
@@ -163,26 +168,37 @@ def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], wor
     def widen(shorts: Value) -> Value:
         return shorts.call(multiply_shorts, vector_type(INT, lanes), shorts.like(1))
 
+    def add_widened(total: Value, weights: Value, values: Value) -> Value:
+        return pin(total + widen(multiply(weights, values)))
+
+    def add_int16(total: Value, weights: Value, values: Value) -> Value:
+        return pin(total + multiply(weights, values))
+
     zero = sums[0][0].view(SHORT, 2 * lanes).like(0)
     if run == 1:  # Widening at once leaves the registers to the int32 sums.
-        return accumulate(sums, load, x, range(words), lambda total, *pair: pin(total + widen(multiply(*pair))))
+        return accumulate(sums, load, x, range(words), add_widened)
     for start in range(0, words, run):
         zeros = [[zero] * len(x)] * len(sums)
         span = range(start, min(words, start + run))
-        shorts = accumulate(zeros, load, x, span, lambda total, *pair: pin(total + multiply(*pair)))
-        sums = [[a + widen(b) for a, b in zip(*rows, strict=True)] for rows in zip(sums, shorts, strict=True)]
+        int16_sums = accumulate(zeros, load, x, span, add_int16)
+        sums = [
+            [total + widen(addend) for total, addend in zip(totals, addends, strict=True)]
+            for totals, addends in zip(sums, int16_sums, strict=True)
+        ]
     return sums
 
 
 def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int) -> Tile:
     """Multiply with Arm's SMMLA, which takes eight columns of two positions and two rows, and gives a 2 x 2 block."""
-    firsts = range(0, len(x), 2)
+    pair_starts = range(0, len(x), 2)
     halves = ((0, 1, 4, 5), (2, 3, 6, 7))
-    blocks = [[[row[p].shuffle(half, row[p + 1]) for half in halves] for p in firsts] for row in sums]
+    interleavings = ((0, 4, 1, 5), (2, 6, 3, 7))
+    # Regroup the sums as [vector, pair of positions, half of the vector's rows]. The last line undoes this.
+    blocks = [[[row[p].shuffle(half, row[p + 1]) for half in halves] for p in pair_starts] for row in sums]
     for word in range(0, words, 2):
-        pairs = zip(load(word), load(word + 1), strict=True)
-        weights = [[a.shuffle(order, b) for order in ((0, 4, 1, 5), (2, 6, 3, 7))] for a, b in pairs]
-        for pair, first in enumerate(firsts):
+        adjacent_words = zip(load(word), load(word + 1), strict=True)
+        weights = [[low.shuffle(order, high) for order in interleavings] for low, high in adjacent_words]
+        for pair, first in enumerate(pair_starts):
             upper, lower = ((pointer + word).load(2).view(LONG, 1) for pointer in x[first : first + 2])
             values = upper.shuffle((0, 1), lower).view(BYTE, 16)
             for vector, half in itertools.product(range(len(sums)), range(2)):

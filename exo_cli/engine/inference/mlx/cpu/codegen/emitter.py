@@ -182,7 +182,9 @@ class Pointer:
         value = Value(self.builder, self.builder.load(self.ir, typ=vector_type(IR_TYPES[self.dtype], lanes), align=1))
         if self.dtype == "bfloat16":
             return (value.convert("zext", INT) << 16).view(FLOAT, lanes)
-        return Value(self.builder, extend_float16(self.builder, value.ir)) if self.dtype == "float16" else value
+        if self.dtype == "float16":
+            return Value(self.builder, extend_float16(self.builder, value.ir))
+        return value
 
     def store(self, value: Value) -> None:
         """Store a value. float16 saturates instead of overflowing, and sets `saturation.has_saturated`."""

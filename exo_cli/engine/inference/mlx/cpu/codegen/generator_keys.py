@@ -19,7 +19,8 @@ def identify_generator(*values: object) -> str | None:
     """Return a key for functions and their arguments, or None if there is none or no node has named the build."""
     if not (build := os.environ.get(BUILD_VARIABLE)):
         return None
-    pickler = _ClosurePickler(stream := io.BytesIO())
+    stream = io.BytesIO()
+    pickler = _ClosurePickler(stream)
     pickler.fast = True  # Otherwise the result depends on which equal values are the same object.
     try:
         pickler.dump((build, values))

@@ -49,7 +49,8 @@ def compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], 
     arg_counts = {"kernel": 1 + n_pointers + n_integers, "trampoline": 2}
     key = identify_generator(n_pointers, n_integers, emit_body)
     index = ObjectCacheEntry(key, *_describe_target()) if key else None
-    if (code := index.follow() if index else None) is None:
+    code = index.follow() if index else None  # A hit spares generating the IR.
+    if code is None:
         source = _generate_source(n_pointers, n_integers, emit_body)
         native_kernel, native_trampoline = compile_functions(source, **arg_counts)
         if index and is_build_installed():
@@ -62,17 +63,17 @@ def compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], 
 
 
 def _generate_source(n_pointers: int, n_integers: int, emit_body: Callable[[Any], None]) -> str:
+    """Return the IR of `kernel`, and of a `trampoline` that calls it with the arguments in an array of 64-bit slots."""
     module = ir.Module()
     arg_types = [_POINTER] * n_pointers + [LONG] * n_integers
     function = ir.Function(module, ir.FunctionType(ir.VoidType(), [_POINTER, *arg_types]), "kernel")
     emit_body(function)
     trampoline = ir.Function(module, ir.FunctionType(ir.VoidType(), [_POINTER, _POINTER]), "trampoline")
     builder = ir.IRBuilder(trampoline.append_basic_block())
-    (args, scratch) = trampoline.args
+    args, scratch = trampoline.args
     slots = [builder.gep(args, [LONG(index)], source_etype=LONG) for index in range(len(arg_types))]
-    builder.call(
-        function, [scratch, *(builder.load(slot, typ=ir_type) for slot, ir_type in zip(slots, arg_types, strict=True))]
-    )
+    values = [builder.load(slot, typ=ir_type) for slot, ir_type in zip(slots, arg_types, strict=True)]
+    builder.call(function, [scratch, *values])
     builder.ret_void()
     return str(module)
 
@@ -87,12 +88,14 @@ def compile_task(source: str) -> TaskFunction:
 def compile_functions(source: str, **arg_counts: int) -> list[Any]:
     """Compile LLVM IR and return the named functions, each taking the given number of pointers or integers."""
     entry = ObjectCacheEntry(source, *_describe_target())
-    if (code := entry.load()) is None:
+    code = entry.load()
+    if code is None:
         module = llvm.parse_assembly(source)
         machine = _get_compiling_machine(*_describe_cpu())
         _optimize(module, machine)
         module.data_layout = str(machine.target_data)
-        entry.save(code := machine.emit_object(module))
+        code = machine.emit_object(module)
+        entry.save(code)
     return _link(code, arg_counts)
 
 
@@ -143,6 +146,7 @@ def _describe_target() -> tuple[str, ...]:
 
 
 def _link(code: bytes, arg_counts: Mapping[str, int]) -> list[Any]:
+    """Load object code into this process, and return the functions that `arg_counts` names."""
     llvm.add_symbol(saturation.SYMBOL, ctypes.addressof(saturation.has_saturated))
     if b"cblas_sgemm" in code:
         llvm.add_symbol("cblas_sgemm", ctypes.cast(find_blas_function("cblas_sgemm") or 0, ctypes.c_void_p).value)
@@ -233,7 +237,7 @@ class WeightDecoder:
         scale = self._builder.zext(self._builder.load(scale_pointer, typ=ir.VectorType(BYTE, 1)), ir.VectorType(INT, 1))
         if self._format.mode == "nvfp4":
             return broadcast_lane(self._builder, self._decode_fp8(scale))
-        exponent = self._builder.shl(scale, ir.Constant(scale.type, [_MANTISSA_BITS]))
+        exponent = self._builder.shl(scale, ir.Constant(scale.type, [_MANTISSA_BITS]))  # An MX scale has no mantissa.
         return broadcast_lane(self._builder, self._builder.bitcast(exponent, ir.VectorType(FLOAT, 1)))
 
     def load_weights(self, offset: Any, scaling: Any) -> Any:
@@ -241,12 +245,12 @@ class WeightDecoder:
         bits = self._format.bits
         if not bits:
             return self.load_floats(self._matrix, offset, LANES)
-        quantized = self._unpack_bytes(offset) if bits == LANES else self._unpack_bits(offset)
+        is_8_bit = bits == 8
+        quantized = self._unpack_bytes(offset) if is_8_bit else self._unpack_bits(offset)
         if self._format.mode == "affine":
             return multiply_add(self._builder, self._builder.uitofp(quantized, FLOAT_VECTOR), *scaling)
-        return self._builder.fmul(
-            self._decode_fp8(quantized) if bits == LANES else self._decode_fp4(quantized), scaling
-        )
+        decoded = self._decode_fp8(quantized) if is_8_bit else self._decode_fp4(quantized)
+        return self._builder.fmul(decoded, scaling)
 
     def prefetch_weights(self, offset: Any) -> None:
         """Prefetch the weights that follow those at `offset`."""
@@ -265,24 +269,21 @@ class WeightDecoder:
         float_type = ir.VectorType(FLOAT, count)
         element_pointer = builder.gep(pointer, [offset], source_etype=ir_type)
         values = builder.load(element_pointer, typ=ir.VectorType(ir_type, count), align=4 if ir_type == FLOAT else 2)
-        if dtype == "bfloat16":
+        if dtype == "bfloat16":  # A bfloat16 is the upper half of a float32.
             int_type = ir.VectorType(INT, count)
-            return builder.bitcast(
-                builder.shl(builder.zext(values, int_type), constant_vector(16, int_type)), float_type
-            )
+            bits = builder.shl(builder.zext(values, int_type), constant_vector(16, int_type))
+            return builder.bitcast(bits, float_type)
         return values if ir_type == FLOAT else extend_float16(builder, values)
 
     def _quantized_pointer(self, offset: Any) -> Any:
         """Return a pointer to the quantized weight at `offset`. Eight n-bit weights always occupy n bytes."""
         vector_index = self._builder.udiv(offset, LONG(LANES))
-        return self._builder.gep(
-            self._matrix, [self._builder.mul(vector_index, LONG(self._format.bits))], source_etype=BYTE
-        )
+        byte_offset = self._builder.mul(vector_index, LONG(self._format.bits))
+        return self._builder.gep(self._matrix, [byte_offset], source_etype=BYTE)
 
     def _unpack_bytes(self, offset: Any) -> Any:
-        return self._builder.zext(
-            self._builder.load(self._quantized_pointer(offset), typ=ir.VectorType(BYTE, LANES), align=1), INT_VECTOR
-        )
+        codes = self._builder.load(self._quantized_pointer(offset), typ=ir.VectorType(BYTE, LANES), align=1)
+        return self._builder.zext(codes, INT_VECTOR)
 
     def _unpack_bits(self, offset: Any) -> Any:
         """Unpack eight sub-byte weights by broadcasting their word, then shifting and masking each lane."""
@@ -290,39 +291,37 @@ class WeightDecoder:
         bits = self._format.bits
         word_type = INT if bits <= INT.width // LANES else LONG
         word = builder.load(self._quantized_pointer(offset), typ=ir.IntType(LANES * bits), align=1)
-        word = word if word.type == word_type else builder.zext(word, word_type)
+        if word.type != word_type:
+            word = builder.zext(word, word_type)
         vector_type = ir.VectorType(word_type, LANES)
         values = builder.lshr(splat(builder, word), ir.Constant(vector_type, [lane * bits for lane in range(LANES)]))
         values = builder.and_(values, constant_vector((1 << bits) - 1, vector_type))
         return values if word_type == INT else builder.trunc(values, INT_VECTOR)
 
     def _decode_fp8(self, encoded: Any) -> Any:
-        """Convert FP8 (E4M3) values to float32."""
+        """Convert FP8 (E4M3) values to float32: move their fields into place, then correct the exponent's bias."""
         builder = self._builder
         int_type = encoded.type
-        magnitude = builder.shl(
-            builder.and_(encoded, constant_vector(0x7F, int_type)), constant_vector(_MANTISSA_BITS - 3, int_type)
-        )
+        magnitude = builder.and_(encoded, constant_vector(0x7F, int_type))
+        magnitude = builder.shl(magnitude, constant_vector(_MANTISSA_BITS - 3, int_type))
         sign = builder.shl(builder.and_(encoded, constant_vector(0x80, int_type)), constant_vector(24, int_type))
         float_type = ir.VectorType(FLOAT, int_type.count)
-        return builder.fmul(
-            builder.bitcast(builder.or_(magnitude, sign), float_type),
-            constant_vector(2.0**_FP8_BIAS_OFFSET, float_type),
-        )
+        unscaled = builder.bitcast(builder.or_(magnitude, sign), float_type)
+        return builder.fmul(unscaled, constant_vector(2.0**_FP8_BIAS_OFFSET, float_type))
 
     def _decode_fp4(self, encoded: Any) -> Any:
         """Convert FP4 (E2M1) values to float32. All are multiples of 0.5, so they are decoded as doubled integers."""
         builder = self._builder
         magnitude = builder.and_(encoded, constant_vector(7, INT_VECTOR))
         ones = constant_vector(1, INT_VECTOR)
-        normal = builder.or_(builder.and_(magnitude, ones), constant_vector(2, INT_VECTOR))
-        normal = builder.shl(normal, builder.sub(builder.lshr(magnitude, ones), ones))
-        doubled = builder.select(
-            builder.icmp_unsigned("<", magnitude, constant_vector(2, INT_VECTOR)), magnitude, normal
-        )
-        doubled = builder.select(
-            builder.icmp_unsigned("<", encoded, constant_vector(8, INT_VECTOR)), doubled, builder.neg(doubled)
-        )
+        # A normal value, doubled, is (2 + mantissa) << (exponent - 1). A subnormal one is its mantissa.
+        significand = builder.or_(builder.and_(magnitude, ones), constant_vector(2, INT_VECTOR))
+        exponent = builder.lshr(magnitude, ones)
+        normal = builder.shl(significand, builder.sub(exponent, ones))
+        is_subnormal = builder.icmp_unsigned("<", magnitude, constant_vector(2, INT_VECTOR))
+        doubled = builder.select(is_subnormal, magnitude, normal)
+        is_positive = builder.icmp_unsigned("<", encoded, constant_vector(8, INT_VECTOR))
+        doubled = builder.select(is_positive, doubled, builder.neg(doubled))
         return builder.fmul(builder.sitofp(doubled, FLOAT_VECTOR), constant_vector(0.5, FLOAT_VECTOR))
 
 
@@ -363,9 +362,9 @@ def multiply_add(builder: Any, left: Any, right: Any, addend: Any) -> Any:
 def call_external(builder: Any, name: str, return_type: Any, *args: Any) -> Any:
     """Emit a call to an LLVM intrinsic or library function, declaring it on first use."""
     declaration = builder.module.globals.get(name)
-    return builder.call(
-        declaration or ir.Function(builder.module, ir.FunctionType(return_type, [arg.type for arg in args]), name), args
-    )
+    if not declaration:
+        declaration = ir.Function(builder.module, ir.FunctionType(return_type, [arg.type for arg in args]), name)
+    return builder.call(declaration, args)
 
 
 def broadcast_lane(builder: Any, vector: Any) -> Any:
@@ -386,6 +385,7 @@ def exp2(builder: Any, exponents: Any) -> Any:
     for comparison, bound in (("<", -_MAX_EXPONENT), (">", _MAX_EXPONENT)):
         bounds = constant_vector(bound, floats)
         exponents = builder.select(builder.fcmp_ordered(comparison, exponents, bounds), bounds, exponents)
+    # Split x into an integer and a fraction. A polynomial gives 2**fraction, and the exponent field gives 2**integer.
     shifted = builder.fadd(exponents, constant_vector(ROUNDING_OFFSET, floats))
     integer_part = builder.fsub(shifted, constant_vector(ROUNDING_OFFSET, floats))
     fraction = builder.fsub(exponents, integer_part)
@@ -393,7 +393,8 @@ def exp2(builder: Any, exponents: Any) -> Any:
     for coefficient in reversed(_EXP2_COEFFICIENTS[:-1]):
         polynomial = multiply_add(builder, polynomial, fraction, constant_vector(coefficient, floats))
     biased = builder.add(builder.bitcast(shifted, ints), constant_vector(127, ints))
-    return builder.fmul(polynomial, builder.bitcast(builder.shl(biased, constant_vector(_MANTISSA_BITS, ints)), floats))
+    integer_power = builder.bitcast(builder.shl(biased, constant_vector(_MANTISSA_BITS, ints)), floats)
+    return builder.fmul(polynomial, integer_power)
 
 
 def prefetch(builder: Any, pointer: Any, level: int = 1) -> None:

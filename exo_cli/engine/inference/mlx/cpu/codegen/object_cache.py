@@ -42,10 +42,12 @@ class ObjectCacheEntry:
 
 
 def _read(key: str) -> bytes | None:
+    """Return the content of a cache file, or None if it is unreadable or fails its checksum."""
     if directory := os.environ.get(KERNEL_CACHE_VARIABLE):
         with suppress(OSError):
             data = Path(directory, key).read_bytes()
-            if data[:_CHECKSUM_BYTES] == _checksum(key, content := data[_CHECKSUM_BYTES:]):
+            content = data[_CHECKSUM_BYTES:]
+            if data[:_CHECKSUM_BYTES] == _checksum(key, content):
                 return content
     return None
 

@@ -16,11 +16,15 @@ _AXES = 3
 
 
 def describe_arrays(*arrays: Array | None) -> Array:
-    """Return the table. Each last axis must be contiguous, and other axes of length 1 broadcast."""
+    """Return a table with a row per array: its address, then the byte strides of all axes but the last.
+
+    Each last axis must be contiguous, and other axes of length 1 broadcast. The row for None is all zeros.
+    """
     table = np.zeros((len(arrays), 1 + _AXES), np.int64)
     for row, array in zip(table, arrays, strict=True):
         if array is not None:
-            strides = (stride * (size > 1) for size, stride in zip(array.shape[:-1], array.strides, strict=False))
+            axes = zip(array.shape[:-1], array.strides, strict=False)
+            strides = [stride if size > 1 else 0 for size, stride in axes]
             row[: array.ndim] = array.ctypes.data, *strides
     return table
 

@@ -6,7 +6,7 @@ the partial sums are added in the same order. No BLAS promises that.
 
 from functools import cache
 
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
     LANES,
     CompiledKernel,
@@ -45,10 +45,16 @@ class _BlockEmitter:
         self._weights = emitter.scratch
         self._partials = emitter.scratch + _BLOCK_ROWS * _ROW_STRIDE
         # The accumulators of a tile fill three quarters of the registers.
-        self._lanes = 16 if "avx512bw" in host_features() else 4 if "neon" in host_features() else LANES
+        if "avx512bw" in host_features():
+            self._lanes = 16
+        elif "neon" in host_features():
+            self._lanes = 4
+        else:
+            self._lanes = LANES
         self._tile_positions = 3 if self._lanes == LANES else 6
 
     def emit(self) -> None:
+        """Emit loops that dequantize each block of weights once, and multiply it with a block of positions in tiles."""
         emitter = self._emitter
         with emitter.loop(self._positions, _BLOCK_POSITIONS) as first, emitter.loop(self._rows, _BLOCK_ROWS) as row:
             n_rows = (self._rows - row).at_most(_BLOCK_ROWS)
@@ -66,9 +72,11 @@ class _BlockEmitter:
                 self._store(self._out + (first + position) * self._out_stride + row, position, n_rows)
 
     def _dequantize(self, first_row: Value, n_rows: Value, first_column: Value, width: Value) -> None:
+        """Store a block of weights as float32 in the scratch buffer, padded to whole tiles of rows."""
         emitter = self._emitter
         decoder = self._decoder
-        with emitter.loop((n_rows + (_TILE_ROWS - 1)) & -_TILE_ROWS) as row:
+        padded_rows = (n_rows + (_TILE_ROWS - 1)) & -_TILE_ROWS
+        with emitter.loop(padded_rows) as row:
             start = (first_row + row.at_most(n_rows - 1)) * self._columns + first_column
             with emitter.loop(width, self._group_size) as column:
                 scaling = decoder.load_scaling(((start + column) // self._group_size).ir)
@@ -83,14 +91,17 @@ class _BlockEmitter:
     def _multiply_tile(
         self, first: Value, position: Value, row: Value, lane: Value, start: Value, width: Value
     ) -> None:
-        """Continue one vector of each of a tile's partial sums, over the block that begins at column `start`."""
+        """Add the products of the block at column `start` to one vector of each of a tile's partial sums."""
         lanes = self._lanes
         positions = range(self._tile_positions)
         x = [self._x + (first + position + i).at_most(self._positions - 1) * self._columns + start for i in positions]
         partials = [[self._locate_partials(position + i, row + j) + lane for i in positions] for j in range(_TILE_ROWS)]
         totals = [[self._emitter.accumulator(lanes) for _ in positions] for _ in partials]
-        pairs = [pair for rows in zip(partials, totals, strict=True) for pair in zip(*rows, strict=True)]
-        with self._emitter.when(start.like(0).less_than(start)):
+        pairs: list[tuple[Pointer, Variable]] = []
+        for row_partials, row_totals in zip(partials, totals, strict=True):
+            pairs += zip(row_partials, row_totals, strict=True)
+        has_earlier_blocks = start.like(0).less_than(start)
+        with self._emitter.when(has_earlier_blocks):
             for partial, total in pairs:
                 total.value = partial.load(lanes)
         with self._emitter.loop(width, COLUMN_MULTIPLE) as column:

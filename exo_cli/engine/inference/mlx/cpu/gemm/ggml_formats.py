@@ -71,10 +71,14 @@ class BlockFormat:
     @cached_property
     def header(self) -> dict[int, int]:
         """The size of each item besides the codes, by its offset."""
-        fields = [field for field in (self.group_scales, self.group_minimums) if field]
-        sizes = {part.byte: 1 for field in fields for group in range(self.n_groups) for part in field(group)}
+        sizes: dict[int, int] = {}
+        for field in filter(None, (self.group_scales, self.group_minimums)):
+            for group in range(self.n_groups):
+                sizes |= {part.byte: 1 for part in field(group)}
         sizes[self.scale] = 1 if self.has_exponent_scale else 2
-        return sizes if self.minimum is None else sizes | {self.minimum: 2}
+        if self.minimum is not None:
+            sizes[self.minimum] = 2
+        return sizes
 
 
 def _planes(*planes: tuple[int, int, int]) -> Field:

@@ -4,7 +4,6 @@ A few positions unpack the weights in registers. For many, each panel is first u
 compute every output by the same operations in the same order, whatever the batch size or thread count.
 """
 
-import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
@@ -61,8 +60,11 @@ class _UnpackedRun:
         return self.locate(vector, word).cast("int32").load(self.lanes)
 
     def load_scaling(self, vector: int, group: int) -> Scaling:
-        scale = self.locate(vector, RUN_WORDS + (1 + self.has_bias) * group)
-        return Scaling(scale.load(self.lanes), (scale + PANEL_ROWS).load(self.lanes) if self.has_bias else None)
+        words_per_group = 2 if self.has_bias else 1
+        address = self.locate(vector, RUN_WORDS + words_per_group * group)
+        scale = address.load(self.lanes)
+        bias = (address + PANEL_ROWS).load(self.lanes) if self.has_bias else None
+        return Scaling(scale, bias)
 
 
 _Run = PackedRun | _UnpackedRun
@@ -87,10 +89,12 @@ class _GgmlEmitter:
         self._unpacked_tile_size = isa.accumulators // 2
 
     def emit(self) -> None:
+        """Emit a loop over panels. Many positions use an unpacked copy of each, and the rest read it packed."""
         emitter = self._emitter
         positions = self._positions
         n_unpacked = positions - positions % self._unpacked_tile_size
         n_unpacked = n_unpacked.replace(positions.less_than(_MIN_UNPACKED_POSITIONS), 0)
+        packed_tile_sizes = [size for size in _PACKED_TILE_SIZES if size <= self._unpacked_tile_size]
         with emitter.loop(self._rows, PANEL_ROWS) as first_row, self._open_output(first_row) as output:
             panel = first_row // PANEL_ROWS
             start = n_unpacked
@@ -98,7 +102,7 @@ class _GgmlEmitter:
                 self._unpack_panel(panel)
                 with emitter.loop(n_unpacked, self._unpacked_tile_size) as first:
                     self._emit_tile(self._loop_unpacked, panel, first, self._unpacked_tile_size, *output)
-            for size in (size for size in _PACKED_TILE_SIZES if size <= self._unpacked_tile_size):
+            for size in packed_tile_sizes:
                 end = positions - (positions - start) % size
                 with emitter.loop_between(start, end, size) as first:
                     self._emit_tile(self._loop_packed, panel, first, size, *output)
@@ -124,8 +128,10 @@ class _GgmlEmitter:
             target = self._open_unpacked(index, rows)
             for vector in range(len(rows)):
                 values = [run.load_values(vector, word) for word in range(RUN_WORDS)]
-                scalings = (run.load_scaling(vector, group) for group in range(self._run_groups))
-                for word, value in enumerate(filter(None, itertools.chain(values, *scalings))):
+                for group in range(self._run_groups):
+                    scale, bias = run.load_scaling(vector, group)
+                    values += [scale] if bias is None else [scale, bias]
+                for word, value in enumerate(values):
                     target.locate(vector, word).store(value)
 
     def _open_unpacked(self, index: Value, rows: Sequence[Value]) -> _UnpackedRun:
@@ -134,6 +140,7 @@ class _GgmlEmitter:
 
     @contextmanager
     def _loop_packed(self, panel: Value, rows: Sequence[Value], _first: Value) -> Iterator[tuple[Value, _Run]]:
+        """Emit a loop over the runs of a packed panel, which prefetches ahead of the weights that it reads."""
         emitter = self._emitter
         n_runs = self._format.type.block_size // RUN_COLUMNS
         run_bytes = self._block_bytes // n_runs
@@ -147,12 +154,13 @@ class _GgmlEmitter:
 
     @contextmanager
     def _loop_unpacked(self, panel: Value, rows: Sequence[Value], first: Value) -> Iterator[tuple[Value, _Run]]:
-        """The first tiles also fetch the next panel, a cache line per run."""
+        """Emit a loop over the unpacked runs. The first tiles also prefetch the next panel, a cache line per run."""
         panel_bytes = self._n_blocks * self._block_bytes
-        n_parts = PANEL_ROWS // (len(rows) * self._isa.lanes)
-        n_passes = first // self._unpacked_tile_size * n_parts + rows[0] // (PANEL_ROWS // n_parts)
+        passes_per_tile = PANEL_ROWS // (len(rows) * self._isa.lanes)
+        rows_per_pass = PANEL_ROWS // passes_per_tile
+        earlier_passes = first // self._unpacked_tile_size * passes_per_tile + rows[0] // rows_per_pass
         ahead = self._weights + (panel + 1) * panel_bytes
-        ahead += (n_passes * self._n_runs * _CACHE_LINE_BYTES).at_most(panel_bytes)
+        ahead += (earlier_passes * self._n_runs * _CACHE_LINE_BYTES).at_most(panel_bytes)
         with self._emitter.loop(self._n_runs) as index:
             (ahead + index * _CACHE_LINE_BYTES).prefetch(_PREFETCH_LEVEL)
             yield index, self._open_unpacked(index, rows)
@@ -161,7 +169,8 @@ class _GgmlEmitter:
         """Compute a panel's outputs for `size` positions from `first`."""
         emitter = self._emitter
         lanes = self._isa.lanes
-        n_vectors = min(PANEL_ROWS // lanes, 1 << (self._isa.accumulators // size).bit_length() - 1)
+        max_vectors = 1 << ((self._isa.accumulators // size).bit_length() - 1)  # A power of two that fits in registers.
+        n_vectors = min(PANEL_ROWS // lanes, max_vectors)
         with emitter.loop(PANEL_ROWS, n_vectors * lanes) as first_row:
             rows = [first_row + vector * lanes for vector in range(n_vectors)]
             totals = [[emitter.accumulator(lanes) for _ in range(size)] for _ in rows]
@@ -191,18 +200,20 @@ class _GgmlEmitter:
                 dot = row_dots[position].convert("sitofp", FLOAT)
                 total = totals[position]
                 product = dot.multiply_add(x_scale, x_sum * offset) if offset else dot * x_scale
-                totals[position] = scale.multiply_add(
-                    product, total if bias is None else bias.multiply_add(x_sum, total)
-                )
+                if bias is not None:
+                    total = bias.multiply_add(x_sum, total)
+                totals[position] = scale.multiply_add(product, total)
 
     def _multiply_group(self, n_vectors: int, run: _Run, x: Sequence[Pointer], group: int) -> Tile:
         """Return the exact dot products of a group's values."""
         n_words = self._format.group_size // 4
-        return self._isa.multiply(
-            [[self._emitter.constant([0] * self._isa.lanes, INT)] * len(x)] * n_vectors,
-            lambda word: [run.load_values(vector, group * n_words + word) for vector in range(n_vectors)],
-            [pointer.cast("int32") + (VALUE_WORDS + group * n_words) for pointer in x],
-            n_words,
-            self._format.max_value,
-            select_sum_limit(self._format, self._isa),
-        )
+        first_word = group * n_words
+        zero = self._emitter.constant([0] * self._isa.lanes, INT)
+        zeros = [[zero] * len(x)] * n_vectors
+
+        def load_weights(word: int) -> list[Value]:
+            return [run.load_values(vector, first_word + word) for vector in range(n_vectors)]
+
+        activations = [pointer.cast("int32") + (VALUE_WORDS + first_word) for pointer in x]
+        limit = select_sum_limit(self._format, self._isa)
+        return self._isa.multiply(zeros, load_weights, activations, n_words, self._format.max_value, limit)

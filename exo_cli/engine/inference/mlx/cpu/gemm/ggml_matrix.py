@@ -39,7 +39,7 @@ class GgmlMatrix(WeightMatrix):
         isa: InstructionSet,
         allocate: Callable[[int], Array] = aligned_zeros,
     ) -> None:
-        """Allocate the weights, as a number of float32 at the start of a cache line. `store_rows` fills them."""
+        """Allocate the weights, which `store_rows` fills. `allocate(n)` returns n float32 aligned to a cache line."""
         *outer, self.rows, self.columns = shape
         self.experts = math.prod(outer)
         self.descriptors = {}
@@ -50,11 +50,13 @@ class GgmlMatrix(WeightMatrix):
         self.row_bytes = self.columns // block_format.type.block_size * block_format.type.block_bytes
         n_rows = self.experts * self.rows + -self.rows % PANEL_ROWS
         self._arrays = [allocate(n_rows * self.row_bytes // 4).view(np.uint8).reshape(n_rows, -1)]
-        self.bases, self.strides = np.array([self._arrays[0].ctypes.data, 0, 0]), np.array([self.row_bytes, 0, 0])
+        self.bases = np.array([self._arrays[0].ctypes.data, 0, 0])  # The blocks contain their scales and biases.
+        self.strides = np.array([self.row_bytes, 0, 0])
 
     def store_rows(self, first_row: int, rows: Array) -> None:
         """Store uint8 rows [N, row_bytes] as a file has them, from the start of a panel. Threads may share the work."""
-        rows = np.pad(rows, ((0, -len(rows) % PANEL_ROWS), (0, 0))) if len(rows) % PANEL_ROWS else rows
+        if n_missing := -len(rows) % PANEL_ROWS:
+            rows = np.pad(rows, ((0, n_missing), (0, 0)))
         self._pack(rows.ctypes.data, self._arrays[0][first_row:].ctypes.data, *rows.shape)
 
     @property

@@ -72,14 +72,17 @@ def compile_round_input(limit: SumLimit) -> CompiledKernel:
 @cache
 def compile_pack(block_format: BlockFormat) -> CompiledKernel:
     """Compile a kernel that packs stored rows into panels. It takes both addresses, a row count and a row's bytes."""
-    kind, bits, header = block_format.type, block_format.bits, _locate_header(block_format)
+    tensor_type = block_format.type
+    bits = block_format.bits
+    header = _locate_header(block_format)
 
     @jit(2, 2)
     def kernel(emitter: Emitter) -> None:
-        (source, target), (rows, row_bytes) = (pointer.cast("int8") for pointer in emitter.pointers), emitter.integers
+        source, target = (pointer.cast("int8") for pointer in emitter.pointers)
+        rows, row_bytes = emitter.integers
         with (
             emitter.loop(rows, PANEL_ROWS) as first_row,
-            emitter.loop(row_bytes, kind.block_bytes) as offset,
+            emitter.loop(row_bytes, tensor_type.block_bytes) as offset,
             emitter.loop(PANEL_ROWS) as row,
         ):
             stored = source + (first_row + row) * row_bytes + offset
@@ -87,9 +90,11 @@ def compile_pack(block_format: BlockFormat) -> CompiledKernel:
             for byte, size in block_format.header.items():
                 (block + header[byte] + row * size).store((stored + byte).load(size))
             words = (block + _count_header_bytes(block_format)).cast("int32") + row
-            for run in range(kind.block_size // RUN_COLUMNS):
+            for run in range(tensor_type.block_size // RUN_COLUMNS):
                 codes = _read_codes(emitter, block_format.codes, stored, run * RUN_COLUMNS)
-                packed = _pack_run(codes ^ 0x80 if block_format.is_signed else codes, bits)
+                if block_format.is_signed:
+                    codes ^= 0x80
+                packed = _pack_run(codes, bits)
                 for word in range(bits):
                     (words + (run * bits + word) * PANEL_ROWS).store(packed.shuffle([word]))
 
@@ -100,12 +105,16 @@ def _read_codes(emitter: Emitter, field: Field, stored: Pointer, first_column: i
     """Return the codes of a run of a stored block, one in each byte."""
     parts = list[Value]()
     position = 0
-    for plane in zip(*(field(first_column + column) for column in range(RUN_COLUMNS)), strict=True):
-        offsets, shifts, (width, *_) = zip(*plane, strict=True)
+    parts_by_column = [field(first_column + column) for column in range(RUN_COLUMNS)]
+    for plane in zip(*parts_by_column, strict=True):  # A plane is the same part of every column's code.
+        offsets = [part.byte for part in plane]
+        shifts = [part.shift for part in plane]
+        width = plane[0].width
         start = min(offsets)
         data = (stored + start).load(max(offsets) + 1 - start).shuffle([offset - start for offset in offsets])
         shifted = Value(data.builder, data.builder.lshr(data.ir, emitter.constant(shifts, BYTE).ir))
-        parts.append((shifted & (1 << width) - 1) << position)
+        mask = (1 << width) - 1
+        parts.append((shifted & mask) << position)
         position += width
     return reduce(operator.or_, parts)
 
@@ -116,8 +125,11 @@ def _pack_run(codes: Value, bits: int) -> Value:
         return codes.view(INT, bits)
     streams = codes.shuffle([4 * word + byte for byte in range(4) for word in range(RUN_WORDS)]).view(LONG, 4)
     for n_codes in (1, 2, 4):  # Close the gaps between neighbors, then between pairs, then between halves.
-        low = sum((1 << 8 * n_codes) - 1 << start for start in range(0, 64, 16 * n_codes))
-        streams = streams & low | (streams >> 8 * n_codes & low) << bits * n_codes
+        field_bits = 8 * n_codes
+        even_fields = sum(((1 << field_bits) - 1) << start for start in range(0, 64, 2 * field_bits))
+        low = streams & even_fields
+        high = (streams >> field_bits) & even_fields
+        streams = low | (high << (bits * n_codes))
     order = [8 * byte + word for word in range(bits) for byte in range(4)]
     return streams.view(BYTE, RUN_COLUMNS).shuffle(order).view(INT, bits)
 
@@ -146,9 +158,12 @@ class BlockReader:
         self._block = block
         self._header = _locate_header(block_format)
         self._scales = [self._load_scale(block_format.scale, row) for row in rows]
-        offset = block_format.minimum
-        factor = (-1 if block_format.group_minimums else 1) / SUM_FACTORS[block_format.group_size]
-        self._minimums = [] if offset is None else [self._load_scale(offset, row) * factor for row in rows]
+        # A format subtracts the minimums of groups, but adds that of a whole block.
+        sign = -1 if block_format.group_minimums else 1
+        factor = sign / SUM_FACTORS[block_format.group_size]
+        self._minimums = []
+        if block_format.minimum is not None:
+            self._minimums = [self._load_scale(block_format.minimum, row) * factor for row in rows]
         scales = block_format.group_scales
         minimums = block_format.group_minimums
         self._group_scales = self._decode_groups(scales, block_format.group_zero_point) if scales else None
@@ -159,13 +174,20 @@ class BlockReader:
         return PackedRun(self, words, run * (RUN_COLUMNS // self.format.group_size))
 
     def load_scaling(self, vector: int, group: Value) -> Scaling:
+        """Return a group's scale and bias: those of the block, times the group's own if the format has them."""
+
         def load(values: Pointer) -> Value:
             return (values + group * PANEL_ROWS + self.rows[vector]).load(self.isa.lanes).convert("sitofp", FLOAT)
 
-        scale = self._scales[vector] * load(self._group_scales) if self._group_scales else self._scales[vector]
+        scale = self._scales[vector]
+        if self._group_scales:
+            scale *= load(self._group_scales)
+        if not self._minimums:
+            return Scaling(scale, None)
+        bias = self._minimums[vector]
         if self._group_minimums:
-            return Scaling(scale, self._minimums[vector] * load(self._group_minimums))
-        return Scaling(scale, self._minimums[vector] if self._minimums else None)
+            bias *= load(self._group_minimums)
+        return Scaling(scale, bias)
 
     def _load_scale(self, offset: int, row: Value) -> Value:
         item = self._block + self._header[offset]
@@ -175,7 +197,7 @@ class BlockReader:
         return (item.cast("float16") + row).load(lanes)
 
     def _decode_groups(self, field: Field, zero_point: int) -> Pointer:
-        """Return int8 values [groups, PANEL_ROWS] on the stack, which a loop can index."""
+        """Decode the groups' scales or minimums to int8 [groups, PANEL_ROWS] on the stack, which a loop can index."""
         builder = self.emitter.builder
         with builder.goto_entry_block():
             slot = builder.alloca(vector_type(BYTE, PANEL_ROWS), self.format.n_groups)
@@ -207,7 +229,7 @@ class PackedRun:
         words = self.words + first * PANEL_ROWS + reader.rows[vector]
         low_bits = min(bits, 8 - shift)
         codes = _move_bits(words.load(reader.isa.lanes), shift, 0, low_bits)
-        if low_bits < bits:
+        if low_bits < bits:  # The codes continue in the next word.
             codes |= _move_bits((words + PANEL_ROWS).load(reader.isa.lanes), 0, low_bits, bits - low_bits)
         if table := reader.format.table:
             return reader.isa.look_up(reader.emitter.constant(table, BYTE), codes)
@@ -219,31 +241,44 @@ class PackedRun:
 
 def _move_bits(words: Value, source: int, target: int, width: int) -> Value:
     """Move `width` bits of each byte from bit `source` to bit `target`, and clear the others."""
-    if source != target:
-        words = words >> source - target if source > target else words << target - source
-    return words if width == 8 else words & ((1 << width) - 1 << target) * 0x01010101
+    if source > target:
+        words >>= source - target
+    elif source < target:
+        words <<= target - source
+    if width == 8:
+        return words
+    byte_mask = ((1 << width) - 1) << target
+    return words & (byte_mask * 0x01010101)
 
 
 @cache
 def compile_dequantize(block_format: BlockFormat, isa: InstructionSet) -> CompiledKernel:
-    """Compile a kernel that takes panels, int64 row indices, a float32 output, the number of indices and of columns."""
-    kind, sum_factor = block_format.type, SUM_FACTORS[block_format.group_size]
+    """Compile a kernel that dequantizes selected rows, as an embedding lookup does.
+
+    It takes the panels, int64 row indices, a float32 output, the number of indices and the number of columns.
+    """
+    block_size = block_format.type.block_size
+    panel_block_bytes = PANEL_ROWS * block_format.type.block_bytes
+    sum_factor = SUM_FACTORS[block_format.group_size]
 
     @jit(3, 2)
     def kernel(emitter: Emitter) -> None:
-        (weights, indices, out), (count, columns) = emitter.pointers, emitter.integers
-        n_blocks = columns // kind.block_size
+        weights, indices, out = emitter.pointers
+        count, columns = emitter.integers
+        n_blocks = columns // block_size
         with emitter.loop(count) as position, emitter.loop(n_blocks) as block:
             row = (indices.cast("int64") + position).load()
-            start = weights.cast("int8") + (row // PANEL_ROWS * n_blocks + block) * (PANEL_ROWS * kind.block_bytes)
-            reader = BlockReader(emitter, block_format, isa, start, [row % PANEL_ROWS // isa.lanes * isa.lanes])
+            start = weights.cast("int8") + (row // PANEL_ROWS * n_blocks + block) * panel_block_bytes
+            # Decode the whole vector of rows that contains this one. `select` then extracts the row's lane.
+            vector_start = row % PANEL_ROWS // isa.lanes * isa.lanes
+            reader = BlockReader(emitter, block_format, isa, start, [vector_start])
 
             def select(vector: Value) -> Value:
                 return Value(vector.builder, vector.builder.extract_element(vector.ir, (row % isa.lanes).ir))
 
-            with emitter.loop(kind.block_size // RUN_COLUMNS) as index:
+            with emitter.loop(block_size // RUN_COLUMNS) as index:
                 run = reader.open_run(index)
-                target = out + position * columns + block * kind.block_size + index * RUN_COLUMNS
+                target = out + position * columns + block * block_size + index * RUN_COLUMNS
                 for word in range(RUN_WORDS):
                     scale, bias = run.load_scaling(0, 4 * word // block_format.group_size)
                     values = select(run.load_values(0, word)).view(BYTE, 4).convert("uitofp", FLOAT)

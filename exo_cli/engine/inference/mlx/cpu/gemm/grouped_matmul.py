@@ -53,16 +53,19 @@ def plan_gather_matmul(
     experts = matrices[0].experts
     routing = scratch_address, scratch_address + 8 * slots
     conversion, inputs = plan_conversion(matrices, positions, x_address, scratch_address + routing_bytes(slots))
-    conversion = conversion if converts else []
+    if not converts:
+        conversion = []
     sort = build_tasks(_compile_sort(), indices_address, *routing, slots, experts)
     parts = _plan_groups(tuple(matrices), slots, top_k, pool.thread_count)
     tasks = np.concatenate(parts)
     tasks[:, _ROUTING_SLOTS] += routing
     tasks[:, _INPUT_SLOT] = np.repeat(inputs, [len(part) for part in parts])
     tasks[:, _OUTPUT_SLOT] += out_address
+    first_rounds = [sort, *conversion]
     # Waking the pool for two tiny tasks would take longer than running them in turn.
-    first = [sort, *conversion] if sum(map(len, conversion)) < 2 else [np.concatenate([sort, *conversion])]
-    return [*first, tasks[::-1].copy()]  # The pool starts with the last task.
+    if sum(map(len, conversion)) >= 2:
+        first_rounds = [np.concatenate(first_rounds)]
+    return [*first_rounds, tasks[::-1].copy()]  # The pool starts with the last task.
 
 
 def gather_matmul(matrix: WeightMatrix, x: Array, experts: Array) -> Array:
@@ -86,14 +89,17 @@ def _plan_groups(matrices: tuple[WeightMatrix, ...], slots: int, top_k: int, thr
     """Plan each matrix's tasks, with the routing, input and output at address 0."""
     n_groups = min(slots, matrices[0].experts)
     total_rows = sum(matrix.rows for matrix in matrices)
-    size = min(_MAX_TASK_ROWS, -(-total_rows * n_groups // (_TASKS_PER_THREAD * threads)))
+    max_task_rows = min(_MAX_TASK_ROWS, -(-total_rows * n_groups // (_TASKS_PER_THREAD * threads)))
     parts = []
     offset = 0
     for matrix in matrices:
-        step = -(-matrix.rows // -(-matrix.rows // size))
+        tasks_per_group = -(-matrix.rows // max_task_rows)
+        step = -(-matrix.rows // tasks_per_group)
         step += -step % matrix.row_multiple(slots)
         group, first_row = np.mgrid[:n_groups, : matrix.rows : step].reshape(2, -1)
-        buffers = 0, 8 * _GROUP_WORDS * group, 0, 4 * (offset + first_row)
+        group_offset = 8 * _GROUP_WORDS * group
+        out_offset = 4 * (offset + first_row)
+        buffers = 0, group_offset, 0, out_offset  # The sorted slots, the group, x and the output.
         weights = matrix.bases[:, None] + matrix.strides[:, None] * first_row
         descriptor = buffer_address(_describe(matrix, slots > MAX_JIT_POSITIONS))
         sizes = np.minimum(step, matrix.rows - first_row), top_k, total_rows
@@ -109,8 +115,9 @@ def _describe(matrix: WeightMatrix, has_large_groups: bool) -> Array:
     position of x.
     """
     if has_large_groups not in matrix.descriptors:
-        counts = 1, 4, MAX_JIT_POSITIONS + 1 if has_large_groups else 4
-        kernels = [matrix.select_kernel(count).trampoline_address for count in counts]
+        few = 4
+        many = MAX_JIT_POSITIONS + 1 if has_large_groups else few
+        kernels = [matrix.select_kernel(count).trampoline_address for count in (1, few, many)]
         sizes = matrix.columns, matrix.input_format.size_bytes(matrix.columns)
         matrix.descriptors[has_large_groups] = np.array([*kernels, *(matrix.rows * matrix.strides), *sizes], np.int64)
     return matrix.descriptors[has_large_groups]
@@ -122,20 +129,25 @@ def _compile_sort() -> CompiledKernel:
 
     @jit(3, 2)
     def kernel(emitter: Emitter) -> None:
-        indices, (slots, experts), zero = emitter.pointers[0].cast("int32"), emitter.integers, emitter.integer(0)
+        indices = emitter.pointers[0].cast("int32")
+        slots, experts = emitter.integers
+        zero = emitter.integer(0)
         order, groups, counters = (pointer.cast("int64") for pointer in (*emitter.pointers[1:], emitter.scratch))
 
         def advance(slot: Value) -> Value:
+            """Increment the counter of a slot's expert, and return its previous value."""
             # Routing scores that are NaN must not lead outside the weights.
             counter = counters + emitter.integer((indices + slot).load()).at_most(experts - 1)
             count = counter.load()
             counter.store(count + 1)
             return count
 
+        # Count each expert's slots.
         with emitter.loop(experts) as expert:
             (counters + expert).store(zero)
         with emitter.loop(slots) as slot:
             advance(slot)
+        # Store a group for each expert that has any, and turn its counter into the group's start.
         start = Variable(zero)
         n_groups = Variable(zero)
         with emitter.loop(experts) as expert:
@@ -145,6 +157,7 @@ def _compile_sort() -> CompiledKernel:
                     (groups + n_groups.value * _GROUP_WORDS + word).store(value)
                 (counters + expert).store(start.value)
                 start.value, n_groups.value = start.value + count, n_groups.value + 1
+        # Clear the unused groups, and put each slot in its place.
         with emitter.loop_between(n_groups.value * _GROUP_WORDS, slots.at_most(experts) * _GROUP_WORDS) as index:
             (groups + index).store(zero)
         with emitter.loop(slots) as slot:
@@ -173,9 +186,10 @@ def _compile_group_matmul() -> CompiledKernel:
                 (inputs + index * x_bytes).copy_from(
                     x.cast("int8") + (slots + index).load() // top_k * x_bytes, x_bytes
                 )
-            function = many.replace(count.less_than(MAX_JIT_POSITIONS + 1), few).replace(count.less_than(2), one)
+            kernel_address = many.replace(count.less_than(MAX_JIT_POSITIONS + 1), few)
+            kernel_address = kernel_address.replace(count.less_than(2), one)
             scratch = outputs + rows * _BATCH_POSITIONS
-            emitter.call_task(function, scratch, *weights, inputs, outputs, rows, columns, count, rows)
+            emitter.call_task(kernel_address, scratch, *weights, inputs, outputs, rows, columns, count, rows)
             with emitter.loop(count) as index:
                 (out + (slots + index).load() * out_stride).copy_from(outputs + index * rows, rows * 4)
 

@@ -68,7 +68,8 @@ class WeightMatrix:
         module.update(tensors)
         self._arrays = [_numpy_view(array).reshape(-1, array.shape[-1]) for array in tensors.values()]
         bases_and_strides = [(array.ctypes.data, array.shape[-1] * array.itemsize) for array in self._arrays]
-        self.bases, self.strides = np.transpose([*bases_and_strides, (0, 0), (0, 0)][:3])
+        bases_and_strides += [(0, 0)] * (len(_TENSOR_NAMES) - len(bases_and_strides))  # For absent scales or biases.
+        self.bases, self.strides = np.transpose(bases_and_strides)
         self.rows = module.weight.shape[-2]
         self.columns = _input_dims(module)
         self._format = _weight_format(module)
@@ -96,7 +97,8 @@ class WeightMatrix:
     def interleave(self, module: Any) -> None:
         """Interleave the weights in place, if they suit the panel kernel. No other module may share their memory."""
         isa = dot_products.host_instruction_set()
-        is_large = min(self.rows, self.columns) >= (_MIN_PANEL_SIZE if self.experts == 1 else _MIN_EXPERT_PANEL_SIZE)
+        min_size = _MIN_PANEL_SIZE if self.experts == 1 else _MIN_EXPERT_PANEL_SIZE
+        is_large = min(self.rows, self.columns) >= min_size
         if isa is None or not is_large or self.rows % PANEL_ROWS or self.columns % RUN_COLUMNS:
             return
         if (input_format := select_input_format(self._format, isa)) is None:
@@ -116,9 +118,11 @@ class WeightMatrix:
         """Return the matmul kernel for this number of input positions, compiling it on first use."""
         if self.is_interleaved:
             return self._compile_panel_kernel()
-        if positions > MAX_JIT_POSITIONS:
-            return (compile_blas_matmul if self.uses_blas else compile_block_matmul)(self._format)
-        return compile_matmul(self._format, select_tile_size(positions))
+        if positions <= MAX_JIT_POSITIONS:
+            return compile_matmul(self._format, select_tile_size(positions))
+        if self.uses_blas:
+            return compile_blas_matmul(self._format)
+        return compile_block_matmul(self._format)
 
     def select_input_kernel(self) -> CompiledKernel:
         """Return the kernel that converts float32 activations to `input_format`."""
@@ -135,8 +139,9 @@ class WeightMatrix:
         else:
             rows = [array[indices] for array in self._arrays]
         out = np.empty((len(indices), self.columns), np.float32)
-        addresses = [*map(buffer_address, rows), 0, 0][:3]
-        compile_matmul(self._format, 0)(*addresses, None, buffer_address(out), len(indices), self.columns, 0, 0)
+        addresses = [*map(buffer_address, rows), 0, 0][:3]  # The weights, and any scales and biases.
+        dequantize = compile_matmul(self._format, 0)  # A tile size of 0 only dequantizes.
+        dequantize(*addresses, None, buffer_address(out), len(indices), self.columns, 0, 0)
         return out
 
 
@@ -167,15 +172,20 @@ def plan_conversion(
     tasks = []
     if bounds is None:
         bounds = np.append(np.arange(0, size, _CONVERSION_TASK_VALUES), size)
+    used_bytes = 0
     for matrix in matrices:
-        if (input_format := matrix.input_format) not in addresses:
-            addresses[input_format], starts, counts = scratch_address, bounds[:-1], np.diff(bounds)
-            targets = scratch_address + starts // input_format.block_columns * 4 * input_format.block_words
-            tasks.append(build_tasks(matrix.select_input_kernel(), x_address + 4 * starts, targets, counts))
-            scratch_address += input_format.size_bytes(size)
-    if sum(each.size_bytes(size) for each in addresses.keys() - {InputFormat()}) > 4 * scratch_floats(size, 1):
+        input_format = matrix.input_format
+        if input_format in addresses:
+            continue
+        addresses[input_format] = scratch_address + used_bytes
+        starts = bounds[:-1]
+        targets = addresses[input_format] + starts // input_format.block_columns * 4 * input_format.block_words
+        tasks.append(build_tasks(matrix.select_input_kernel(), x_address + 4 * starts, targets, np.diff(bounds)))
+        used_bytes += input_format.size_bytes(size)
+    if used_bytes > 4 * scratch_floats(size, 1):
         raise ValueError("the matrices that share an input have too many formats")
-    return [np.concatenate(tasks)] if tasks else [], [addresses[matrix.input_format] for matrix in matrices]
+    rounds = [np.concatenate(tasks)] if tasks else []
+    return rounds, [addresses[matrix.input_format] for matrix in matrices]
 
 
 def plan_matmul(
@@ -186,7 +196,9 @@ def plan_matmul(
     Without `converts`, the caller must first run `plan_conversion` into the room after x.
     """
     rounds = _plan_rounds(tuple(matrices), positions, pool.thread_count)
-    rounds = [tasks.copy() for tasks in (rounds if converts else rounds[-1:])]
+    if not converts:
+        rounds = rounds[-1:]
+    rounds = [tasks.copy() for tasks in rounds]  # The cached plan has its addresses relative to 0.
     if len(rounds) > 1:  # The first round converts x.
         rounds[0][:, 1:3] += x_address
     rounds[-1][:, _INPUT_SLOT : _OUTPUT_SLOT + 1] += (x_address, out_address)
@@ -205,25 +217,25 @@ def matmul(matrices: Sequence[WeightMatrix], x: Array) -> list[Array]:
 
 @lru_cache(maxsize=2048)
 def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: int) -> list[Array]:
-    """Plan a matmul with its input and output at address 0."""
+    """Plan a matmul with its input and output at address 0. Each task has a block of rows and a batch of positions."""
     columns = matrices[0].columns
     total_rows = sum(matrix.rows for matrix in matrices)
     conversion, inputs = plan_conversion(matrices, positions, 0, 4 * padded_positions(positions) * columns)
     batches = _split_positions(matrices, positions, threads)
-    row_threads = -(-threads // (len(batches) - 1))
+    n_batches = len(batches) - 1
+    row_threads = -(-threads // n_batches)
     tasks = []
     offset = 0
     for matrix, x in zip(matrices, inputs, strict=True):
         bounds = [0]
         while bounds[-1] < matrix.rows:
             # Guided scheduling: long tasks stream memory well, and short ones at the end balance the threads.
-            size = max(
-                (total_rows - offset - bounds[-1]) // (2 * row_threads - 1),
-                _MIN_TASK_MULTIPLIES // (positions * columns),
-                1,
-            )
-            bounds.append(min(matrix.rows, bounds[-1] + size + -size % matrix.row_multiple(positions)))
-        block, batch = np.indices((len(bounds) - 1, len(batches) - 1)).reshape(2, -1)
+            rows_left = total_rows - offset - bounds[-1]
+            min_rows = _MIN_TASK_MULTIPLIES // (positions * columns)
+            size = max(rows_left // (2 * row_threads - 1), min_rows, 1)
+            size += -size % matrix.row_multiple(positions)
+            bounds.append(min(matrix.rows, bounds[-1] + size))
+        block, batch = np.indices((len(bounds) - 1, n_batches)).reshape(2, -1)
         first_rows = np.array(bounds)[block]
         first_positions = batches[batch]
         weights = matrix.bases[:, None] + matrix.strides[:, None] * first_rows
@@ -238,10 +250,12 @@ def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: in
 def _split_positions(matrices: Sequence[WeightMatrix], positions: int, threads: int) -> Array:
     """Return the bounds of batches. There are several only if the panels are too few to balance the threads."""
     n_panels = sum(-(-matrix.rows // PANEL_ROWS) for matrix in matrices)
-    count = min(-(-_MIN_PANELS_PER_THREAD * (threads - 1) // n_panels), positions // _MIN_BATCH_POSITIONS)
+    batches_to_balance = -(-_MIN_PANELS_PER_THREAD * (threads - 1) // n_panels)
+    count = min(batches_to_balance, positions // _MIN_BATCH_POSITIONS)
     if count < 2 or any(matrix.uses_blas for matrix in matrices):
         return np.array([0, positions])
-    return np.append(np.arange(count) * positions // count // _BATCH_MULTIPLE * _BATCH_MULTIPLE, positions)
+    starts = np.arange(count) * positions // count
+    return np.append(starts // _BATCH_MULTIPLE * _BATCH_MULTIPLE, positions)
 
 
 def precompile_kernels(matrices: Sequence[WeightMatrix]) -> None:
@@ -255,11 +269,12 @@ def supports_module(module: Any) -> bool:
 
     A thread's scratch buffer must hold a block of rows, and for experts also a batch of inputs and outputs.
     """
-    return hasattr(module, "ggml_matrix") or (
-        _input_dims(module) % COLUMN_MULTIPLE == 0
-        and _input_dims(module) <= SCRATCH_FLOATS // BLOCK_ROWS // (1 if module.weight.ndim == 2 else 3)
-        and getattr(module, "global_scale", None) is None
-    )
+    if hasattr(module, "ggml_matrix"):
+        return True
+    columns = _input_dims(module)
+    is_dense = module.weight.ndim == 2
+    max_columns = SCRATCH_FLOATS // BLOCK_ROWS // (1 if is_dense else 3)
+    return columns % COLUMN_MULTIPLE == 0 and columns <= max_columns and getattr(module, "global_scale", None) is None
 
 
 def _input_dims(module: Any) -> int:

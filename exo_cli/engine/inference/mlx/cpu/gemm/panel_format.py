@@ -45,11 +45,13 @@ class Interleaving(NamedTuple):
 def compile_interleave(layout: Interleaving) -> CompiledKernel:
     """Compile a task that interleaves rows in place. It takes their address, their number and their size in bytes."""
     parts, words, part_bytes = layout
-    word_bytes, run_bytes = parts * part_bytes, parts * words * part_bytes
+    word_bytes = parts * part_bytes
+    run_bytes = words * word_bytes
 
     @jit(1, 2)
     def kernel(emitter: Emitter) -> None:
-        (rows, row_bytes), copy = emitter.integers, emitter.scratch.cast("int8")
+        rows, row_bytes = emitter.integers
+        copy = emitter.scratch.cast("int8")
         with emitter.loop(rows, PANEL_ROWS) as first_row:
             panel = emitter.pointers[0].cast("int8") + first_row * row_bytes
             copy.copy_from(panel, row_bytes * PANEL_ROWS)
@@ -93,13 +95,17 @@ class InputFormat(NamedTuple):
 
 def select_input_format(weight_format: WeightFormat, isa: InstructionSet) -> InputFormat | None:
     """Return the input format of the panel kernel for these weights, or None if there is no such kernel."""
-    if weight_format.bits:
-        # A block of 64 is a fifth faster, but an outlier coarsens more values. That shows only next to 8-bit weights.
-        block_columns = min(weight_format.group_size, 32 if weight_format.bits == 8 else 64)
-        limit = SumLimit(1, 32767 // 255) if weight_format.bits == 8 and not isa.has_dot_product else NO_LIMIT
-        return InputFormat("int8", block_columns, limit) if weight_format.mode in ("affine", "mxfp4") else None
-    has_dot_product = weight_format.dtype == "bfloat16" and "avx512bf16" in isa.features
-    return InputFormat("bfloat16" if has_dot_product else "float32")
+    if not weight_format.bits:
+        has_dot_product = weight_format.dtype == "bfloat16" and "avx512bf16" in isa.features
+        return InputFormat("bfloat16" if has_dot_product else "float32")
+    if weight_format.mode not in ("affine", "mxfp4"):
+        return None
+    is_8_bit = weight_format.bits == 8
+    # A block of 64 is a fifth faster, but an outlier coarsens more values. That shows only next to 8-bit weights.
+    block_columns = min(weight_format.group_size, 32 if is_8_bit else 64)
+    # Without a dot product instruction, the products with codes up to 255 must add up within an int16.
+    limit = SumLimit(1, 32767 // 255) if is_8_bit and not isa.has_dot_product else NO_LIMIT
+    return InputFormat("int8", block_columns, limit)
 
 
 def select_interleaving(weight_format: WeightFormat, input_format: InputFormat, item_bytes: int) -> Interleaving:

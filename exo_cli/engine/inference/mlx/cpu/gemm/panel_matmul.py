@@ -50,12 +50,15 @@ class _PanelEmitter:
         self._tile_sizes = [size for size in _TILE_SIZES if 2 * size <= isa.accumulators]
 
     def emit(self) -> None:
+        """Emit a loop over panels. Each covers the positions with the largest tiles first, then smaller ones."""
         emitter = self._emitter
         lanes = self._isa.lanes
         with emitter.loop(self._rows // PANEL_ROWS) as panel:
             start = emitter.integer(0)
             for size in self._tile_sizes:
-                vectors = min(PANEL_ROWS // lanes, 1 << (self._isa.accumulators // size).bit_length() - 1)
+                # The largest power of two that fits in the registers.
+                max_vectors = 1 << ((self._isa.accumulators // size).bit_length() - 1)
+                vectors = min(PANEL_ROWS // lanes, max_vectors)
                 end = self._positions - (self._positions - start) % size
                 with emitter.loop_between(start, end, size) as first, emitter.loop(PANEL_ROWS, vectors * lanes) as row:
                     self._emit_tile(panel, [row + index * lanes for index in range(vectors)], first, size)
@@ -77,7 +80,8 @@ class _PanelEmitter:
             words = weights + block * self._block_bytes
             if self._format.bits:
                 groups_per_row = self._columns // self._format.group_size
-                group = panel * groups_per_row + block // (self._format.group_size // self._input.block_columns)
+                blocks_per_group = self._format.group_size // self._input.block_columns
+                group = panel * groups_per_row + block // blocks_per_group
                 sums = self._multiply_codes(sums, words, rows, x, group * PANEL_ROWS)
             else:
                 sums = self._multiply_floats(sums, words, rows, x)
@@ -100,6 +104,7 @@ class _PanelEmitter:
         return ahead.replace(tiles.less_than(2), _PREFETCH_BYTES), stride
 
     def _multiply_floats(self, sums: Tile, block: Pointer, rows: Sequence[Value], x: Sequence[Pointer]) -> Tile:
+        """Add one block's products for unquantized weights. With bfloat16 input, each word is a pair of columns."""
         has_pairs = self._input.dtype == "bfloat16"
         weights = block.cast("int32" if has_pairs else self._format.dtype)
 
@@ -124,14 +129,15 @@ class _PanelEmitter:
         words = [pointer.cast("int32") for pointer in x]
         max_code = max(_FP4_CODES) if is_fp4 else (1 << self._format.bits) - 1
         zero = self._emitter.constant([0] * isa.lanes, INT)
-        dots = isa.multiply(
-            [[zero.like((pointer + OFFSET_WORD).load() if is_fp4 else 0) for pointer in words]] * len(rows),
-            lambda word: [self._unpack(block.cast("int32") + row, word) for row in rows],
-            [pointer + HEADER_WORDS for pointer in words],
-            self._input.block_columns // 4,
-            max_code,
-            self._input.sum_limit,
-        )
+        initial_dots = [zero.like((pointer + OFFSET_WORD).load() if is_fp4 else 0) for pointer in words]
+
+        def load_codes(word: int) -> list[Value]:
+            return [self._unpack(block.cast("int32") + row, word) for row in rows]
+
+        activations = [pointer + HEADER_WORDS for pointer in words]
+        n_words = self._input.block_columns // 4
+        limit = self._input.sum_limit
+        dots = isa.multiply([initial_dots] * len(rows), load_codes, activations, n_words, max_code, limit)
         for row, totals, row_dots in zip(rows, sums, dots, strict=True):
             scale, bias = self._load_scaling(group + row, isa.zero_point(max_code))
             for index, (pointer, dot) in enumerate(zip(x, row_dots, strict=True)):
@@ -147,8 +153,8 @@ class _PanelEmitter:
         lanes = self._isa.lanes
         word, shift = divmod(index * bits, 8)
         low_bits = min(bits, 8 - shift)
-        codes = (words + word * PANEL_ROWS).load(lanes) >> shift & _in_each_byte((1 << low_bits) - 1)
-        if low_bits < bits:
+        codes = ((words + word * PANEL_ROWS).load(lanes) >> shift) & _in_each_byte((1 << low_bits) - 1)
+        if low_bits < bits:  # The codes continue in the next word.
             high = (words + (word + 1) * PANEL_ROWS).load(lanes) << low_bits
             codes |= high & _in_each_byte((1 << bits) - (1 << low_bits))
         is_fp4 = self._format.mode == "mxfp4"
@@ -166,7 +172,9 @@ class _PanelEmitter:
         if is_fp4:  # The scale is an exponent, and the codes are doubled.
             return (scale.convert("zext", INT) << 23).view(FLOAT, lanes) * 0.5, None
         bias = pointers[1].load(lanes)
-        return scale, bias + scale * zero_point if zero_point else bias
+        if zero_point:
+            bias += scale * zero_point
+        return scale, bias
 
 
 def _in_each_byte(mask: int) -> int:

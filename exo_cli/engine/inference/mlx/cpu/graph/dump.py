@@ -60,10 +60,17 @@ def _name_buffers(program: GraphProgram) -> dict[Buffer, str]:
     arguments = [view for call in program.calls for view in (*call.inputs, *call.outputs)]
     counters = {prefix: itertools.count() for prefix in "tcs"}
     names: dict[Buffer, str] = {}
-    for buffer in (view.buffer for view in (*program.inputs, *arguments, program.output)):
-        if buffer not in names:
-            prefix = "t" if buffer.is_temporary else "c" if buffer.state_index is None else "s"
-            names[buffer] = f"{prefix}{next(counters[prefix])}"
+    for view in (*program.inputs, *arguments, program.output):
+        buffer = view.buffer
+        if buffer in names:
+            continue
+        if buffer.is_temporary:
+            prefix = "t"
+        elif buffer.state_index is None:
+            prefix = "c"
+        else:
+            prefix = "s"
+        names[buffer] = f"{prefix}{next(counters[prefix])}"
     return names
 
 

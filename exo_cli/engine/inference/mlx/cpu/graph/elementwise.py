@@ -69,15 +69,16 @@ class Elementwise(RangeOperation):
         return [*self.plan_ranges(inputs, outputs, None)]
 
     def find_domain(self, inputs: Sequence[views.View], outputs: Sequence[views.View]) -> Domain | None:
-        if self._reduction or not self._shape or self._shape[-1] % _RANGE_COLUMNS or self._formula.has_take():
+        has_whole_units = bool(self._shape) and self._shape[-1] % _RANGE_COLUMNS == 0
+        if self._reduction or not has_whole_units or self._formula.has_take():
             return None
         return find_row_domain(outputs[0], _RANGE_COLUMNS)
 
     def plan_ranges(self, inputs: Sequence[Array], outputs: Sequence[Array], split: Split | None) -> list[Array]:
         arrays = [*inputs, *outputs]
-        if not self._shape:
+        if not self._shape:  # A scalar becomes a row of one element.
             arrays = [array[None] for array in arrays]
-        is_across = self._axis == len(self._shape) - 1
+        is_across = self._axis == len(self._shape) - 1  # Whether a reduction runs along the rows.
         layout = row_layout(arrays, None if is_across else self._axis)
         kernel, layout = _select_kernel(self._formula, self._reduction, tuple(layout), is_across=is_across)
         return [plan_rows(kernel, arrays, layout, split)]
@@ -101,9 +102,11 @@ def _select_kernel(
 ) -> tuple[CompiledKernel, list[views.Shape]]:
     """Return a kernel, which is vectorized if every row is contiguous or repeats one element, and its layout."""
     joined = list(layout) if is_across else join_short_rows(layout)
-    strides = [each[-1] for each in joined[1:]]
-    sizes = {len(strides) - 1: formula.dtype.size, **_dense_strides(formula)}
-    is_vector = joined[0][-1] > 1 and all(stride in (0, sizes[index]) for index, stride in enumerate(strides))
+    shape, *array_strides = joined
+    strides = [axes[-1] for axes in array_strides]
+    output_index = len(strides) - 1
+    dense_strides = {output_index: formula.dtype.size, **_dense_strides(formula)}
+    is_vector = shape[-1] > 1 and all(stride in (0, dense_strides[index]) for index, stride in enumerate(strides))
     repeats = tuple(is_vector and stride == 0 for stride in strides)
     return _compile(formula, reduction, repeats, vector_lanes() if is_vector else 1, is_across=is_across), joined
 
@@ -112,15 +115,23 @@ def _dense_strides(formula: _Formula) -> dict[int, int]:
     """Return the stride at which each input can be loaded as a vector."""
     if isinstance(formula.name, int):
         return {formula.name: formula.dtype.size}
-    strides = {index: size for operand in formula.operands for index, size in _dense_strides(operand).items()}
-    return strides | {int(formula.operands[1].name): 0} if formula.name == "Take" else strides
+    strides: dict[int, int] = {}
+    for operand in formula.operands:
+        strides |= _dense_strides(operand)
+    if formula.name == "Take":  # All lanes of a vector must have the same displacement.
+        displacements = formula.operands[1]
+        strides[int(displacements.name)] = 0
+    return strides
 
 
 @cache
 def _compile(
     formula: _Formula, reduction: str | None, repeats: tuple[bool, ...], lanes: int, *, is_across: bool
 ) -> CompiledKernel:
-    """Compile a formula. It is reduced across each row if `is_across`, and otherwise along the depth."""
+    """Compile a formula. A `reduction` runs across each row if `is_across`, and otherwise along the depth.
+
+    `repeats` tells for each array whether its rows repeat one element. The last array is the output.
+    """
 
     def emit_row(emitter: Emitter, rows: Sequence[Row], depth: Value, width: Value) -> None:
         def evaluate(index: Value, level: Value, count: int) -> Value:
@@ -132,7 +143,9 @@ def _compile(
 
         if reduction is None:
             return emit_columns(emitter, width, lanes, emit_map)
-        combine, identity = FUNCTIONS[reduction], REDUCTION_IDENTITIES[reduction]
+        combine = FUNCTIONS[reduction]
+        identity = REDUCTION_IDENTITIES[reduction]
+        # One total is for whole vectors, and one for the remaining elements.
         totals = {count: Variable(emitter.constant([identity] * count)) for count in (lanes, 1)}
 
         def accumulate(index: Value, count: int, level: Value | None = None) -> None:
@@ -156,6 +169,8 @@ def _compile(
 def _emit_formula(
     emitter: Emitter, formula: _Formula, pointers: Sequence[Pointer], repeats: Sequence[bool], lanes: int
 ) -> Value:
+    """Emit one vector of a formula, whose inputs are at `pointers`. Equal subexpressions are emitted once."""
+
     def read(leaf: _Formula, displacement: Value | int = 0) -> Value:
         pointer = pointers[int(leaf.name)] + displacement
         if repeats[int(leaf.name)]:
@@ -166,10 +181,11 @@ def _emit_formula(
     def emit(node: _Formula) -> Value:
         if isinstance(node.name, int):
             return read(node)
-        if not node.operands:
+        if not node.operands:  # A literal.
             return emitter.constant([float(node.name)] * lanes)
         if node.name == "Take":
-            return read(node.operands[0], load(pointers[int(node.operands[1].name)], mx.int64, 0))
+            source, displacements = node.operands
+            return read(source, load(pointers[int(displacements.name)], mx.int64, 0))
         return round_to(FUNCTIONS[node.name](*map(emit, node.operands)), node.dtype)
 
     return emit(formula)

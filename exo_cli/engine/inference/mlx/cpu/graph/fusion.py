@@ -34,6 +34,7 @@ class _Fused(Operation):
         return "; ".join(call.operation.describe() for call, _ in self._members)
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        """Plan each member over the ranges of its chain, and join the rounds into one whose tasks each run a chain."""
         splits = _split_chains(tuple(domain for _, domain in self._members), pool.thread_count)
         chains: dict[int, list[Array]] = {size: [] for size in splits}
         for call, domain in self._members:
@@ -45,7 +46,7 @@ class _Fused(Operation):
             inputs = inputs[n_inputs:]
             outputs = outputs[n_outputs:]
         links = [tasks for chain in chains.values() for tasks in chain]
-        if len(links) == 1 or all(len(tasks) == 1 for tasks in links):
+        if len(links) == 1 or all(len(tasks) == 1 for tasks in links):  # Joining would save no barrier.
             return [*links]
         tables = [np.stack(chain, axis=1) for chain in chains.values()]
         self._kept = links + tables  # The tasks point into these.
@@ -62,7 +63,8 @@ def fuse_calls(calls: Sequence[Call]) -> list[Call]:
     def flush() -> None:
         if members:
             inputs = [view for call, _ in members for view in call.inputs]
-            fused.append(Call(_Fused(members[:]), inputs, [view for call, _ in members for view in call.outputs]))
+            outputs = [view for call, _ in members for view in call.outputs]
+            fused.append(Call(_Fused(members[:]), inputs, outputs))
         for collection in (members, written, used):
             collection.clear()
 
@@ -73,9 +75,10 @@ def fuse_calls(calls: Sequence[Call]) -> list[Call]:
             flush()
             fused.append(call)
             continue
-        results = (view for view in call.inputs if view.buffer in written)
-        reads_in_order = all(view.fills_buffer and math.prod(view.shape) == domain.size for view in results)
-        if not reads_in_order or any(view.buffer in used for view in call.outputs):
+        earlier_results = (view for view in call.inputs if view.buffer in written)
+        reads_in_order = all(view.fills_buffer and math.prod(view.shape) == domain.size for view in earlier_results)
+        overwrites_buffer_in_use = any(view.buffer in used for view in call.outputs)
+        if not reads_in_order or overwrites_buffer_in_use:
             flush()
         members.append((call, domain))
         written.update(view.buffer for view in call.outputs)
@@ -87,22 +90,30 @@ def fuse_calls(calls: Sequence[Call]) -> list[Call]:
 @lru_cache(maxsize=512)
 def _split_chains(domains: tuple[Domain, ...], threads: int) -> dict[int, Split]:
     """Split the chain of each size, unless that would save less than a barrier costs."""
-    chains = {each.size: [domain for domain in domains if domain.size == each.size] for each in domains}
+    chains: dict[int, list[Domain]] = {}
+    for domain in domains:
+        chains.setdefault(domain.size, []).append(domain)
     splits = {size: _split_chain(chain, threads) for size, chain in chains.items()}
     longest_task = max(size * len(chain) // splits[size].n_ranges for size, chain in chains.items())
-    if sum(domain.size for domain in domains) - longest_task < _BARRIER_WORK:
+    total_work = sum(domain.size for domain in domains)
+    if total_work - longest_task < _BARRIER_WORK:
         return {size: Split(size, size, 1) for size in chains}
     return splits
 
 
 def _split_chain(chain: Sequence[Domain], threads: int) -> Split:
-    """Choose a large unit, because a kernel has an overhead for each row or part of a row."""
+    """Divide a chain's elements into ranges for the threads.
+
+    It prefers a large unit, because a kernel has an overhead for each row or part of a row.
+    """
     size = chain[0].size
-    work = chain[0].size * len(chain)
+    work = size * len(chain)
     count = max(1, min(threads, work // _MIN_TASK_WORK), work // _MAX_TASK_WORK)
-    least = math.lcm(*(domain.unit for domain in chain))
-    row = math.lcm(least, *(domain.width for domain in chain))
-    unit = next((unit for unit in range(least, row, least) if row % unit == 0 and unit * count >= size), row)
+    min_unit = math.lcm(*(domain.unit for domain in chain))
+    row = math.lcm(min_unit, *(domain.width for domain in chain))
+    # Start from the smallest divisor of a row that gives each task at most one unit, or else from a whole row.
+    divisors = (unit for unit in range(min_unit, row, min_unit) if row % unit == 0)
+    unit = next((unit for unit in divisors if unit * count >= size), row)
     while size % (2 * unit) == 0 and size >= 2 * unit * _MIN_UNITS_PER_TASK * count:
         unit *= 2
     count = min(count, size // unit)

@@ -23,7 +23,8 @@ def push_down_slice(graph: Graph) -> Graph:
     nodes = []
     available = set[Variable]()
     for node in graph.nodes:
-        if not (flags := narrowed.get(id(node))):
+        flags = narrowed.get(id(node))
+        if not flags:
             nodes.append(node)
             continue
         sources = list(compress(node.inputs, flags))
@@ -40,7 +41,8 @@ def push_down_slice(graph: Graph) -> Graph:
 def _is_last_position_slice(node: Node) -> bool:
     if node.name != "Slice":
         return False
-    _, shape, _ = source = node.inputs[0]
+    source = node.inputs[0]
+    _, shape, _ = source
     return len(shape) >= 2 and node.arguments == _slice_last(source).arguments
 
 
@@ -74,21 +76,25 @@ def _slice_last(variable: Variable) -> Node:
 
 
 def _select_narrowed_inputs(node: Node, prefix: tuple[int, ...]) -> list[bool]:
-    """Return which inputs to slice along axis 1 in order to slice the outputs, or [] if that is not possible."""
+    """Return which inputs to slice along axis 1 in order to slice the outputs, or [] if that is not possible.
+
+    `prefix` is the batch size and the length, with which the shape of an array that has positions starts.
+    """
     shapes = [shape for _, shape, _ in node.inputs]
-    _, out, _ = node.outputs[0]
+    _, out_shape, _ = node.outputs[0]
     has_prefix = [shape[:2] == prefix for shape in shapes]
     if any(shape[:2] != prefix for _, shape, _ in node.outputs):
         return []
     if node.name == "Broadcast":
-        aligned = (1,) * (len(out) - len(shapes[0])) + shapes[0]
-        if aligned[1] == 1:
+        aligned = (1,) * (len(out_shape) - len(shapes[0])) + shapes[0]
+        if aligned[1] == 1:  # All positions share the input.
             return [False]
         return [True] if aligned == shapes[0] else []
-    if node.name == "Gather":
+    if node.name == "Gather":  # Only the indices are sliced.
         return [False, *has_prefix[1:]] if all(has_prefix[1:]) else []
     if isinstance(node.operation, RowOperation):
-        return has_prefix if len(out) > 2 and all(len(shape) == 1 for shape in shapes[1:]) else []
+        others_are_vectors = all(len(shape) == 1 for shape in shapes[1:])
+        return has_prefix if len(out_shape) > 2 and others_are_vectors else []
     return has_prefix if _keeps_positions_apart(node) and all(has_prefix) else []
 
 

@@ -16,11 +16,14 @@ class Lowering:
     """The `calls` that compute a graph's `output` from its `inputs`, and update the recurrent states."""
 
     def __init__(self, graph: Graph) -> None:
-        """Raises CaptureError if the graph has an unsupported primitive or type."""
+        """Schedule every node that matters, then the stores of the new recurrent states.
+
+        Raises CaptureError if the graph has an unsupported primitive or type.
+        """
         self._graph = graph
         self._schedule = Schedule()
         self.calls = self._schedule.calls
-        self.inputs = [View.allocate(*variable[1:]) for variable in graph.inputs]
+        self.inputs = [View.allocate(shape, dtype) for _, shape, dtype in graph.inputs]
         self._values: dict[str, Value] = {
             name: view for (name, *_), view in zip(graph.inputs, self.inputs, strict=True)
         }
@@ -29,19 +32,33 @@ class Lowering:
         self._siblings: defaultdict[tuple[Variable, ...], list[Node]] = defaultdict(list)
         nodes = self._drop_unused(graph.nodes)
         self._overwritable: set[str] = set()
-        states = [new and View.allocate(*new[1:], index) for index, new in enumerate(graph.new_states)]
-        for old, view in zip(graph.old_states, states, strict=True):
-            if old and view:
-                self._values[old[0]] = view
-                if self._uses[old[0]] == 1:
-                    self._overwritable.add(old[0])
-        self._state_names = {new[0] for new in graph.new_states if new}
+        states = self._allocate_states()
+        self._state_names = {name for name, _, _ in filter(None, graph.new_states)}
         for node in nodes:
-            if node.outputs[0][0] not in self._values:
+            name, _, _ = node.outputs[0]
+            if name not in self._values:  # A projection may have been lowered with a sibling.
                 self._lower(node)
         self.output = self._detach(self._get(graph.output))
-        stores = [(self._get(new), view) for new, view in zip(graph.new_states, states, strict=True) if new and view]
-        for source, target in [(self._detach(source), target) for source, target in stores if source != target]:
+        self._store_states(states)
+
+    def _allocate_states(self) -> list[View | None]:
+        """Return a view of each recurrent state, which also holds its old value. None stands for an absent state."""
+        states = [new and View.allocate(*new[1:], index) for index, new in enumerate(self._graph.new_states)]
+        for old, view in zip(self._graph.old_states, states, strict=True):
+            if old and view:
+                name, _, _ = old
+                self._values[name] = view
+                if self._uses[name] == 1:
+                    self._overwritable.add(name)
+        return states
+
+    def _store_states(self, states: Sequence[View | None]) -> None:
+        """Copy each new state to its view, unless it was computed there."""
+        new_states = self._graph.new_states
+        stores = [(self._get(new), view) for new, view in zip(new_states, states, strict=True) if new and view]
+        # Detach all sources before the first store, which could overwrite a state that another source reads.
+        detached = [(self._detach(source), target) for source, target in stores if source != target]
+        for source, target in detached:
             self._schedule.store(source, target)
 
     def _drop_unused(self, nodes: Sequence[Node]) -> list[Node]:
@@ -57,13 +74,14 @@ class Lowering:
         return kept[::-1]
 
     def _get(self, variable: Variable) -> Value:
+        """Return the value of an array. One that no node has computed is a constant of the graph."""
         name, shape, dtype = variable
         if name not in self._values:
             array = self._graph.constants[name]
-            is_literal = array.size == 1 and not shape and dtype in FLOAT_TYPES
-            self._values[name] = (
-                self._schedule.constant(float(array), dtype, shape) if is_literal else View.of_constant(array)
-            )
+            if array.size == 1 and not shape and dtype in FLOAT_TYPES:
+                self._values[name] = self._schedule.constant(float(array), dtype, shape)
+            else:
+                self._values[name] = View.of_constant(array)
         return self._schedule.latest(self._values[name])
 
     def _detach(self, value: Value) -> View:
@@ -72,6 +90,7 @@ class Lowering:
         return self._schedule.evaluate(value) if is_detached else self._schedule.copy(value)
 
     def _lower(self, node: Node) -> None:
+        """Schedule a node, and record the values of its outputs. Projections of one input are scheduled together."""
         inputs = [self._get(variable) for variable in node.inputs]
         outputs = node.outputs
         if not DTYPES.issuperset(dtype for _, _, dtype in (*node.inputs, *outputs)):
@@ -86,8 +105,9 @@ class Lowering:
         elif node.name in RULES:
             result = RULES[node.name](self._schedule, node, *inputs)
             results = result if isinstance(result, list) else [result]
-        elif node.name in FUNCTIONS and not any(node.arguments if node.name == "Equal" else ()):
-            results = [self._schedule.apply(node.name, outputs[0][2], *inputs)]
+        elif node.name in FUNCTIONS and not _treats_nans_as_equal(node):
+            _, _, dtype = outputs[0]
+            results = [self._schedule.apply(node.name, dtype, *inputs)]
         else:
             raise CaptureError(f"{node.name} is not supported")
         for (name, shape, dtype), value in zip(outputs, results, strict=True):
@@ -97,10 +117,17 @@ class Lowering:
             self._values[name] = self._detach(value) if name in self._state_names and not is_in_place else value
 
     def _call(self, node: Node, operation: Operation, values: Sequence[Value]) -> list[View]:
+        """Schedule a native operation. It updates a recurrent state in place if nothing else reads the old one."""
         inputs = [self._schedule.contiguous(value, only_rows=operation.accepts_strides) for value in values]
         outputs = [View.allocate(shape, dtype) for _, shape, dtype in node.outputs]
         for target, source in operation.in_place.items():
-            if node.inputs[source][0] in self._overwritable and node.inputs[source][1:] == node.outputs[target][1:]:
+            name, input_shape, input_dtype = node.inputs[source]
+            _, output_shape, output_dtype = node.outputs[target]
+            if name in self._overwritable and (input_shape, input_dtype) == (output_shape, output_dtype):
                 outputs[target] = inputs[source]
         self.calls.append(Call(operation, inputs, outputs, node.cache_index))
         return outputs
+
+
+def _treats_nans_as_equal(node: Node) -> bool:
+    return node.name == "Equal" and any(node.arguments)

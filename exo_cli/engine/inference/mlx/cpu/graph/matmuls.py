@@ -54,7 +54,8 @@ class _Conversion(RangeOperation):
         return Domain(positions * columns, columns, math.lcm(*(each.block_columns for each in self.formats)))
 
     def plan_ranges(self, inputs: Sequence[Array], outputs: Sequence[Array], split: Split) -> list[Array]:
-        (positions, columns), x = inputs[0].shape, inputs[0].ctypes.data
+        positions, columns = inputs[0].shape
+        x = inputs[0].ctypes.data
         target = outputs[0].ctypes.data if outputs else x + 4 * matmul.padded_positions(positions) * columns
         [tasks], _ = matmul.plan_conversion(self._matrices, positions, x, target, split.list_bounds())
         return list(tasks.reshape(len(self.formats), split.n_ranges, -1))
@@ -68,7 +69,8 @@ class _Lookup(Operation):
         return f"Lookup {self._matrix.describe()}"
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        indices, out = inputs[0].reshape(-1), outputs[0].reshape(-1, self._matrix.columns)
+        indices = inputs[0].reshape(-1)
+        out = outputs[0].reshape(-1, self._matrix.columns)
 
         def look_up() -> None:
             out[...] = self._matrix.dequantize_rows(indices)
@@ -103,6 +105,7 @@ def project(schedule: Schedule, operations: Sequence[Any], x: Value, indices: Va
 
 
 def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: int) -> View:
+    """Schedule a matmul, with the padding that the kernels need after its input and output."""
     positions = math.prod(x.shape[:-1])
     columns = x.shape[-1]
     source = schedule.evaluate(x)
@@ -113,26 +116,31 @@ def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: i
     out = View.allocate((*x.shape[:-1], width), mx.float32)
     out.buffer.padding_bytes = 4 * (matmul.padded_positions(positions) - positions) * width
     inputs = [source.reshape((positions, columns))]
-    if (conversion := _Conversion(operation.matrices)).formats:
+    conversion = _Conversion(operation.matrices)
+    if conversion.formats:
         schedule.calls.append(Call(conversion, inputs, []))
     schedule.calls.append(Call(operation, inputs, [out]))
     return out
 
 
 def _project_experts(schedule: Schedule, operation: Projection, x: Value, indices: Value, width: int) -> View:
+    """Schedule a matmul with the experts at `indices`. Its scratch holds the routing, then the rounded inputs."""
     shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2])
     # The experts of one position share its input.
     top_k = shape[-2] if x.shape[-3:-1] == (1, 1) else 1
     x = schedule.broadcast(x, (*shape[:-2], shape[-2] // top_k, *x.shape[-2:]))
     indices = schedule.broadcast(schedule.reshape(indices, (*indices.shape, 1)), shape)
-    indices = indices if indices.dtype == mx.uint32 else schedule.apply("AsType", mx.uint32, indices)
+    if indices.dtype != mx.uint32:
+        indices = schedule.apply("AsType", mx.uint32, indices)
     positions = math.prod(shape) // top_k
     inputs = [
-        schedule.contiguous(value).reshape((positions, size)) for value, size in ((x, x.shape[-1]), (indices, top_k))
+        schedule.contiguous(x).reshape((positions, x.shape[-1])),
+        schedule.contiguous(indices).reshape((positions, top_k)),
     ]
     scratch = View.allocate((grouped_matmul.gather_scratch_bytes(operation.matrices, positions, top_k),), mx.uint8)
     out = View.allocate((*shape, width), mx.float32)
-    if (conversion := _Conversion(operation.matrices)).formats:
+    conversion = _Conversion(operation.matrices)
+    if conversion.formats:
         start = grouped_matmul.routing_bytes(positions * top_k)
         schedule.calls.append(Call(conversion, inputs[:1], [scratch.narrow(0, start, scratch.shape[0] - start)]))
     schedule.calls.append(Call(operation, inputs, [out, scratch]))
@@ -145,8 +153,9 @@ def project_constant(schedule: Schedule, x: Value, weights: Value) -> View | Non
         weights = weights.operands[0]
     if not isinstance(weights, View) or weights.buffer.source is None or x.dtype != mx.float32:
         return None
+    weight = weights.buffer.source
     module = nn.Module()
-    module.weight = weight = weights.buffer.source
+    module.weight = weight
     is_transposed = weights.shape[-2:] == weight.shape[::-1] and weights.strides[-2:] == (1, weights.shape[-2])
     is_float = mx.issubdtype(weight.dtype, mx.floating)
     if not (is_transposed and is_float and matmul.supports_module(module)):

@@ -31,7 +31,8 @@ def _reshape(schedule: Schedule, node: Node, x: Value) -> Value:
 
 
 def _slice(_schedule: Schedule, node: Node, x: Value) -> Value:
-    (starts, _, steps), shape = node.arguments, node.outputs[0][1]
+    starts, _, steps = node.arguments
+    _, shape, _ = node.outputs[0]
     if not math.prod(shape):
         return View.allocate(shape, x.dtype)
     return map_views(x, shape, lambda view: view.slice(starts, shape, steps))
@@ -45,7 +46,8 @@ def _split(schedule: Schedule, node: Node, x: Value) -> list[Value]:
 
 
 def _concatenate(schedule: Schedule, node: Node, *parts: Value) -> Value:
-    out = View.allocate(*node.outputs[0][1:])
+    _, shape, dtype = node.outputs[0]
+    out = View.allocate(shape, dtype)
     axis = node.arguments[0]
     start = 0
     for part in parts:
@@ -55,8 +57,10 @@ def _concatenate(schedule: Schedule, node: Node, *parts: Value) -> Value:
 
 
 def _pad(schedule: Schedule, node: Node, x: Value, fill: Value) -> Value:
-    out = schedule.copy(schedule.broadcast(fill, node.outputs[0][1]))
-    starts = {axis % len(x.shape): start for axis, start in zip(*node.arguments[:2], strict=True)}
+    axes, low_padding = node.arguments[:2]
+    _, shape, _ = node.outputs[0]
+    out = schedule.copy(schedule.broadcast(fill, shape))
+    starts = {axis % len(x.shape): start for axis, start in zip(axes, low_padding, strict=True)}
     schedule.store(x, out.slice([starts.get(axis, 0) for axis in range(len(x.shape))], x.shape))
     return out
 
@@ -72,7 +76,8 @@ def _update_slice(schedule: Schedule, node: Node, x: Value, update: Value) -> Va
 
 
 def _arange(_schedule: Schedule, node: Node) -> Value:
-    (start, _, step), (_, shape, dtype) = node.arguments, node.outputs[0]
+    start, _, step = node.arguments
+    _, shape, dtype = node.outputs[0]
     return View.of_constant(mx.array(start + step * np.arange(shape[0]), dtype))
 
 
@@ -107,24 +112,26 @@ def _arg_reduce(schedule: Schedule, node: Node, x: Value) -> Value:
 
 
 def _gather(schedule: Schedule, node: Node, x: Value, *indices: Value) -> Value:
-    """The result has the shape of the indices, followed by that of one slice."""
-    (axes, slice_shape), shape, source = node.arguments, node.outputs[0][1], schedule.evaluate(x)
-    parts = [schedule.displacement(source, axis, each) for axis, each in zip(axes, indices, strict=True)]
+    """Gather slices of x. The result has the shape of the indices, followed by that of one slice."""
+    axes, slice_shape = node.arguments
+    _, shape, _ = node.outputs[0]
+    source = schedule.evaluate(x)
+    parts = [schedule.displacement(source, axis, index) for axis, index in zip(axes, indices, strict=True)]
     total = schedule.evaluate(reduce(lambda a, b: schedule.apply("Add", mx.int64, a, b), parts))
     displacements = total.reshape(total.shape + (1,) * len(slice_shape)).broadcast(shape)
-    return schedule.take(source.slice([0] * len(slice_shape), tuple(slice_shape)).broadcast(shape), displacements)
+    first_slice = source.slice([0] * len(slice_shape), tuple(slice_shape))
+    return schedule.take(first_slice.broadcast(shape), displacements)
 
 
 def _scatter_axis(schedule: Schedule, node: Node, x: Value, indices: Value, updates: Value) -> Value:
-    """Compare every position with each of a few indices."""
+    """Scatter a few updates along an axis, by selecting each one wherever the position equals its index."""
     mode, axis = node.arguments
     size = x.shape[axis]
     count = indices.shape[axis]
     if mode != _SCATTER_ASSIGN or count > _MAX_SCATTER_INDICES or indices.dtype != mx.uint32:
         raise CaptureError("only a few unsigned indices are scattered")
-    positions = View.of_constant(
-        mx.array(np.arange(size, dtype=np.uint32).reshape(-1, *[1] * len(x.shape[axis + 1 :])))
-    )
+    trailing_axes = [1] * len(x.shape[axis + 1 :])
+    positions = View.of_constant(mx.array(np.arange(size, dtype=np.uint32).reshape(-1, *trailing_axes)))
     for slot in range(count):
         index, update = (schedule.broadcast(schedule.narrow(v, axis, slot, 1), x.shape) for v in (indices, updates))
         is_target = schedule.apply("Equal", mx.bool_, index, positions.broadcast(x.shape))
@@ -142,11 +149,10 @@ def _matmul(schedule: Schedule, node: Node, a: Value, b: Value) -> Value:
     is_transposed = isinstance(b, View) and b.strides[-2] == 1
     products = schedule.apply("Multiply", mx.float32, a, b)
     axis = len(shape) - 2
-    total = (
-        schedule.reduce("Add", schedule.transpose(products, [*range(axis), axis + 1, axis]), axis + 1)
-        if is_transposed
-        else schedule.reduce("Add", products, axis)
-    )
+    if is_transposed:  # Sum along rows, in which b is contiguous.
+        total = schedule.reduce("Add", schedule.transpose(products, [*range(axis), axis + 1, axis]), axis + 1)
+    else:
+        total = schedule.reduce("Add", products, axis)
     total = _reshape(schedule, node, total)
     return total if a.dtype == mx.float32 else schedule.apply("AsType", a.dtype, total)
 
@@ -158,9 +164,12 @@ def _add_matmul(schedule: Schedule, node: Node, a: Value, b: Value, addend: Valu
 
 
 def _power(schedule: Schedule, _node: Node, x: Value, exponent: Value) -> Value:
+    """Raise floats to a power. Literal squares and cubes become multiplications."""
     if not mx.issubdtype(x.dtype, mx.floating):
         raise CaptureError("only floats are raised to a power")
-    if (count := {"2.0": 2, "3.0": 3}.get(getattr(exponent, "name", ""))) is None:
+    literal = getattr(exponent, "name", "")
+    count = {"2.0": 2, "3.0": 3}.get(literal)
+    if count is None:
         return schedule.apply("Power", x.dtype, x, exponent)
     return reduce(lambda a, b: schedule.apply("Multiply", x.dtype, a, b), [x] * count)
 

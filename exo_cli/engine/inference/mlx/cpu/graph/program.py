@@ -61,7 +61,7 @@ class GraphProgram:
     """
 
     def __init__(self, graph: Graph, arena: Arena) -> None:
-        """Raises CaptureError if the graph cannot be replayed."""
+        """Lower, fuse and plan the graph's operations. Raises CaptureError if the graph cannot be replayed."""
         lowering = Lowering(graph)
         self.calls = fuse_calls(lowering.calls)
         self._deferred = graph.deferred
@@ -83,7 +83,7 @@ class GraphProgram:
     @property
     def steps(self) -> list[list[Step]]:
         """The steps of each of the `calls`."""
-        return [each.steps for each in self._planned]
+        return [planned.steps for planned in self._planned]
 
     def run(
         self, inputs: Sequence[Any], leaves: Sequence[Any], recurrent: Sequence[Any], states: Any, n_fillers: int = 0
@@ -92,11 +92,13 @@ class GraphProgram:
         for target, source in zip(self._input_arrays, inputs, strict=True):
             target[...] = source
         link = self._link
-        if link is None:
+        if link is None:  # The tasks point into recurrent states, so each set of state buffers has its own link.
             if states is None or states.specs != self._state_specs:
                 states = StateBuffers(recurrent, self._state_specs)
-            if (link := states.links.get(self)) is None:
-                link = states.links[self] = self._create_link(states.memory)
+            link = states.links.get(self)
+            if link is None:
+                link = self._create_link(states.memory)
+                states.links[self] = link
         for index, bind in link.bindings:
             bind(leaves[index], n_fillers)
         for function in link.functions:
@@ -104,20 +106,20 @@ class GraphProgram:
         return from_numpy(self._output_array, self.output.dtype)
 
     def _create_link(self, states: Sequence[Any]) -> _Link:
-        planned = [
-            self._plan(call, states) if states and _touches_state(call) else each
-            for call, each in zip(self.calls, self._planned, strict=True)
-        ]
-        bindings = [
-            CacheBinding(call.cache_index, each.operation.bind)
-            for call, each in zip(self.calls, planned, strict=True)
-            if call.cache_index is not None
-        ]
+        """Plan the calls for these state buffers, and join each run of native rounds into one pool program."""
+        planned = []
+        bindings = []
+        for call, plan in zip(self.calls, self._planned, strict=True):
+            planned.append(self._plan(call, states) if states and _touches_state(call) else plan)
+            if call.cache_index is not None:
+                bindings.append(CacheBinding(call.cache_index, planned[-1].operation.bind))
+        all_steps = [step for plan in planned for step in plan.steps]
         functions: list[Any] = []
-        for is_python, group in itertools.groupby((step for each in planned for step in each.steps), callable):
+        for is_python, group in itertools.groupby(all_steps, callable):
             steps: list[Any] = list(group)
             functions += steps if is_python else [partial(pool.run_program, Program(steps))]
-        if collectives := [each.operation for each in planned if each.operation.is_collective]:
+        collectives = [plan.operation for plan in planned if plan.operation.is_collective]
+        if collectives:
             functions.append(collectives[-1].finish)
         return _Link(planned, bindings + self._deferred, functions)
 
@@ -127,6 +129,7 @@ class GraphProgram:
         return _Planned(operation, operation.plan(inputs, outputs))
 
     def _resolve(self, view: View, states: Sequence[Any]) -> Array:
+        """Return a view as a NumPy array in the memory of its recurrent state, constant or temporary."""
         buffer = view.buffer
         if buffer.state_index is not None:
             return view.to_numpy(states[buffer.state_index])
@@ -147,16 +150,19 @@ def _assign_offsets(calls: Sequence[Call], inputs: Sequence[View], output: View)
     live: list[tuple[int, int, int]] = []  # start, end, last use
     total = 0
     for index, views in enumerate(uses):
-        live = [block for block in live if block[2] >= index]
-        for buffer in (view.buffer for view in views):
-            if buffer.is_temporary and buffer not in offsets:
-                size = buffer.size_bytes + buffer.padding_bytes
-                start = 0
-                for other_start, other_end, _ in live:
-                    if start + size <= other_start:
-                        break
-                    start = other_end
-                offsets[buffer], end = start, start + size + -size % _ALIGNMENT_BYTES
-                bisect.insort(live, (start, end, last_use[buffer]))
-                total = max(total, end)
+        live = [(start, end, last) for start, end, last in live if last >= index]
+        for view in views:
+            buffer = view.buffer
+            if not buffer.is_temporary or buffer in offsets:
+                continue
+            size = buffer.size_bytes + buffer.padding_bytes
+            start = 0
+            for other_start, other_end, _ in live:
+                if start + size <= other_start:
+                    break
+                start = other_end
+            offsets[buffer] = start
+            end = start + size + -size % _ALIGNMENT_BYTES
+            bisect.insort(live, (start, end, last_use[buffer]))
+            total = max(total, end)
     return offsets, total

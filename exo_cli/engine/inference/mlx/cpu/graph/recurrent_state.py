@@ -61,7 +61,8 @@ class StateBuffers:
         if owner is None or not owner.is_private:
             return None
         states = [state for leaf in leaves for state in get_states(leaf)]
-        return owner if len(states) == len(owner._arrays) and all(map(operator.is_, states, owner._arrays)) else None
+        is_unchanged = len(states) == len(owner._arrays) and all(map(operator.is_, states, owner._arrays))
+        return owner if is_unchanged else None
 
 
 class _WatchedStates(list[Any]):
@@ -73,6 +74,7 @@ class _WatchedStates(list[Any]):
         self._buffers = tuple(states)
 
     def __deepcopy__(self, _memo: object) -> list[Any]:
+        """Return a plain list of the states. Those that programs may still overwrite are copied in memory."""
         if self.owner.is_padded:  # The copy of the cache shares the padding, which is not in this list.
             self.owner.is_private = False
         if self._is_writable():
@@ -94,6 +96,7 @@ class _WatchedStates(list[Any]):
 
 
 def _copy(state: mx.array | None, spec: StateSpec) -> mx.array | None:
+    """Return a new contiguous array of `spec` with the state's values, or with zeros if there is no state."""
     if spec is None:
         return None
     array = mx.contiguous(mx.zeros(*spec))

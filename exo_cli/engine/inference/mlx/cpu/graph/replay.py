@@ -95,6 +95,7 @@ class ModelReplayer:
         return lambda hidden: self._call(forward, [hidden if hidden.shape[1] == 1 else hidden[:, -1:]], [])
 
     def _wrap_layers(self, name: str) -> Callable[..., mx.array]:
+        """Return a replacement for the adapter's method `name`, which passes any image inputs as arrays."""
         method: Callable[[mx.array, PromptCache], mx.array] = getattr(self._adapter, name)
 
         def forward(arrays: Sequence[Any], caches: PromptCache) -> mx.array:
@@ -116,6 +117,10 @@ class ModelReplayer:
         return call
 
     def _call(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache) -> mx.array:
+        """Replay a call if its method is trusted and it can be captured, or else take the ordinary path.
+
+        A method's first call decides whether it is trusted, by comparing both paths.
+        """
         decode = self._decode_methods.get(forward, forward)
         if arrays[0].shape[1] == 1:
             forward = decode
@@ -125,9 +130,11 @@ class ModelReplayer:
                 self._is_trusted.setdefault(decode, True)
             if self._is_sharded:  # The check's programs have no all-reduces.
                 self._programs.clear()
-        if self._is_trusted.get(forward) and (out := self._replay(forward, arrays, caches, self._all_sum)) is not None:
-            rank_timer.mark_collectives_timed()
-            return out
+        if self._is_trusted.get(forward):
+            out = self._replay(forward, arrays, caches, self._all_sum)
+            if out is not None:
+                rank_timer.mark_collectives_timed()
+                return out
         with self._running_model(self._all_sum):
             return forward(arrays, caches)
 
@@ -158,10 +165,11 @@ class ModelReplayer:
         states = StateBuffers.find(recurrent)
         specs = states.specs if states else describe([state for leaf in recurrent for state in get_states(leaf)])
         key = forward, describe(arrays), tuple(map(type, leaves)), specs
-        program = (
-            self._programs.pop(key) if key in self._programs else self._capture(forward, arrays, caches, sum_ranks)
-        )
-        self._programs[key] = program
+        if key in self._programs:
+            program = self._programs.pop(key)
+        else:
+            program = self._capture(forward, arrays, caches, sum_ranks)
+        self._programs[key] = program  # The most recently used program comes last.
         offset = offsets[0] if offsets else 0
         # A program takes one offset for all layers, and would give the others wrong RoPE positions.
         has_unequal_offsets = isinstance(offset, int) and offsets.count(offset) != len(offsets)
@@ -174,7 +182,7 @@ class ModelReplayer:
         return program.run([*inputs, np.asarray(offset) - n_fillers], leaves, recurrent, states, n_fillers)
 
     def _count_fillers(self, shape: Sequence[int], n_layers: int) -> int:
-        """Return the positions to add to prompts [B, L], or 0 if they could take longer than a capture."""
+        """Return how many fillers to add to prompts [B, L], or 0 if they could take longer than a capture."""
         batch_size, length = shape
         step = max(_MIN_LENGTH_STEP, 2 ** (length.bit_length() - 1) // _STEPS_PER_DOUBLING)
         is_cheaper = batch_size * step * self._n_weights <= n_layers * _CAPTURE_MULTIPLIES
@@ -183,6 +191,7 @@ class ModelReplayer:
     def _capture(
         self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any
     ) -> GraphProgram | None:
+        """Trace a call and build its program. Report the reason and return None if that fails."""
         was_collecting = gc.isenabled()
         gc.disable()  # A capture creates enough objects for several collections, and almost no cycles.
         try:
@@ -202,11 +211,13 @@ class ModelReplayer:
 
     def _evict_programs(self) -> None:
         """Make room for one program. Also drop those that keep a large arena alive after it has been replaced."""
-        kept = [
-            (key, each)
-            for key, each in self._programs.items()
-            if each is None or each.memory is self._arena.memory or each.memory.size <= _MAX_STALE_ARENA_BYTES
-        ]
+        kept = []
+        for key, program in self._programs.items():
+            if program is not None:
+                has_stale_arena = program.memory is not self._arena.memory
+                if has_stale_arena and program.memory.size > _MAX_STALE_ARENA_BYTES:
+                    continue
+            kept.append((key, program))
         self._programs = dict(kept[1 - _MAX_PROGRAMS :])
 
     def _check(self, steps: Sequence[Forward], example: mx.array, *, has_caches: bool, attempt: int = 0) -> bool:
@@ -217,16 +228,16 @@ class ModelReplayer:
             return x
 
         # Without quantization, because one value that rounds to another level could exceed the tolerance.
-        caches, ordinary_caches = (
-            list(map(get_plain_cache, self._adapter.new_cache())) if has_caches else [] for _ in range(2)
-        )
+        caches = list(map(get_plain_cache, self._adapter.new_cache())) if has_caches else []
+        ordinary_caches = list(map(get_plain_cache, self._adapter.new_cache())) if has_caches else []
         outputs = []
         attributes = []
         for forward, x in zip(steps, _create_inputs(example, attempt), strict=True):
             with self._running_model(skip_sum):
                 expected = forward([x], ordinary_caches).astype(mx.float32)
                 mx.eval(expected)  # This also evaluates constants that the model built lazily.
-            if (actual := self._replay(forward, [x], caches, skip_sum)) is None:
+            actual = self._replay(forward, [x], caches, skip_sum)
+            if actual is None:
                 if not self.failures:
                     self._report(CaptureError("the caches of its layers have different lengths"))
                 return False
@@ -239,11 +250,11 @@ class ModelReplayer:
         # A near tie in an MoE router can spoil any one step, but state that a program misses spoils all later ones.
         if best.reason or math.isinf(worst.error):
             self._report(CaptureError(f"a program differs from the model: {worst.reason}"))
-        elif list(map(id, attributes[-1])) != list(map(id, attributes[-2])):
+            return False
+        if list(map(id, attributes[-1])) != list(map(id, attributes[-2])):  # The last step replaced an attribute.
             self._report(CaptureError("the model keeps state outside its caches"))
-        else:
-            return True
-        return False
+            return False
+        return True
 
     def _report(self, error: Exception, *, is_fallback: bool = True) -> None:
         reason = str(error) if isinstance(error, CaptureError) else describe_exception(error)
@@ -259,9 +270,8 @@ def _create_inputs(example: mx.array, seed: int) -> Iterator[mx.array]:
     random = np.random.default_rng(seed)
     for length in _CHECK_LENGTHS:
         shape = (1, length, *example.shape[2:])
-        yield mx.array(
-            random.normal(size=shape) if example.ndim > 2 else random.integers(16, size=shape), example.dtype
-        )
+        values = random.normal(size=shape) if example.ndim > 2 else random.integers(16, size=shape)
+        yield mx.array(values, example.dtype)
 
 
 def _list_attributes(model: Any) -> list[Any]:

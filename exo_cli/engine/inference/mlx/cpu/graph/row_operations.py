@@ -51,6 +51,7 @@ def compile_rms_norm(eps: float, *, has_weight: bool) -> CompiledKernel:
 
     def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, width: Value) -> None:
         x, *weights, out = (row.start.cast("float32") for row in rows)
+        # One sum is for whole vectors, and one for the remaining elements.
         squares = {count: emitter.accumulator(count) for count in (lanes, 1)}
 
         def accumulate(index: Value, count: int) -> None:
@@ -88,7 +89,8 @@ def compile_rope(dims: int, *, interleaved: bool) -> CompiledKernel:
             sin = (sines + index).load(count)
             first, second = first * cos - second * sin, first * sin + second * cos
             if interleaved:
-                (out + index * 2).store(first.shuffle([lane + i for lane in range(count) for i in (0, count)], second))
+                order = [lane + side for lane in range(count) for side in (0, count)]
+                (out + index * 2).store(first.shuffle(order, second))
             else:
                 (out + index).store(first)
                 (out + index + dims // 2).store(second)
@@ -115,13 +117,15 @@ def compile_argsort() -> CompiledKernel:
         scratch = emitter.scratch.cast("int32")
 
         def place(first: Value, count: int) -> None:
-            """Rank a vector of keys, of which each lane counts for itself."""
-            own, ranks = (keys + first).load(count), Variable(emitter.constant([0] * count, INT))
+            """Rank `count` keys from `first`, one in each lane, and store each key's index at its rank."""
+            own = (keys + first).load(count)
+            ranks = Variable(emitter.constant([0] * count, INT))
             positions = emitter.constant(range(count), INT) + first.convert("trunc", INT)
 
             def count_below(index: Value, bound: Value) -> None:
                 ranks.value += own.like((keys + index).load()).less_than(bound).convert("zext", INT)
 
+            # An equal key counts only if it comes earlier, which makes the sort stable.
             with emitter.loop_between(0, first) as index:
                 count_below(index, own + 1)
             with emitter.loop_between(first, first + count) as index:

@@ -54,18 +54,19 @@ def compile_rows(n_arrays: int, emit_row: Callable[[Emitter, Sequence[Row], Valu
 
     @jit(n_arrays + 1, 2)
     def kernel(emitter: Emitter) -> None:
-        (*arrays, layout), (first_row, n_rows) = emitter.pointers, emitter.integers
+        *arrays, layout = emitter.pointers
+        first_row, n_rows = emitter.integers
         words = [(layout.cast("int64") + index).load() for index in range(_AXES * (n_arrays + 1))]
         shape, *strides = (words[start : start + _AXES] for start in range(0, len(words), _AXES))
         with emitter.loop(n_rows) as row:
             starts = [array.cast("int8") for array in arrays]
             rest = first_row + row
-            for axis in reversed(range(_OUTER_AXES)):
+            for axis in reversed(range(_OUTER_AXES)):  # Unravel the row's number into an index per axis.
                 outer = rest // shape[axis] if axis else rest.like(0)
                 index = rest - outer * shape[axis]
                 rest = outer
-                starts = [start + index * each[axis] for start, each in zip(starts, strides, strict=True)]
-            rows = [Row(start, *each[_OUTER_AXES:]) for start, each in zip(starts, strides, strict=True)]
+                starts = [start + index * steps[axis] for start, steps in zip(starts, strides, strict=True)]
+            rows = [Row(start, *steps[_OUTER_AXES:]) for start, steps in zip(starts, strides, strict=True)]
             emit_row(emitter, rows, *shape[_OUTER_AXES:])
 
     return kernel
@@ -79,7 +80,8 @@ def plan_rows(kernel: Any, arrays: Sequence[Array], layout: Sequence[Shape], spl
     block, n_tasks = _plan_template(kernel, tuple(layout), pool.thread_count, split)
     block = block.copy()
     tasks = block[: n_tasks * (1 + MAX_TASK_ARGS)].reshape(n_tasks, -1)
-    tasks[:, 1 : len(arrays) + 2] = [array.ctypes.data for array in (*arrays, block[tasks.size :])]
+    stored_layout = block[tasks.size :]
+    tasks[:, 1 : len(arrays) + 2] = [array.ctypes.data for array in (*arrays, stored_layout)]
     return tasks
 
 
@@ -91,21 +93,29 @@ def find_row_domain(out: View, unit: int) -> Domain | None:
 
 
 def row_layout(arrays: Sequence[Array], depth_axis: int | None = None) -> list[Shape]:
-    """Return the layout of arrays that broadcast to the first one's shape. The depth is 1 without a `depth_axis`."""
+    """Return the shape of the first array, then each array's strides when it is broadcast to that shape.
+
+    The `depth_axis` moves to the second place from the end. Without one, an axis of size 1 is inserted there.
+    """
     shape = arrays[0].shape
     layout = [shape]
     for array in arrays:
         strides = (0 if size == 1 else stride for size, stride in zip(array.shape, array.strides, strict=True))
         layout.append((0,) * (len(shape) - array.ndim) + tuple(strides))
     if depth_axis is None:
-        return [(*axes[:-1], int(index == 0), *axes[-1:]) for index, axes in enumerate(layout)]
+        depth = [1] + [0] * len(arrays)  # Its size, then each array's stride.
+        return [(*axes[:-1], inserted, *axes[-1:]) for axes, inserted in zip(layout, depth, strict=True)]
     return [(*axes[:depth_axis], *axes[depth_axis + 1 : -1], axes[depth_axis], axes[-1]) for axes in layout]
 
 
 def join_short_rows(layout: Sequence[Shape]) -> list[Shape]:
-    """Widen the rows of a kernel that treats each column alike."""
-    *outer, depth, width = zip(*layout, strict=True)
-    while outer and (width[0] < _MIN_ROW_ELEMENTS or outer[-1][0] == 1) and (joined := _join_axes(outer[-1], width)):
+    """Merge outer axes into rows that are short, for a kernel that treats each column alike."""
+    *outer, depth, width = zip(*layout, strict=True)  # Each axis is its size, then every array's stride.
+    while outer:
+        is_worth_joining = width[0] < _MIN_ROW_ELEMENTS or outer[-1][0] == 1
+        joined = _join_axes(outer[-1], width) if is_worth_joining else None
+        if not joined:
+            break
         outer = outer[:-1]
         width = joined
     return list(zip(*outer, depth, width, strict=True))
@@ -113,25 +123,33 @@ def join_short_rows(layout: Sequence[Shape]) -> list[Shape]:
 
 def _join_axes(outer: Shape, inner: Shape) -> Shape | None:
     """Join two axes, each a size followed by every array's stride, if they are adjacent in all arrays."""
-    if inner[0] == 1:
+    outer_size, *outer_strides = outer
+    inner_size, *inner_strides = inner
+    if inner_size == 1:
         return outer
-    is_adjacent = outer[0] == 1 or all(a == b * inner[0] for a, b in zip(outer[1:], inner[1:], strict=True))
-    return (outer[0] * inner[0], *inner[1:]) if is_adjacent else None
+    is_adjacent = outer_size == 1 or outer_strides == [stride * inner_size for stride in inner_strides]
+    return (outer_size * inner_size, *inner_strides) if is_adjacent else None
 
 
 @lru_cache(maxsize=512)
 def _plan_template(
     kernel: CompiledKernel, layout: tuple[Shape, ...], threads: int, split: Split | None
 ) -> tuple[Array, int]:
-    """Return tasks without addresses, followed by the layout that they read, and the number of tasks."""
-    *axes, depth, width = zip(*layout, strict=True)
-    if split is not None and (columns := math.gcd(width[0], split.unit)) < width[0]:
-        axes.append((width[0] // columns, *(stride * columns for stride in width[1:])))
-        width = columns, *width[1:]
-    unit = (1,) + (0,) * (len(layout) - 1)
-    outer = [unit]
+    """Return one array that holds tasks without addresses and then the layout that they read, and the task count."""
+    *axes, depth, width = zip(*layout, strict=True)  # Each axis is its size, then every array's stride.
+    if split is not None:
+        n_columns, *strides = width
+        piece = math.gcd(n_columns, split.unit)
+        if piece < n_columns:  # The split divides rows, so their pieces become rows along a new axis.
+            axes.append((n_columns // piece, *(stride * piece for stride in strides)))
+            width = piece, *strides
+    unit_axis = (1,) + (0,) * (len(layout) - 1)
+    outer = [unit_axis]
     for axis in axes:
-        outer[-1:] = [joined] if (joined := _join_axes(outer[-1], axis)) else [outer[-1], axis]
+        if joined := _join_axes(outer[-1], axis):
+            outer[-1] = joined
+        else:
+            outer.append(axis)
     if len(outer) > _OUTER_AXES:
         raise CaptureError(f"an array has more than {_OUTER_AXES + 1} separate axes")
     n_rows = math.prod(axis[0] for axis in outer)
@@ -141,5 +159,5 @@ def _plan_template(
     else:
         bounds = split.list_bounds() // width[0]
     tasks = build_tasks(kernel, *[0] * len(layout), bounds[:-1], np.diff(bounds))
-    words = np.transpose([unit] * (_OUTER_AXES - len(outer)) + [*outer, depth, width])
+    words = np.transpose([unit_axis] * (_OUTER_AXES - len(outer)) + [*outer, depth, width])
     return np.concatenate([tasks.reshape(-1), words.reshape(-1)]), len(tasks)

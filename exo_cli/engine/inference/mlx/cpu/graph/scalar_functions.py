@@ -129,11 +129,14 @@ def _log_add_exp(x: Value, y: Value) -> Value:
 
 
 def _floor_divide(x: Value, y: Value) -> Value:
+    """Divide and round down. An integer divisor of 0 counts as 1."""
     if _is_float(x):
         return (x / y).math("floor")
     divisor = y.replace(_test("==", y, y.like(0)), 1)  # The CPU would trap.
     quotient = Value(x.builder, x.builder.sdiv(x.ir, divisor.ir))
-    return quotient - _compare("<")((x - quotient * divisor) * divisor, x.like(0))
+    remainder = x - quotient * divisor
+    was_rounded_up = _compare("<")(remainder * divisor, x.like(0))  # `sdiv` rounds toward zero.
+    return quotient - was_rounded_up
 
 
 def _sort_key(x: Value) -> Value:

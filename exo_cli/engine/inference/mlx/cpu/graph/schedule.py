@@ -68,7 +68,9 @@ class Schedule:
     def apply(self, name: str, dtype: mx.Dtype, *operands: Value) -> Expression:
         """Apply an elementwise function to values of one shape."""
         size = 1 + sum(operand.size for operand in operands if isinstance(operand, Expression))
-        if size > _MAX_EXPRESSION_SIZE or (2 * size >= MAX_ARRAYS - 1 and len(list_views(operands)) >= MAX_ARRAYS):
+        is_too_large = size > _MAX_EXPRESSION_SIZE
+        may_have_too_many_inputs = 2 * size >= MAX_ARRAYS - 1  # This spares small expressions the count.
+        if is_too_large or (may_have_too_many_inputs and len(list_views(operands)) >= MAX_ARRAYS):
             size = 1
             operands = tuple(map(self.evaluate, operands))
         return Expression(name, dtype, operands[0].shape, operands, size)
@@ -105,15 +107,17 @@ class Schedule:
         return View.of_constant(mx.array(number, dtype)).broadcast(shape)
 
     def reduce(self, reduction: str, value: Value, axis: int) -> Value:
-        """Reduce an axis to size 1."""
+        """Reduce an axis to size 1, with a function from `REDUCTION_IDENTITIES`."""
         if value.dtype not in FLOAT_TYPES or not value.shape[axis]:
             raise CaptureError("only floats are reduced")
         if value.shape[axis] == 1:
             return value
-        value = value if list_views([value]) else self.evaluate(value)
+        if not list_views([value]):  # The kernel takes the shape from its first input, and literals have none.
+            value = self.evaluate(value)
         return self.store(value, View.allocate(replace_axis(value.shape, axis, 1), value.dtype), reduction, axis)
 
     def argsort(self, value: Value, axis: int) -> Value:
+        """Return the indices that sort floats along an axis, which is moved to the end for the row kernel."""
         if value.dtype not in FLOAT_TYPES or value.shape[axis] > _MAX_SORT_LENGTH:
             raise CaptureError("only short rows of floats are sorted")
         axes = list(range(len(value.shape)))
@@ -131,9 +135,9 @@ class Schedule:
 
         size = source.shape[axis]
         if indices.dtype != mx.uint32:
-            indices = self.apply(
-                "Select", mx.int64, combine("Less", indices, 0), combine("Add", indices, size), indices
-            )
+            is_negative = combine("Less", indices, 0)
+            from_end = combine("Add", indices, size)
+            indices = self.apply("Select", mx.int64, is_negative, from_end, indices)
         indices = combine("Minimum", combine("Maximum", indices, 0), size - 1)
         return combine("Multiply", indices, source.strides[axis] * source.dtype.size)
 

@@ -103,8 +103,9 @@ def replace_leaves(caches: PromptCache, leaves: Iterator[Any]) -> PromptCache:
     result = []
     for layer_cache in caches:
         if hasattr(layer_cache, "caches"):
-            result.append(copy.copy(layer_cache))
-            result[-1].caches = replace_leaves(layer_cache.caches, leaves)
+            group = copy.copy(layer_cache)
+            group.caches = replace_leaves(layer_cache.caches, leaves)
+            result.append(group)
         else:
             result.append(next(leaves))
     return result

@@ -73,7 +73,9 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
 
     def run(*inputs: mx.array) -> list[mx.array]:
         traced = _fill(specs, inputs)
-        return recorder.run(forward, traced[: len(arrays)], caches, traced[len(arrays)], traced[len(arrays) + 1 :])
+        traced_arrays = traced[: len(arrays)]
+        traced_offset, *traced_states = traced[len(arrays) :]
+        return recorder.run(forward, traced_arrays, caches, traced_offset, traced_states)
 
     with ExitStack() as stack:
         for owner, name, replacement in _list_hooks():
@@ -81,15 +83,18 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
         stack.callback(setattr, capture, "record", None)
         capture.record = recorder.record
         mx.export_function(events.append, run, *(mx.zeros(*spec) for spec in specs if spec))
+    # Besides an event per primitive, the export has one each for the constants, the inputs and the outputs.
     header = {event["type"]: event.get(event["type"], ()) for event in events if event["type"] != "primitive"}
-    constants, inputs, (output, *others) = dict(header["constants"]), header["inputs"], header["outputs"]
+    constants = dict(header["constants"])
+    inputs = header["inputs"]
+    output, *state_outputs = header["outputs"]
     nodes = [recorder.parse(event, constants) for event in events if event["type"] == "primitive"]
     n_inputs = len(inputs) - sum(state is not None for state in states)
     old_specs = describe(states)
     if any(old not in (None, new) for old, new in zip(old_specs, recorder.state_specs, strict=True)):
         raise CaptureError("a recurrent state changes its shape or type")
     old_states = _fill(old_specs, inputs[n_inputs:])
-    new_states = _fill(recorder.state_specs, others)
+    new_states = _fill(recorder.state_specs, state_outputs)
     return Graph(nodes, constants, inputs[:n_inputs], output, old_states, new_states, recorder.deferred)
 
 
@@ -112,14 +117,18 @@ class _Recorder:
     def run(
         self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, offset: mx.array, states: Sequence[Any]
     ) -> list[mx.array]:
-        """Return the output, the new recurrent states, and the last operation that must run even if it is unused."""
+        """Run the forward pass on stand-ins for the caches.
+
+        Return the output, the new recurrent states, and the last operation that must run even if it is unused.
+        """
         remaining = iter(states)
-        leaves = [
-            create_recurrent_stand_in(leaf, [next(remaining) for _ in get_states(leaf)], self._stored_states.append)
-            if is_recurrent(leaf)
-            else TracedKVCache(leaf, index, offset)
-            for index, leaf in enumerate(iter_leaf_caches(caches))
-        ]
+        leaves: list[Any] = []
+        for index, leaf in enumerate(iter_leaf_caches(caches)):
+            if is_recurrent(leaf):
+                leaf_states = [next(remaining) for _ in get_states(leaf)]
+                leaves.append(create_recurrent_stand_in(leaf, leaf_states, self._stored_states.append))
+            else:
+                leaves.append(TracedKVCache(leaf, index, offset))
         output = forward(arrays, replace_leaves(caches, iter(leaves)))
         for leaf in itertools.filterfalse(is_recurrent, leaves):
             if leaf.fetched is not None and not leaf.is_bound:
@@ -132,6 +141,7 @@ class _Recorder:
     def record(
         self, operation: Operation, inputs: Sequence[mx.array], outputs: Sequence[ArraySpec], cache: Any
     ) -> list[mx.array]:
+        """Add a native operation to the graph as a `Depends` primitive, and return placeholders for its outputs."""
         has_effects = cache is not None or operation.is_collective
         # Effects keep their order. A state is computed early, because it may be a slice of a large array.
         earlier = [*self._last_effect, *self._stored_states] if has_effects else [*self._stored_states]
@@ -146,12 +156,14 @@ class _Recorder:
         return results
 
     def parse(self, event: dict[str, Any], constants: dict[str, mx.array]) -> Node:
+        """Convert an exported primitive to a node. A `Depends` that `record` added becomes its native operation."""
         inputs = event["inputs"]
         outputs = event["outputs"]
+        # A model's own `Depends` lacks the uint64 number that follows the placeholders.
         if event["name"] != "Depends" or inputs[len(outputs)][2] != mx.uint64:
             return Node(event["name"], event["arguments"], inputs, outputs)
-        number, *inputs = inputs[len(outputs) :]
-        operation, n_inputs, cache_index = self._operations[int(constants[number[0]])]
+        (number_name, _, _), *inputs = inputs[len(outputs) :]
+        operation, n_inputs, cache_index = self._operations[int(constants[number_name])]
         return Node("Operation", (), inputs[:n_inputs], outputs, operation, cache_index)
 
 
@@ -165,6 +177,7 @@ def _number(index: int) -> mx.array:
 
 
 def _list_hooks() -> list[tuple[object, str, Callable[..., Any]]]:
+    """Return the owner, name and replacement of each function that is patched during a trace."""
     switch_layers = import_model_module("switch_layers")
     return [
         (mx, "contiguous", lambda x, **_options: x),  # The export rejects it, and programs choose their own layouts.
@@ -208,7 +221,8 @@ def _rope(
     key = id(offset), x.ndim, x.shape[-2], dims, scale, base_or_freqs
     if key not in rotations:
         rotations[key] = offset, _compute_rotations(offset, *key[1:])  # Holding the offset keeps its ID unique.
-    inputs = [x.astype(mx.float32), *rotations[key][1]]
+    _, (cosines, sines) = rotations[key]
+    inputs = [x.astype(mx.float32), cosines, sines]
     operation = RowOperation(f"RoPE dims={dims} interleaved={traditional}", compile_rope(dims, interleaved=traditional))
     [out] = apply(operation, inputs, [(x.shape, mx.float32)])
     return out.astype(x.dtype)
@@ -226,6 +240,7 @@ def _compute_rotations(
 def _attention(
     queries: mx.array, keys: Any, values: Any, *, scale: float, mask: Any = None, sinks: mx.array | None = None
 ) -> mx.array:
+    """Record attention to a stand-in cache as one `cached_attention`, which also appends the new positions."""
     if not isinstance(keys, CachedArray) or keys.cache.fetched != (keys, values) or not isinstance(mask, CausalMask):
         raise CaptureError("attention does not take its keys, values and mask straight from a cache")
     cache = keys.cache

@@ -130,9 +130,9 @@ def contiguous_strides(shape: Shape) -> Shape:
 @lru_cache(maxsize=1024)
 def _reshape_strides(shape: Shape, strides: Shape, new_shape: Shape) -> Shape:
     """Cut the new axes out of the old ones, from the last, joining old axes that are adjacent in memory."""
-    axes = [axis for axis in zip(shape, strides, strict=True) if axis[0] != 1]
+    axes = [(size, stride) for size, stride in zip(shape, strides, strict=True) if size != 1]
     new_strides = []
-    remaining = 1
+    remaining = 1  # The elements of the old axes taken so far that no new axis covers yet.
     stride = 1
     for size in reversed(new_shape):
         while remaining % size:

@@ -32,8 +32,9 @@ def attend(
         )
     if layer_cache is not None:
         keys, values = layer_cache.update_and_fetch(keys, values)
-    values, rope_keys = (keys, values) if is_latent else (values, None)
-    return attention(queries, keys, values, scale=scale, mask=mask, softcap=softcap, rope_keys=rope_keys)
+    if is_latent:  # The keys are also the values, and `values` holds the RoPE keys.
+        return attention(queries, keys, keys, scale=scale, mask=mask, softcap=softcap, rope_keys=values)
+    return attention(queries, keys, values, scale=scale, mask=mask, softcap=softcap, rope_keys=None)
 
 
 def install_capped_attention(model: Any) -> None:

@@ -25,17 +25,19 @@ def install_chunked_attention(model: Any) -> None:
 
 
 def _forward_layers(self: Any, inner: patches.Method, inputs: mx.array, cache: Any = None) -> Any:
+    """During a capture, run the layers with symbolic masks: chunked for most, and plain causal for the global ones."""
     if capture.record is None or cache is None:
         return inner(inputs, cache)
     hidden = self.embed_tokens(inputs)
     chunk_mask = CausalMask(self.attention_chunk_size, is_chunked=True)
     for number, (layer, layer_cache) in enumerate(zip(self.layers, cache, strict=True), 1):
-        hidden = layer(hidden, chunk_mask if number % _GLOBAL_INTERVAL else CausalMask(None), cache=layer_cache)
+        is_global = number % _GLOBAL_INTERVAL == 0
+        hidden = layer(hidden, CausalMask(None) if is_global else chunk_mask, cache=layer_cache)
     return self.norm(hidden)
 
 
 def _attend_with_temperature(self: Any, inner: patches.Method, x: mx.array, mask: Any = None, cache: Any = None) -> Any:
-    """A layer without RoPE scales its queries by the logarithm of their position (arXiv:2501.19399)."""
+    """Attend in a layer without RoPE, which scales its queries by the log of their position (arXiv:2501.19399)."""
     if capture.record is None:
         return inner(x, mask, cache)
     queries, keys, values = (

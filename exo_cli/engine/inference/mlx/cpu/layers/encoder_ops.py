@@ -57,9 +57,8 @@ class _GELU(nn.GELU):  # type: ignore[misc]
         source = _as_float32(x)
         out = np.empty(x.shape, np.float32)
         starts, sizes = _partition(x.size, _LANES)
-        pool.run(
-            build_tasks(_compile_gelu(self._approx == "none"), _address(source, starts), _address(out, starts), sizes)
-        )
+        kernel = _compile_gelu(self._approx == "none")
+        pool.run(build_tasks(kernel, _address(source, starts), _address(out, starts), sizes))
         return mx.array(out)
 
 
@@ -67,7 +66,7 @@ class _LayerNorm(nn.LayerNorm):  # type: ignore[misc]
     def __call__(self, x: mx.array) -> mx.array:
         source = _as_float32(x)
         out = np.empty(x.shape, np.float32)
-        (weight, bias) = _get_parameters(self)
+        weight, bias = _get_parameters(self)
         starts, sizes = _partition(x.size, len(weight))
         pointers = _address(source, starts), _address(weight), _address(bias), _address(out, starts)
         pool.run(build_tasks(_compile_layer_norm(len(weight), self.eps), *pointers, sizes))
@@ -77,7 +76,7 @@ class _LayerNorm(nn.LayerNorm):  # type: ignore[misc]
 class _Linear(nn.Linear):  # type: ignore[misc]
     def __call__(self, x: mx.array) -> mx.array:
         source = _as_float32(x)
-        (weight, bias) = _get_parameters(self)
+        weight, bias = _get_parameters(self)
         rows, columns = weight.shape
         if x.shape[-1] != columns:
             raise ValueError(f"a linear layer with {columns} inputs got {x.shape[-1]}")
@@ -92,8 +91,9 @@ def attention(
     queries: mx.array, keys: mx.array, values: mx.array, *, scale: float, mask: Any = None, **options: Any
 ) -> mx.array:
     """Compute `mx.fast.scaled_dot_product_attention`, holding the scores of only one block of queries per thread."""
-    (batch_size, n_heads, length, head_dim), (n_kv_heads, kv_len) = queries.shape, keys.shape[1:3]
-    width = kv_len + -kv_len % _LANES
+    batch_size, n_heads, length, head_dim = queries.shape
+    n_kv_heads, kv_len = keys.shape[1:3]
+    width = kv_len + -kv_len % _LANES  # Rows of scores are padded to whole vectors.
     if options.get("sinks") is not None or values.shape != keys.shape or width * _QUERY_BLOCK > SCRATCH_FLOATS:
         return ops.attention(queries, keys, values, scale=scale, mask=mask, **options)
     additive = np.zeros(1) if mask is None else _as_float32(ops.to_additive_mask(mask, length, kv_len))
@@ -104,10 +104,19 @@ def attention(
     mx.eval(queries, keys, values)
     q, k, v = (np.ascontiguousarray(np.asarray(x.astype(mx.float32)).swapaxes(1, 2)) for x in (queries, keys, values))
     out = np.empty_like(q)
-    row, head, start = grid = np.mgrid[:batch_size, :n_heads, :length:_QUERY_BLOCK].reshape(3, -1)
+    # Each task takes one block of queries of one head.
+    grid = np.mgrid[:batch_size, :n_heads, :length:_QUERY_BLOCK].reshape(3, -1)
+    row, head, start = grid
     q_offset = ((row * length + start) * n_heads + head) * head_dim
-    kv_offset = (row * kv_len * n_kv_heads + head // (n_heads // n_kv_heads)) * head_dim
-    pointers = map(_address, (q, k, v, padded, out), (q_offset, kv_offset, kv_offset, mask_strides @ grid, q_offset))
+    kv_head = head // (n_heads // n_kv_heads)
+    kv_offset = (row * kv_len * n_kv_heads + kv_head) * head_dim
+    pointers = (
+        _address(q, q_offset),
+        _address(k, kv_offset),
+        _address(v, kv_offset),
+        _address(padded, mask_strides @ grid),
+        _address(out, q_offset),
+    )
     kernel = _compile_attention(n_heads, n_kv_heads, head_dim, scale)
     pool.run(build_tasks(kernel, *pointers, np.minimum(_QUERY_BLOCK, length - start), kv_len, width, mask_strides[2]))
     return mx.array(out).swapaxes(1, 2)
@@ -137,19 +146,25 @@ def _emit_gemm(
     a: Matrix, b: Matrix, out: Matrix, shape: tuple[Value | int, ...], *, transpose: bool, add: bool = False
 ) -> None:
     """Emit `out = a @ b`, or `+=` with `add`, for `shape` (M, N, K). `transpose` applies to `b`."""
+    a_data, b_data, out_data = (pointer for pointer, _ in (a, b, out))
+    strides = [stride for _, stride in (a, b, out)]
     m, n, k, a_stride, b_stride, out_stride = (
-        size.convert("trunc", INT).ir if isinstance(size, Value) else INT(size) for size in (*shape, a[1], b[1], out[1])
+        size.convert("trunc", INT).ir if isinstance(size, Value) else INT(size) for size in (*shape, *strides)
     )
     layout = map(INT, (CBLAS_ROW_MAJOR, CBLAS_NO_TRANS, CBLAS_TRANS if transpose else CBLAS_NO_TRANS))
-    operands = FLOAT(1.0), a[0].ir, a_stride, b[0].ir, b_stride, FLOAT(float(add)), out[0].ir, out_stride
-    call_external(a[0].builder, "cblas_sgemm", ir.VoidType(), *layout, m, n, k, *operands)
+    alpha, beta = FLOAT(1.0), FLOAT(float(add))
+    operands = alpha, a_data.ir, a_stride, b_data.ir, b_stride, beta, out_data.ir, out_stride
+    call_external(a_data.builder, "cblas_sgemm", ir.VoidType(), *layout, m, n, k, *operands)
 
 
 @cache
 def _compile_linear() -> CompiledKernel:
+    """Compile `out = x @ weight.T + bias`, which copies the bias to each position and adds the product to it."""
+
     @jit(4, 4)
     def kernel(emitter: Emitter) -> None:
-        (x, weight, bias, out), (positions, rows, columns, stride) = emitter.pointers, emitter.integers
+        x, weight, bias, out = emitter.pointers
+        positions, rows, columns, stride = emitter.integers
         with emitter.loop(positions) as position, emitter.loop(rows, _LANES) as index:
             (out + position * stride + index).store((bias + index).load(_LANES))
         _emit_gemm((x, columns), (weight, columns), (out, stride), (positions, rows, columns), transpose=True, add=True)
@@ -159,6 +174,8 @@ def _compile_linear() -> CompiledKernel:
 
 @cache
 def _compile_gelu(is_exact: bool) -> CompiledKernel:
+    """Compile GELU, exactly or with the tanh approximation. The kernel takes x, out and their length."""
+
     @jit(2, 1)
     def kernel(emitter: Emitter) -> None:
         source, out = emitter.pointers
@@ -180,6 +197,8 @@ def _compile_gelu(is_exact: bool) -> CompiledKernel:
 
 @cache
 def _compile_layer_norm(width: int, eps: float) -> CompiledKernel:
+    """Compile LayerNorm. The kernel takes x, the weight, the bias, out and the number of elements in x."""
+
     @jit(4, 1)
     def kernel(emitter: Emitter) -> None:
         x, weight, bias, out = emitter.pointers
@@ -207,7 +226,8 @@ def _compile_attention(n_heads: int, n_kv_heads: int, head_dim: int, scale: floa
 
     @jit(5, 4)
     def kernel(emitter: Emitter) -> None:
-        (queries, keys, values, mask, out), (count, kv_len, width, mask_stride) = emitter.pointers, emitter.integers
+        queries, keys, values, mask, out = emitter.pointers
+        count, kv_len, width, mask_stride = emitter.integers
         scores = emitter.scratch
         zero = emitter.constant([0.0] * _LANES)
         with emitter.loop(count) as query:  # The matmul does not write the padding.

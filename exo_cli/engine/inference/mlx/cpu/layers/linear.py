@@ -36,10 +36,10 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     fuser = _MatmulFuser()
     pool.set_thread_count(cores)
     use_huge_pages(extent for matrix in matrices for extent in matrix.extents)
-    users = Counter(matrix.bases[0] for matrix in matrices)
+    n_modules_by_address = Counter(matrix.bases[0] for matrix in matrices)
     for module, matrix in zip(supported, matrices, strict=True):
         matrix.uses_blas = not int8
-        if int8 and users[matrix.bases[0]] == 1:
+        if int8 and n_modules_by_address[matrix.bases[0]] == 1:  # Shared weights cannot be rearranged in place.
             matrix.interleave(module)
         module.cpu_matmul = ModuleMatmul(matrix, fuser)
         for name, override in _method_overrides()[type(module)].items():
@@ -75,7 +75,7 @@ class _MatmulFuser:
             self._successors = self._successors_by_matrix.setdefault(matrix, [])
             fused = (matrix, *self._successors)
             self._precomputed = dict(zip(fused, matmul(fused, self._x_array), strict=True))
-        elif matrix not in self._precomputed:
+        elif matrix not in self._precomputed:  # The input is the same, so fuse this matrix next time.
             if matrix not in self._successors:
                 self._successors.append(matrix)
             return matmul((matrix,), self._x_array)[0]
@@ -144,7 +144,8 @@ def _heads_forward(self: Any, inner: patches.Method, x: mx.array, transpose: boo
     if not transpose:
         out: mx.array = inner(x, transpose)
         return out
-    (batch_size, _, length, _), n_heads = x.shape, self.cpu_matmul.matrix.experts
+    batch_size, _, length, _ = x.shape
+    n_heads = self.cpu_matmul.matrix.experts
     heads = mx.broadcast_to(mx.arange(n_heads, dtype=mx.uint32), (batch_size, length, n_heads))
     out = self.cpu_matmul.gather_matmul(mx.expand_dims(x.swapaxes(1, 2), -2), heads)
     return out.squeeze(-2).swapaxes(1, 2)

@@ -44,7 +44,8 @@ def gated_delta(
     mask: mx.array | None = None,
 ) -> tuple[mx.array, mx.array]:
     """Compute mlx-lm's `gated_delta_ops`. Positions outside `mask` [B, L] leave the state unchanged."""
-    decay = decay if decay.ndim == 4 else decay[..., None]
+    if decay.ndim != 4:  # There is one decay per head, rather than one per key feature.
+        decay = decay[..., None]
     if mask is not None:
         decay = mx.where(mask[..., None, None], decay, 1)
         beta = mx.where(mask[..., None], beta, 0)
@@ -71,7 +72,8 @@ def mamba_scan(
     dt = import_model_module("ssm").compute_dt(dt, dt_bias, time_step_limit)
     if mask is not None:
         dt = mx.where(mask[..., None], dt, 0)
-    out, state = _scan(q, k, x, mx.exp(-mx.exp(log_rate) * dt)[..., None], dt, state, is_delta=False)
+    decay = mx.exp(-mx.exp(log_rate) * dt)[..., None]
+    out, state = _scan(q, k, x, decay, dt, state, is_delta=False)
     return out.astype(x.dtype) + x * skip[:, None], state
 
 
@@ -98,16 +100,21 @@ class _Scan(Operation):
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         _, k, v, decay, *_ = inputs
-        (batch_size, length, n_heads, value_width), (n_key_heads, key_width) = v.shape, k.shape[2:]
+        batch_size, length, n_heads, value_width = v.shape
+        n_key_heads, key_width = k.shape[2:]
         kernel = _compile_scan(key_width, value_width, is_delta=self._is_delta, has_vector_decay=decay.shape[-1] > 1)
         self._table = describe_arrays(*inputs, *outputs)
         row, head = index_grid(range(batch_size), range(n_heads))
-        return [build_tasks(kernel, buffer_address(self._table), row, head, head // (n_heads // n_key_heads), length)]
+        key_head = head // (n_heads // n_key_heads)
+        return [build_tasks(kernel, buffer_address(self._table), row, head, key_head, length)]
 
 
 @cache
 def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vector_decay: bool) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a head, its key head and L."""
+    """Compile one head's recurrence. The kernel takes the table, a batch row, a head, its key head and L.
+
+    It copies a block of the state's rows to the scratch buffer, runs all steps on it, and stores it in the new state.
+    """
     lanes = vector_lanes(key_width, value_width)
 
     @jit(1, 4)
@@ -129,7 +136,7 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
                 update = (v.at(row, step, head) + first).load(lanes)
                 for upcoming in (v.at(row, step + 4, head) + first, out.at(row, step + 4, head) + first):
                     upcoming.prefetch()
-                if is_delta:
+                if is_delta:  # Subtract from v what the decayed state holds for this key.
                     totals = [emitter.accumulator(lanes) for _ in range(lanes)]
                     with emitter.loop(key_width, lanes) as column:
                         factor = (gate + column).load(lanes) if has_vector_decay else gate.load()
@@ -139,6 +146,7 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
                             total.value = old.multiply_add(decayed_key, total.value)
                     update -= sum_each([total.value for total in totals])
                 updates.store(update * beta.at(row, step, head).load())
+                # Decay the state, add the outer product of the update and the key, and multiply by the query.
                 totals = [emitter.accumulator(lanes) for _ in range(lanes)]
                 with emitter.loop(key_width, lanes) as column:
                     for array in (q, k):
@@ -183,17 +191,18 @@ class _DepthwiseConv(Operation):
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         batch_size, length, channels = outputs[0].shape
-        self._table, step = describe_arrays(*inputs, *outputs), max(1, _CONV_TASK_OUTPUTS // channels)
+        self._table = describe_arrays(*inputs, *outputs)
+        step = max(1, _CONV_TASK_OUTPUTS // channels)
         row, first = index_grid(range(batch_size), range(0, length, step))
-        kernel = _compile_conv(inputs[1].size // channels, vector_lanes(channels))
-        return [
-            build_tasks(kernel, buffer_address(self._table), row, first, np.minimum(step, length - first), channels)
-        ]
+        kernel_size = inputs[1].size // channels
+        kernel = _compile_conv(kernel_size, vector_lanes(channels))
+        count = np.minimum(step, length - first)
+        return [build_tasks(kernel, buffer_address(self._table), row, first, count, channels)]
 
 
 @cache
 def _compile_conv(size: int, lanes: int) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a first position, their number and C."""
+    """Compile a convolution with `size` taps. It takes the table, a batch row, a first position, a count and C."""
 
     @jit(1, 4)
     def kernel(emitter: Emitter) -> None:

@@ -51,7 +51,7 @@ def _process_sequence(
     history = x[:, -n_past:]
     x = nn.silu(self.conv1d(x))
     parts: Any = mx.split(self.x_proj(x), [rank, rank + size], axis=-1)
-    if _NORMS[0] in self:
+    if _NORMS[0] in self:  # The layer has learned norms for dt, B and C.
         parts = [self[name](part) for name, part in zip(_NORMS, parts, strict=True)]
     elif self.use_bcdt_rms:
         parts = [mx.fast.rms_norm(part, None, self.args.mixer_rms_eps) for part in parts]
@@ -60,7 +60,9 @@ def _process_sequence(
     inputs = [x, nn.softplus(self.dt_proj(dt)), keys, queries, self._rates, state]
     outputs = [(x.shape, mx.float32), (state.shape, mx.float32)]
     y, state = apply(_SelectiveScan(), [array.astype(mx.float32) for array in inputs], outputs)
-    return self.out_proj(import_model_module("activations").swiglu(gate, y + self.D * x)), (history, state)
+    swiglu = import_model_module("activations").swiglu
+    out = self.out_proj(swiglu(gate, y + self.D * x))
+    return out, (history, state)
 
 
 class _SelectiveScan(Operation):
@@ -73,17 +75,21 @@ class _SelectiveScan(Operation):
     in_place = MappingProxyType({1: 5})
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        (batch_size, length, channels), size = inputs[0].shape, inputs[2].shape[2]
+        batch_size, length, channels = inputs[0].shape
+        state_size = inputs[2].shape[2]
         self._table = describe_arrays(*inputs, *outputs)
         row, first = index_grid(range(batch_size), range(0, channels, _TASK_CHANNELS))
-        kernel = _compile_scan(size, vector_lanes(size, channels))
+        kernel = _compile_scan(state_size, vector_lanes(state_size, channels))
         count = np.minimum(_TASK_CHANNELS, channels - first)
         return [build_tasks(kernel, buffer_address(self._table), row, first, count, length)]
 
 
 @cache
 def _compile_scan(size: int, lanes: int) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a first channel, their number and L."""
+    """Compile `state = state * 2**(rate * dt) + key * x * dt` and `out = state . query`, for each of L steps.
+
+    The kernel takes the table, a batch row, a first channel, the number of channels and L.
+    """
 
     @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
@@ -101,7 +107,8 @@ def _compile_scan(size: int, lanes: int) -> CompiledKernel:
                     value, interval = ((array.at(row, step) + channel).load() for array in (x, dt))
                     decay = ((rates.at(channel) + column).load(lanes) * interval).at_least(_MIN_EXPONENT).exp2()
                     target = new_state.at(row, channel) + column
-                    target.store(new := key.multiply_add(value * interval, target.load(lanes) * decay))
+                    new = key.multiply_add(value * interval, target.load(lanes) * decay)
+                    target.store(new)
                     total.value = new.multiply_add(query, total.value)
             (out.at(row, step) + first + offset).store(sum_each([total.value for total in totals]))
 

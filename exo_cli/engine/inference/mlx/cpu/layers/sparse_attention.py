@@ -41,7 +41,8 @@ def has_sparse_kernels(leaf: Any) -> bool:
     if capture.record is not None:
         return True
     keys = getattr(leaf, "keys", None)
-    return (getattr(leaf, "is_float16", False) if keys is None else keys.dtype == mx.float16) and converts_float16()
+    is_float16 = getattr(leaf, "is_float16", False) if keys is None else keys.dtype == mx.float16
+    return is_float16 and converts_float16()
 
 
 def install_indexer(indexer: Any) -> None:
@@ -50,33 +51,39 @@ def install_indexer(indexer: Any) -> None:
 
 
 def _select_keys(self: Any, inner: patches.Method, x: mx.array, latents: mx.array, mask: Any, cache: Any = None) -> Any:
+    """Append to the indexer's cache, and return the K best positions for each query, [B, L, K]."""
     if not has_sparse_kernels(cache):
         return inner(x, latents, mask, cache)
     batch_size, length, _ = x.shape
     queries = self.wq_b(latents).reshape(batch_size, length, self.n_heads, self.head_dim).swapaxes(1, 2)
-    queries, keys = (self.rope(each, offset=cache.offset) for each in (queries, self.k_norm(self.wk(x))[:, None]))
+    keys = self.k_norm(self.wk(x))[:, None]
+    queries = self.rope(queries, offset=cache.offset)
+    keys = self.rope(keys, offset=cache.offset)
     # mlx-lm's cache has values too. A positive factor of the weights would not change the order.
     inputs = [queries.transpose(0, 2, 3, 1), keys, keys, self.weights_proj(x)]
     outputs = [((batch_size, length, self.index_topk), mx.int32), ((1,), mx.int32)]
-    return _Selection(AttentionKind(1, self.head_dim, 0, self.head_dim, "float16", 1.0)).run(inputs, outputs, cache)
+    selection = _Selection(AttentionKind(1, self.head_dim, 0, self.head_dim, "float16", 1.0))
+    return selection.run(inputs, outputs, cache)
 
 
 def attend_to_selected(
     queries: mx.array, latents: mx.array, rope_keys: mx.array, selected: mx.array, caches: Any, *, scale: float
 ) -> mx.array:
-    """Append latents and RoPE keys [B, 1, L, *] to the first of a layer's caches, and attend from [B, H, L, D]."""
+    """Append latents and RoPE keys [B, 1, L, *] to a layer's cache, and attend to the `selected` positions.
+
+    `caches` holds the latent cache, then the indexer's. The queries are [B, H, L, D].
+    """
     if capture.record is not None and not caches[1].is_bound:  # A layer that reuses a selection stores only fillers.
         keys, values = (array.new for array in caches[1].fetched)
-        _CacheReader(AttentionKind(1, 1, 0, 1, "float16", 1.0)).run(
-            [keys, keys, values], [((1,), mx.int32)] * 2, caches[1]
-        )
-    (batch_size, n_heads, length, _), width, top_k = queries.shape, latents.shape[3], selected.shape[2]
+        append = _CacheReader(AttentionKind(1, 1, 0, 1, "float16", 1.0))
+        append.run([keys, keys, values], [((1,), mx.int32)] * 2, caches[1])
+    batch_size, n_heads, length, _ = queries.shape
+    width = latents.shape[3]
+    top_k = selected.shape[2]
     kind = AttentionKind(n_heads, width, rope_keys.shape[3], width, "float16", scale)
     n_rows = min(_ATTENDING_QUERIES, batch_size * length)
-    outputs = [
-        ((batch_size, length, n_heads, width), mx.float32),
-        _CopyAttention(kind, top_k).output_specs(mx.zeros((n_rows, n_heads, 1, 1)))[1],
-    ]
+    _, partials_spec = _CopyAttention(kind, top_k).output_specs(mx.zeros((n_rows, n_heads, 1, 1)))
+    outputs = [((batch_size, length, n_heads, width), mx.float32), partials_spec]
     scratch = [((n_rows, 1, top_k, kind.query_width), mx.float16), ((n_rows, 1, 4), mx.int32)]
     inputs = [queries.swapaxes(1, 2), latents, rope_keys, selected]
     return _SparseAttention(kind).run(inputs, outputs, caches[0], scratch).swapaxes(1, 2)
@@ -120,8 +127,10 @@ class _Selection(_CacheReader):
     def plan_attention(
         self, queries: Array, extra: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
     ) -> list[Step]:
+        """Plan two rounds for each group of queries: one scores their keys in splits, and one picks the top K."""
         rounds = super().plan_attention(queries, extra, outputs, visible, *kv)
-        (batch_size, length, width, n_heads), top_k = queries.shape, outputs[0].shape[2]
+        batch_size, length, width, n_heads = queries.shape
+        top_k = outputs[0].shape[2]
         table = buffer_address(self.table)
         n_queries = batch_size * length
         for first in range(0, n_queries, _SELECTING_QUERIES):
@@ -137,7 +146,9 @@ class _Selection(_CacheReader):
 
     def bind(self, cache: Any, n_fillers: int = 0) -> None:
         super().bind(cache, n_fillers)
-        self.table[5] = _allocate_scores(1 << (cache.buffers.capacity - 1).bit_length())[1]
+        capacity = 1 << (cache.buffers.capacity - 1).bit_length()  # Rounded up to a power of two.
+        _, scores_row = _allocate_scores(capacity)
+        self.table[5] = scores_row
 
 
 @cache
@@ -155,12 +166,14 @@ def _load_key_range(bounds: StridedArray, row: Value, position: Value) -> tuple[
 
 @cache
 def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a position, its row of scores, K, a split and their number.
+    """Compile a kernel that scores one split of a query's keys, unless the query has at most K.
 
+    It takes the table, a batch row, a position, its row of scores, K, a split and the number of splits.
     It stores each score as an int32 that has the same order.
     """
-    lanes, key_lanes = vector_lanes(n_heads), vector_lanes(width)
-    n_vectors = 1 if n_heads // lanes % 2 else 2
+    lanes = vector_lanes(n_heads)
+    key_lanes = vector_lanes(width)
+    n_vectors = 2 if (n_heads // lanes) % 2 == 0 else 1
 
     @jit(1, 6)
     def kernel(emitter: Emitter) -> None:
@@ -173,7 +186,7 @@ def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
         end = count * (split + 1) // n_splits
         with emitter.when(top_k.less_than(count)), emitter.loop_between(start, end, _TILE_KEYS) as tile:
             indices = [(tile + offset).at_most(end - 1) for offset in range(_TILE_KEYS)]
-            rows = [emitter.scratch + offset * width for offset in range(_TILE_KEYS)]
+            rows = [emitter.scratch + offset * width for offset in range(_TILE_KEYS)]  # The tile's keys as float32.
             with emitter.loop(width, key_lanes) as column:
                 for index, key in zip(indices, rows, strict=True):
                     (key + column).store((keys.at(row, 0, first + index) + column).load(key_lanes))
@@ -184,11 +197,11 @@ def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
                 with emitter.loop(width) as column:
                     features = [(query + column * n_heads + head).load(lanes) for head in heads]
                     for key, sums in zip(rows, products, strict=True):
-                        for feature, each in zip(features, sums, strict=True):
-                            each.value = feature.multiply_add((key + column).load(), each.value)
+                        for feature, dot in zip(features, sums, strict=True):
+                            dot.value = feature.multiply_add((key + column).load(), dot.value)
                 for total, sums in zip(totals, products, strict=True):
-                    for head, each in zip(heads, sums, strict=True):
-                        total.value = each.value.at_least(0.0).multiply_add((weights + head).load(lanes), total.value)
+                    for head, dot in zip(heads, sums, strict=True):
+                        total.value = dot.value.at_least(0.0).multiply_add((weights + head).load(lanes), total.value)
             for index, total in zip(indices, totals, strict=True):
                 bits = total.value.reduce(operator.add).view(INT, 0)
                 (scores + index).store(bits.replace(bits.less_than(0), bits ^ 0x7FFFFFFF))
@@ -198,7 +211,10 @@ def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
 
 @cache
 def _compile_top_k() -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a position, its row of scores and K."""
+    """Compile a kernel that stores the positions of a query's K highest scores, or all if there are at most K.
+
+    It takes the table, a batch row, a position, its row of scores and K.
+    """
 
     @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
@@ -217,7 +233,7 @@ def _compile_top_k() -> CompiledKernel:
         with emitter.when(count.less_than(top_k + 1)), emitter.loop_between(0, count) as index:
             (selected + index).store(index.convert("trunc", INT))
         with emitter.when(top_k.less_than(count)):
-            (scores + count).store(zeros.like(_MIN_INT32))
+            (scores + count).store(zeros.like(_MIN_INT32))  # Pads the last vector for `count_above`.
             # Bisect for the K-th highest score. The first sum wraps around to 0.
             lowest = Value(emitter.builder, INT(_MIN_INT32))
             threshold, step = Variable(lowest), Variable(lowest)
@@ -225,6 +241,7 @@ def _compile_top_k() -> CompiledKernel:
                 candidate = threshold.value + step.value
                 threshold.value = candidate.replace(count_above(candidate - 1).less_than(top_k), threshold.value)
                 step.value >>= 1
+            # Select the scores above the threshold, and as many of the earliest ties as K still allows.
             n_ties = Variable(top_k - count_above(threshold.value))
             n_selected = Variable(emitter.integer(0))
             with emitter.loop(count) as index:
@@ -253,8 +270,11 @@ class _SparseAttention(_CacheReader):
     def plan_attention(
         self, queries: Array, extra: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
     ) -> list[Step]:
+        """Plan rounds that copy the selected latents of a few queries at a time, and attend to those copies."""
         rounds = super().plan_attention(queries, extra, outputs, visible, *kv)
-        (out, partials, _, copies, bounds), kind, length = outputs, self.kind, queries.shape[1]
+        out, partials, _, copies, bounds = outputs
+        kind = self.kind
+        length = queries.shape[1]
         queries = queries.reshape(-1, kind.group_size, 1, kind.query_width)
         out = out.reshape(-1, 1, *out.shape[2:])
         top_k = copies.shape[2]
@@ -267,7 +287,8 @@ class _SparseAttention(_CacheReader):
             rows = slice(first, first + len(copies))
             slot, start = index_grid(range(len(queries[rows])), range(0, top_k, _TASK_COPIES))
             rounds.append(build_tasks(kernel, table, *divmod(first + slot, length), slot, top_k, start))
-            self._attentions.append(attention := _CopyAttention(kind, top_k))
+            attention = _CopyAttention(kind, top_k)
+            self._attentions.append(attention)
             results = out[rows], partials
             rounds += attention.plan_attention(
                 queries[rows], None, results, (bounds, None), latents, latents, rope_keys
@@ -277,7 +298,10 @@ class _SparseAttention(_CacheReader):
 
 @cache
 def _compile_copy(latent_width: int, rope_width: int) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a position, its row of copies, K and a first copy."""
+    """Compile a kernel that gathers a query's selected latents and RoPE keys. Its first task also stores their bounds.
+
+    It takes the table, a batch row, a position, its row of copies, K and a first copy.
+    """
 
     @jit(1, 5)
     def kernel(emitter: Emitter) -> None:

@@ -189,18 +189,27 @@ class SocketAllReduce:
         return self._size == 2 or size_bytes <= tensor_channel.MAX_GATHER_BYTES
 
     def plan(self, buffer: Array) -> list[Array]:
-        """Return the rounds of tasks that replace a contiguous vector with its sum."""
+        """Return the rounds of tasks that replace a contiguous vector with its sum over all ranks.
+
+        The first rounds pass every rank's vector around the ring. The others add the vectors in rank order.
+        """
         rank = self._rank
-        scratch = self._scratch(self._size << (buffer.size - 1).bit_length())
+        scratch = self._scratch(self._size << (buffer.size - 1).bit_length())  # Similar sizes share a cached buffer.
         parts = list(scratch[: self._size * buffer.size].reshape(self._size, -1))
         parts[rank] = buffer
-        hops = range(rank, rank - self._size + 1, -1)
-        gather = [tasks for source in hops for tasks in self._plan_hop(parts[source], parts[source - 1])]
+        rounds = []
+        for hop in range(self._size - 1):
+            source = rank - hop  # A negative index wraps around the ring.
+            rounds += self._plan_hop(parts[source], parts[source - 1])
         # The running sum starts in part 0 and moves to this rank's part, which is exact because addition commutes.
-        sums = [(0, other) if other < rank else (rank, 0 if other == rank else other) for other in range(1, self._size)]
-        return gather + [plan_function("Add", [parts[x], parts[y]], parts[x]) for x, y in sums]
+        for other in range(1, self._size):
+            total = parts[0] if other < rank else parts[rank]
+            addend = parts[0] if other == rank else parts[other]
+            rounds.append(plan_function("Add", [total, addend], total))
+        return rounds
 
     def _plan_hop(self, source: Array, target: Array) -> list[Array]:
+        """Return the rounds that send `source` to the next rank, and fill `target` from the previous one."""
         sockets = self._outgoing.fileno(), self._incoming.fileno()
         ends = (buffer_address(part) + source.nbytes for part in (source, target))
         arguments = buffer_address(self._status), *sockets, *ends, source.nbytes, self._spin_nanoseconds
@@ -242,6 +251,7 @@ class SealedAllReduce(SocketAllReduce):
 
 @cache
 def _open_sealed(channel: tensor_channel.TensorChannel) -> SealedAllReduce | None:
+    """Return the native all-reduce for an encrypted channel, or report a fallback and return None."""
     if (library := load_openssl()) is None:
         remedy = Hint.advice("use --strategy pipeline, or install exo with a Python that links OpenSSL dynamically")
         report_fallback(FallbackKind.ALL_REDUCE, "this Python does not export OpenSSL's ciphers", remedy)
@@ -259,9 +269,11 @@ class _AllSum(Operation):
         self._group = group
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        [x], [out] = inputs, outputs
+        [x] = inputs
+        [out] = outputs
         if self._all_reduce is not None and self._all_reduce.is_efficient(x.nbytes):
-            return [plan_function("AsType", [x], out), *self._all_reduce.plan(out.reshape(-1))]
+            copy = plan_function("AsType", [x], out)  # The all-reduce works in place.
+            return [copy, *self._all_reduce.plan(out.reshape(-1))]
         if isinstance(self._group, tensor_channel.TensorChannel):
             return [self.finish, self._group.plan_all_reduce(x.reshape(-1), out.reshape(-1))]
 

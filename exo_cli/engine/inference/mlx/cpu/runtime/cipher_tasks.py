@@ -29,7 +29,11 @@ def load_openssl() -> ctypes.CDLL | None:
 
 @cache
 def _compile(*, seals: bool) -> TaskFunction:
-    """Arguments: status, context, nonce, source, target, plaintext size, `_TASK_FUNCTIONS`. The tag comes last."""
+    """Compile a task that encrypts a message if `seals`, or else decrypts it, and advances the nonce.
+
+    It takes the status, context, nonce, source, target, plaintext size and `_TASK_FUNCTIONS`. The authentication tag
+    follows the ciphertext.
+    """
     tag_command = _EVP_CTRL_GCM_GET_TAG if seals else _EVP_CTRL_GCM_SET_TAG
     transfer_tag = f"%tag_ok = call i32 %control(ptr %context, i32 {tag_command}, i32 {TAG_BYTES}, ptr %tag)"
     names = "status", "context", "nonce", "source", "target", "size", "init", "update", "final", "control"

@@ -69,10 +69,10 @@ def apply(
         return capture.record(operation, inputs, outputs, cache)
     mx.eval(inputs)  # An error during NumPy's implicit evaluation would abort the process.
     arrays = [numpy_view(array) for array in inputs]
-    arrays = [
-        array if operation.accepts_strides and array.strides[-1:] == (array.itemsize,) else np.asarray(array, order="C")
-        for array in arrays
-    ]
+    for index, array in enumerate(arrays):
+        is_usable = operation.accepts_strides and array.strides[-1:] == (array.itemsize,)
+        if not is_usable:
+            arrays[index] = np.asarray(array, order="C")
     results = [_allocate(*spec) for spec in outputs]
     steps = operation.plan(arrays, results)
     if cache is not None:

@@ -230,8 +230,9 @@ class ThreadPool:
         n_threads = min(self.thread_count, thread_limit.count or _MAX_THREADS)
         if program.is_parallel:
             self._n_running = n_threads
-            for thread in range(len(self._workers) + 1, n_threads):
-                self._workers.append(_Worker(partial(self._work_until_idle, thread), partial(self._is_needed, thread)))
+            for thread in range(len(self._workers) + 1, n_threads):  # Thread 0 is the caller.
+                work = partial(self._work_until_idle, thread)
+                self._workers.append(_Worker(work, partial(self._is_needed, thread)))
             for worker in self._workers[: n_threads - 1]:
                 worker.wake()
         self._run_rounds(*self._addresses, program.address, len(program.rounds), n_threads)

@@ -53,16 +53,19 @@ class AttentionOperation(Operation):
         """Return the result [B, L, H, Dv], which is the output projection's layout, and the decode kernel's scratch."""
         batch_size, n_heads, length, _ = queries.shape
         partials = batch_size, length, self._n_parts, n_heads * (PARTIAL_HEADER + self.kind.value_width)
-        return [
-            ((batch_size, length, n_heads, self.kind.value_width), mx.float32),
-            (partials if length <= MAX_DECODE_POSITIONS else (1,), mx.float32),
-        ]
+        out_shape = batch_size, length, n_heads, self.kind.value_width
+        scratch_shape = partials if length <= MAX_DECODE_POSITIONS else (1,)
+        return [(out_shape, mx.float32), (scratch_shape, mx.float32)]
 
     def plan_attention(
         self, queries: Array, sinks: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
     ) -> list[Step]:
-        """Plan the rounds. `kv` are the last arrays of `AttentionOperands`, and the last rows of `self.table`."""
-        (batch_size, n_heads, length, _), (out, partials, *_) = queries.shape, outputs
+        """Plan the decode and merge kernels for a few query positions, or the prefill kernel for more.
+
+        `kv` are the last arrays of `AttentionOperands`, and the last rows of `self.table`.
+        """
+        batch_size, n_heads, length, _ = queries.shape
+        out, partials, *_ = outputs
         sinks = (_NO_SINKS if sinks is None else sinks)[:, None]
         self.table = describe_arrays(queries, out.swapaxes(1, 2), sinks, partials, *visible, *kv)
         kind = self.kind
@@ -74,17 +77,18 @@ class AttentionOperation(Operation):
             n_tasks = min(self._n_parts, _round_up_to_power_of_two(min_tasks / (batch_size * self.n_kv_heads)))
             tasks = index_grid(rows, kv_heads, range(n_tasks))
             heads_per_thread = -(-batch_size * length * n_heads // pool.thread_count)
-            step = max(heads_per_thread, _MERGE_TASK_FLOATS // (self._n_parts * kind.value_width))
-            *positions, head = index_grid(rows, range(length), range(0, n_heads, step))
-            heads = head, np.minimum(head + step, n_heads)
+            heads_per_task = max(heads_per_thread, _MERGE_TASK_FLOATS // (self._n_parts * kind.value_width))
+            *positions, first_head = index_grid(rows, range(length), range(0, n_heads, heads_per_task))
+            heads = first_head, np.minimum(first_head + heads_per_task, n_heads)
             return [
                 build_tasks(compile_decode_attention(kind), table, *tasks, n_tasks, self._n_parts, length),
                 build_tasks(compile_merge_parts(kind), table, *positions, *heads, self._n_parts, length),
             ]
         n_queries = length * kind.group_size
-        step = min(-(-n_heads * length // (min_tasks * _QUERY_MULTIPLE)) * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
-        first, row, kv_head = index_grid(range(0, n_queries, step), rows, kv_heads)
-        count = np.minimum(step, n_queries - first)
+        multiples_per_task = -(-n_heads * length // (min_tasks * _QUERY_MULTIPLE))
+        queries_per_task = min(multiples_per_task * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
+        first, row, kv_head = index_grid(range(0, n_queries, queries_per_task), rows, kv_heads)
+        count = np.minimum(queries_per_task, n_queries - first)
         return [build_tasks(compile_prefill_attention(kind), table, row, kv_head, first, count, self._n_parts)]
 
 
@@ -122,8 +126,9 @@ def attention(
     """
     kv = [keys, values] if rope_keys is None else [keys, values, rope_keys]
     dtype = "float16" if all(array.dtype == mx.float16 for array in kv) else "float32"
-    widths = keys.shape[3], 0 if rope_keys is None else rope_keys.shape[3], values.shape[3]
-    kind = AttentionKind(queries.shape[1] // keys.shape[1], *widths, dtype, scale, softcap)
+    rope_width = 0 if rope_keys is None else rope_keys.shape[3]
+    group_size = queries.shape[1] // keys.shape[1]
+    kind = AttentionKind(group_size, keys.shape[3], rope_width, values.shape[3], dtype, scale, softcap)
     return _attend(kind, queries, [array.astype(getattr(mx, dtype)) for array in kv], mask, sinks)
 
 
@@ -139,11 +144,14 @@ def quantized_attention(
 def _attend(
     kind: AttentionKind, queries: mx.array, kv: list[mx.array], mask: Any, sinks: mx.array | None = None
 ) -> mx.array:
-    (batch_size, n_heads, length, width), (_, n_kv_heads, kv_len, _) = queries.shape, kv[0].shape
+    """Run the attention kernel for `kind` on the key and value arrays `kv`, and return [B, H, L, Dv]."""
+    batch_size, n_heads, length, width = queries.shape
+    _, n_kv_heads, kv_len, _ = kv[0].shape
     if (n_heads, width) != (n_kv_heads * kind.group_size, kind.query_width):
         raise ValueError(f"queries of shape {queries.shape} do not match keys of shape {kv[0].shape}")
     visible = key_ranges(mask, (batch_size, n_heads, length, kv_len))
-    operation = _MaskedAttention(kind._replace(has_bias=visible[1] is not None), n_kv_heads, visible)
+    _, bias = visible
+    operation = _MaskedAttention(kind._replace(has_bias=bias is not None), n_kv_heads, visible)
     inputs = [queries.astype(mx.float32), *kv, mx.array(_NO_SINKS) if sinks is None else sinks.astype(mx.float32)]
     return apply(operation, inputs, operation.output_specs(queries))[0].swapaxes(1, 2)
 
@@ -153,7 +161,10 @@ _ranges_by_mask: dict[tuple[int, int], KeyRanges] = {}
 
 
 def key_ranges(mask: Any, shape: tuple[int, int, int, int]) -> KeyRanges:
-    """Convert None, "causal", or a boolean or additive mask that broadcasts to `shape`, which is [B, H, L, S]."""
+    """Return the keys that each query sees under a mask.
+
+    The mask is None, "causal", or a boolean or additive array that broadcasts to `shape`, which is [B, H, L, S].
+    """
     length, kv_len = shape[2:]
     if mask is None:
         return _stack_bounds(0, [[kv_len]], kv_len), None
@@ -163,15 +174,20 @@ def key_ranges(mask: Any, shape: tuple[int, int, int, int]) -> KeyRanges:
         raise CaptureError("attention with an explicit mask")
     if np.broadcast_shapes(mask.shape, shape) != shape:
         raise ValueError(f"a mask of shape {mask.shape} does not broadcast to {shape}")
-    if (key := (id(mask), kv_len)) not in _ranges_by_mask:
+    key = id(mask), kv_len
+    if key not in _ranges_by_mask:
         _ranges_by_mask[key] = _convert_mask(mask, kv_len)
         weakref.finalize(mask, _ranges_by_mask.pop, key)
     return _ranges_by_mask[key]
 
 
 def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
-    """Describe a mask by bounds alone if it allows consecutive keys, as padding and sliding windows do."""
-    mask = mx.broadcast_to(mask, (*[1] * (4 - mask.ndim), *mask.shape[:-1], kv_len))
+    """Convert a mask array to bounds and a bias.
+
+    Bounds alone describe a boolean mask that allows consecutive keys, as padding and sliding windows do.
+    """
+    missing_axes = [1] * (4 - mask.ndim)
+    mask = mx.broadcast_to(mask, (*missing_axes, *mask.shape[:-1], kv_len))
     mx.eval(mask)
     if mask.dtype != mx.bool_:
         return _stack_bounds(0, [[kv_len]], kv_len), np.ascontiguousarray(mask.astype(mx.float32))
@@ -179,7 +195,8 @@ def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
     is_visible: Any = dense.any(axis=1) if dense.shape[1] > 1 else dense[:, 0]
     counts = np.array([[np.count_nonzero(keys) for keys in row] for row in is_visible])
     first = is_visible.argmax(axis=-1)
-    end = np.where(counts, kv_len - is_visible[..., ::-1].argmax(axis=-1), 0)
+    n_hidden_at_end = is_visible[..., ::-1].argmax(axis=-1)
+    end = np.where(counts, kv_len - n_hidden_at_end, 0)
     is_consecutive = dense.shape[1] == 1 and np.array_equal(end - first, counts)
     bias = None if is_consecutive else np.where(dense, np.float32(0), np.float32(-np.inf))
     return _stack_bounds(first, end, kv_len), bias

@@ -104,9 +104,12 @@ class BlockEmitter:
         self._emitter = emitter
         self._kind = kind
         self._operands = operands
-        self.is_int16, self.lanes = word_format = WordFormat.select(kind)
+        word_format = WordFormat.select(kind)
+        self.is_int16 = word_format.is_int16
+        self.lanes = word_format.lanes
         self.per_word = word_format.per_word
-        self.key_words, self.strip = kind.query_width // self.per_word, math.gcd(4 * self.lanes, kind.value_width)
+        self.key_words = kind.query_width // self.per_word
+        self.strip = math.gcd(4 * self.lanes, kind.value_width)
         self.key_scales = scratch.allocate(KEY_BLOCK)
         self.value_scales = scratch.allocate(KEY_BLOCK)
         self._value_inverses = scratch.allocate(KEY_BLOCK)
@@ -129,8 +132,12 @@ class BlockEmitter:
         return (self._slots + key).load().convert("zext", LONG)
 
     def prefetch(self, row: Row, passes: int, extra_passes: Value | int = 0) -> Progress:
-        """Return a function that prefetches a block from `row`, spread evenly over the passes through another one."""
-        offset, all_passes = Variable(self._emitter.integer(0)), self._emitter.integer(passes) + extra_passes
+        """Return a function that prefetches the block at `row`, a little per call.
+
+        The prefetches are spread evenly over the `passes + extra_passes` that the kernel makes through another block.
+        """
+        offset = Variable(self._emitter.integer(0))
+        all_passes = self._emitter.integer(passes) + extra_passes
         if isinstance(row, QuantizedRow):
             n_groups = max(self._kind.key_width, self._kind.value_width) // KV_GROUP_SIZE
             with self._emitter.loop(KEY_BLOCK * n_groups, _LINE_ELEMENTS) as line:
@@ -138,7 +145,7 @@ class BlockEmitter:
         start = row.data.cast("int16") if isinstance(row, QuantizedRow) else row
 
         def advance(features: int) -> None:
-            elements = features * (self._kind.bits or 16) // 16
+            elements = features * (self._kind.bits or 16) // 16  # A quantized row is counted in 16-bit elements too.
             for line in range(0, math.ceil(elements / passes), _LINE_ELEMENTS):
                 (start + offset.value + line).prefetch(level=2)
             offset.value += (all_passes + (elements - 1)) // all_passes
@@ -155,6 +162,10 @@ class BlockEmitter:
         (self.key_scales + key).store(self._pack_rows(self.key_rows(key, self.lanes), target, tile, progress))
 
     def _pack_rows(self, parts: RowParts, target: Pointer, tile: int, progress: Progress) -> Value:
+        """Pack `lanes` rows into words at `target`, and return the scale that restores each row.
+
+        For int16 words, a first pass derives the scales from the rows' L2 norms. Otherwise they are 1.
+        """
         emitter = self._emitter
         lanes = self.lanes
         scales = emitter.constant([1.0] * lanes)
@@ -171,21 +182,31 @@ class BlockEmitter:
         for rows, offset, width in parts:
             with emitter.loop(width, lanes * self.per_word) as column:
                 progress(lanes * lanes * self.per_word)
-                vectors = [
-                    self._pack([(row + column, inverse), (row + column + lanes, inverse)])
-                    for row, inverse in zip(rows, (inverses.shuffle([i] * lanes) for i in range(lanes)), strict=True)
-                ]
+                vectors = []
+                for lane, row in enumerate(rows):
+                    inverse = inverses.shuffle([lane] * lanes)
+                    vectors.append(self._pack([(row + column, inverse), (row + column + lanes, inverse)]))
                 self._store_words(vectors, target, column + offset, tile)
         return scales
 
     def _store_words(self, vectors: list[Value], target: Pointer, column: Value, tile: int) -> None:
-        """Store a vector of words from each of `lanes` rows. They start at feature `column`."""
-        first = target + column // self.per_word * (tile or 1)
-        for index, vector in enumerate(transpose(vectors) if tile else vectors):
-            (first + index * (tile or self.key_words)).store(vector)
+        """Store a vector of words from each of `lanes` rows, which start at feature `column`.
+
+        The target is [row, word], or with a `tile` it is transposed to [word, tile].
+        """
+        word_stride = tile or 1
+        vector_stride = tile or self.key_words
+        first = target + column // self.per_word * word_stride
+        if tile:
+            vectors = transpose(vectors)
+        for index, vector in enumerate(vectors):
+            (first + index * vector_stride).store(vector)
 
     def measure_values(self, low: Value, high: Value) -> None:
-        """Store the `value_scales` of a range of keys, which is a multiple of `lanes`."""
+        """Store the scale that rounds each value row to int16, and its inverse, from the row's largest magnitude.
+
+        `low` and `high` bound a range of keys, which is a multiple of `lanes`.
+        """
         if not self.is_int16:
             return
         emitter = self._emitter
@@ -194,14 +215,15 @@ class BlockEmitter:
             rows = [self.value_row(key + index) for index in range(lanes)]
             largest = [Variable(emitter.constant([0] * 2 * lanes, SHORT)) for _ in rows]
             with emitter.loop(self._kind.value_width, 2 * lanes) as column:
-                for row, each in zip(rows, largest, strict=True):
+                for row, maximum in zip(rows, largest, strict=True):
                     assert isinstance(row, Pointer)  # The magnitudes of floats are ordered like their bits.
-                    each.value = each.value.at_least((row + column).cast("int16").load(2 * lanes) & 0x7FFF)
+                    maximum.value = maximum.value.at_least((row + column).cast("int16").load(2 * lanes) & 0x7FFF)
 
             def combine(left: Value, right: Value) -> Value:
                 return left.view(SHORT, 2 * lanes).at_least(right.view(SHORT, 2 * lanes)).view(INT, lanes)
 
-            pairs = reduce_each([each.value.view(INT, lanes) for each in largest], combine)
+            # Reduce each row to one word, and then to the larger of that word's two halves.
+            pairs = reduce_each([maximum.value.view(INT, lanes) for maximum in largest], combine)
             bits = combine(pairs, pairs >> 16).convert("trunc", SHORT)
             magnitudes = bits.view(IR_TYPES["float16"], lanes).convert("fpext", FLOAT)
             (self.value_scales + key).store(magnitudes.at_least(1e-8) * (1 / MAX_VALUE))
@@ -243,16 +265,20 @@ class BlockEmitter:
         depth: Value | int,
         progress: Progress = ignore_progress,
     ) -> list[list[Value]]:
-        """Return `sum(vector[k * strides[0]] * scalar[k * strides[1]] for k in range(depth))` by scalar and vector."""
+        """Emit a register-tiled matmul, and return its float32 results as [scalar][vector].
+
+        Each result is `sum(vector[k * strides[0]] * scalar[k * strides[1]] for k in range(depth))`.
+        """
+        vector_stride, scalar_stride = strides
         emitter = self._emitter
         dtype = "int32" if self.is_int16 else "float32"
         zero = emitter.constant([0] * lanes, INT) if self.is_int16 else emitter.constant([0.0] * lanes)
         totals = [[Variable(zero) for _ in vectors] for _ in scalars]
         with emitter.loop(depth) as step:
             progress(len(vectors) * lanes * self.per_word)
-            loaded = [(vector.cast(dtype) + step * strides[0]).load(lanes) for vector in vectors]
+            loaded = [(vector.cast(dtype) + step * vector_stride).load(lanes) for vector in vectors]
             for scalar, row in zip(scalars, totals, strict=True):
-                word = (scalar.cast(dtype) + step * strides[1]).load().broadcast(lanes)
+                word = (scalar.cast(dtype) + step * scalar_stride).load().broadcast(lanes)
                 for vector, total in zip(loaded, row, strict=True):
                     if self.is_int16:
                         left = vector.view(SHORT, 2 * lanes)
@@ -260,9 +286,9 @@ class BlockEmitter:
                         total.value += left.call(_MULTIPLY_PAIRS[lanes], vector_type(INT, lanes), right)
                     else:
                         total.value = vector.multiply_add(word, total.value)
-        return [
-            [each.value.convert("sitofp", FLOAT) if self.is_int16 else each.value for each in row] for row in totals
-        ]
+        if self.is_int16:
+            return [[total.value.convert("sitofp", FLOAT) for total in row] for row in totals]
+        return [[total.value for total in row] for row in totals]
 
     def score(self, products: Value, query_scales: Value, key_scales: Value, bias: Pointer) -> Value:
         scores = self._kind.cap(products * query_scales * key_scales)
@@ -277,7 +303,7 @@ class WeightSums:
         self.total, self.scaled_total, self.largest = (emitter.accumulator(lanes) for _ in range(3))
 
     def add(self, exponents: Value, value_scales: Value) -> Value:
-        """Return the weights of packed values."""
+        """Add 2**exponents to the running sums, and return them as the weights for the packed values."""
         weights = softmax_weight(exponents)
         self.total.value += weights
         if self._is_int16:
@@ -301,10 +327,11 @@ class Softmax(NamedTuple):
     def merge(self, part: "Softmax") -> tuple["Softmax", Callable[[Value, Value], Value]]:
         """Return the softmax over both sets of keys, and a function that merges their weighted values."""
         highest = self.highest.at_least(part.highest)
-        own, other = softmax_weight(self.highest - highest), softmax_weight(part.highest - highest)
+        own_factor = softmax_weight(self.highest - highest)
+        part_factor = softmax_weight(part.highest - highest)
 
         def combine(sums: Value, part_sums: Value) -> Value:
-            return part_sums.multiply_add(other, sums * own)
+            return part_sums.multiply_add(part_factor, sums * own_factor)
 
         return Softmax(highest, combine(self.total, part.total)), combine
 
@@ -321,8 +348,11 @@ def find_blocks(first: Value, end: Value, residue: Value, modulus: Value) -> tup
     """
     first_block = first // KEY_BLOCK
     end_block = (end.at_least(0) + (KEY_BLOCK - 1)) // KEY_BLOCK
-    block = first_block + ((residue - first_block) & (modulus - 1))
-    return block * KEY_BLOCK, (end_block - block + modulus - 1).at_least(0) // modulus
+    n_skipped = (residue - first_block) & (modulus - 1)
+    block = first_block + n_skipped
+    start = block * KEY_BLOCK
+    count = (end_block - block + modulus - 1).at_least(0) // modulus
+    return start, count
 
 
 def mask_scores(scores: Value, positions: Value, first: Value, end: Value) -> Value:

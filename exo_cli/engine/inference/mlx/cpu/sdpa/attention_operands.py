@@ -69,6 +69,7 @@ class QuantizedRow:
         levels = (self.data + self.column // (8 // self.kind.bits)).load(count * self.kind.bits // 8)
         if self.kind.bits == 8:
             return levels ^ 0x80
+        # The XOR turns offset binary into two's complement. Each byte then gives its low nibble and its high one.
         levels = levels ^ 0x88
         order = [index + half for index in range(count // 2) for half in (0, count // 2)]
         return (levels << 4).shuffle(order, levels & 0xF0)
@@ -89,10 +90,10 @@ class AttentionOperands:
         self.queries, self.out, self.sinks, self.partials = (StridedArray(emitter, index) for index in range(4))
         self._bounds = StridedArray(emitter, 4, "int32")
         self.bias = StridedArray(emitter, 5)
-        self._keys, self._values, self._rope_keys = (
-            [StridedArray(emitter, index, kind.kv_dtype)] if index < 8 or kind.rope_width else [] for index in (6, 7, 8)
-        )
-        if kind.bits:
+        self._keys = [StridedArray(emitter, 6, kind.kv_dtype)]
+        self._values = [StridedArray(emitter, 7, kind.kv_dtype)]
+        self._rope_keys = [StridedArray(emitter, 8, kind.kv_dtype)] if kind.rope_width else []
+        if kind.bits:  # A quantized cache also has scales.
             self._keys += [StridedArray(emitter, 8, "float16")]
             self._values += [StridedArray(emitter, 9, "float16")]
         self._kind = kind
@@ -113,11 +114,16 @@ class AttentionOperands:
         return (index - self._capacity).replace(index.less_than(self._capacity), index)
 
     def key_parts(self, slots: Sequence[Value]) -> RowParts:
+        """Locate the keys in these cache slots, and their RoPE features if another array holds those."""
         kind = self._kind
-        parts = (self._keys, 0, kind.key_width), (self._rope_keys, kind.key_width, kind.rope_width)
-        return [
-            ([self._locate(array, slot) for slot in slots], offset, width) for array, offset, width in parts if width
-        ]
+        parts: RowParts = []
+        for arrays, offset, width in (
+            (self._keys, 0, kind.key_width),
+            (self._rope_keys, kind.key_width, kind.rope_width),
+        ):
+            if width:
+                parts.append(([self._locate(arrays, slot) for slot in slots], offset, width))
+        return parts
 
     def value(self, slot: Value) -> Row:
         return self._locate(self._values, slot)
@@ -140,15 +146,17 @@ def sum_each(vectors: list[Value]) -> Value:
 def reduce_each(vectors: list[Value], combine: Callable[[Value, Value], Value]) -> Value:
     """Return a vector whose lane i combines the lanes of `vectors[i]`, in the same order for each."""
     lanes = len(vectors)
+    width = min(lanes, _SHUFFLE_LANES)
+    # In each group of `width` lanes, these select the even lanes of one vector, then those of a second.
+    even = []
+    for group in range(0, lanes, width):
+        even += [*range(group, group + width, 2), *range(lanes + group, lanes + group + width, 2)]
+    odd = [lane + 1 for lane in even]
     distance = 1
-    while len(vectors) > 1:
+    while len(vectors) > 1:  # Each step halves the number of vectors, first within groups and then across them.
         pairs = zip(vectors[::2], vectors[1::2], strict=True)
-        if distance < min(lanes, _SHUFFLE_LANES):
-            width = min(lanes, _SHUFFLE_LANES)
-            even = [
-                first + side + i for first in range(0, lanes, width) for side in (0, lanes) for i in range(0, width, 2)
-            ]
-            vectors = [combine(a.shuffle(even, b), a.shuffle([i + 1 for i in even], b)) for a, b in pairs]
+        if distance < width:
+            vectors = [combine(a.shuffle(even, b), a.shuffle(odd, b)) for a, b in pairs]
         else:
             vectors = [combine(*_exchange(a, b, distance)) for a, b in pairs]
         distance *= 2
@@ -156,23 +164,27 @@ def reduce_each(vectors: list[Value], combine: Callable[[Value, Value], Value]) 
 
 
 def transpose(vectors: list[Value]) -> list[Value]:
-    """Transpose a square matrix whose size is a power of two."""
-    vectors, lanes = list(vectors), len(vectors)
+    """Transpose a square matrix whose size is a power of two, in log2(size) steps of shuffles.
+
+    The first steps interleave lanes within groups of `_SHUFFLE_LANES`. The others exchange whole runs of lanes.
+    """
+    vectors = list(vectors)
+    lanes = len(vectors)
     width = min(lanes, _SHUFFLE_LANES)
-    low = [first + i + side for first in range(0, lanes, width) for i in range(width // 2) for side in (0, lanes)]
-    for distance in (1 << level for level in range(lanes.bit_length() - 1)):
+    half = width // 2
+    lower_lanes = [group + i for group in range(0, lanes, width) for i in range(half)]
+    interleave_lower = [lane + side for lane in lower_lanes for side in (0, lanes)]
+    interleave_upper = [lane + half for lane in interleave_lower]
+    for level in range(lanes.bit_length() - 1):
+        distance = 1 << level
         if distance < width:
-            pairs = [
-                (vectors[first + i], vectors[first + i + width // 2])
-                for first in range(0, lanes, width)
-                for i in range(width // 2)
-            ]
-            vectors = [a.shuffle([i + half for i in low], b) for a, b in pairs for half in (0, width // 2)]
+            pairs = [(vectors[index], vectors[index + half]) for index in lower_lanes]
+            vectors = [a.shuffle(order, b) for a, b in pairs for order in (interleave_lower, interleave_upper)]
         else:
-            for index in (index for index in range(lanes) if not index & distance):
-                vectors[index], vectors[index + distance] = _exchange(
-                    vectors[index], vectors[index + distance], distance
-                )
+            for index in range(lanes):
+                if not index & distance:
+                    partner = index + distance
+                    vectors[index], vectors[partner] = _exchange(vectors[index], vectors[partner], distance)
     return vectors
 
 

@@ -45,11 +45,14 @@ def cached_attention(
     """
     n_kv_heads = keys.shape[1]
     key_width = keys.shape[3]
-    width = values.shape[3]
-    widths = (key_width, width, key_width) if is_latent else (key_width, 0, width)
+    if is_latent:
+        rope_width, value_width = values.shape[3], key_width
+    else:
+        rope_width, value_width = 0, values.shape[3]
     bits = getattr(layer_cache, "level_bits", 0)
     dtype = "int8" if bits else "float16"
-    kind = AttentionKind(queries.shape[1] // n_kv_heads, *widths, dtype, scale, softcap, bits=bits)
+    group_size = queries.shape[1] // n_kv_heads
+    kind = AttentionKind(group_size, key_width, rope_width, value_width, dtype, scale, softcap, bits=bits)
     if bits:
         words, scales = zip(quantize(keys, bits), quantize(values, bits), strict=True)
         inputs = [rotate(queries), *words, *scales]
@@ -58,9 +61,11 @@ def cached_attention(
     if sinks is not None:
         inputs.append(sinks.astype(mx.float32))
     operation = CachedAttention(kind, n_kv_heads, window or _NO_WINDOW, is_shared, is_chunked)
-    outputs = [*operation.output_specs(queries), ((queries.shape[0], queries.shape[2], 4), mx.int32)]
-    out = apply(operation, inputs, outputs, layer_cache)[0]
-    return (rotate(out) if bits else out).swapaxes(1, 2)
+    bounds_spec = (queries.shape[0], queries.shape[2], 4), mx.int32
+    out = apply(operation, inputs, [*operation.output_specs(queries), bounds_spec], layer_cache)[0]
+    if bits:
+        out = rotate(out)  # The rotation is its own inverse.
+    return out.swapaxes(1, 2)
 
 
 class CachedAttention(AttentionOperation):
@@ -85,16 +90,22 @@ class CachedAttention(AttentionOperation):
         self._buffers: list[Buffers] = []
 
     def describe(self) -> str:
-        window = "" if self._window == _NO_WINDOW else f" {'chunk' if self._is_chunked else 'window'}={self._window}"
+        window_name = "chunk" if self._is_chunked else "window"
+        window = "" if self._window == _NO_WINDOW else f" {window_name}={self._window}"
         softcap = f" softcap={self.kind.softcap:g}" if self.kind.softcap else ""
         bits = f" bits={self.kind.bits}" if self.kind.bits else ""
         return f"CachedAttention scale={self.kind.scale:g}{window}{softcap}{bits}"
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        (queries, *others), bounds, n_arrays = inputs, outputs[2], 2 * len(self._dtypes)
+        """Plan the round that appends to the cache, then the attention. `bind` fills in the cache's addresses."""
+        queries, *others = inputs
+        bounds = outputs[2]
+        n_arrays = 2 * len(self._dtypes)  # Keys and values for each part of the cache.
         new = others[:n_arrays]
         sinks = others[n_arrays:]
-        self._shape, self._widths, self._buffers = new[0].shape[:3], [array.shape[3] for array in new], []
+        self._shape = new[0].shape[:3]
+        self._widths = [array.shape[3] for array in new]
+        self._buffers = []
         batch_size, n_kv_heads, length = self._shape
         # The first new index, the oldest, the number of fillers, the capacity, the window, and each row's
         # padding and number of positions, the new ones included.
@@ -109,6 +120,7 @@ class CachedAttention(AttentionOperation):
         ]
 
     def bind(self, cache: Any, n_fillers: int = 0) -> None:
+        """Reserve the new positions in the cache, and update the tables and the cursor that `plan` describes."""
         batch_size, n_kv_heads, length = self._shape
         parts = cache.parts if self.kind.bits else (cache,)
         if not self._is_shared:
@@ -117,12 +129,20 @@ class CachedAttention(AttentionOperation):
                 reserve_positions(part, key_shape, self._widths[2 * index + 1], self._dtypes[index])
         cache = parts[0]
         buffers = parts[0].buffers
-        if (current := [part.buffers for part in parts]) != self._buffers:
-            self._buffers, rows = current, np.concatenate([each.rows for each in current])
+        current_buffers = [part.buffers for part in parts]
+        if current_buffers != self._buffers:  # This is another cache, or it has been reallocated.
+            self._buffers = current_buffers
+            rows = np.concatenate([part_buffers.rows for part_buffers in current_buffers])
             self._append_table[-len(rows) :] = rows
-            self.table[-4:] = rows if self.kind.bits else rows[[0, 0, 1, 1] if self.kind.rope_width else [0, 1, 1, 1]]
+            if self.kind.bits:
+                self.table[-4:] = rows
+            elif self.kind.rope_width:  # Latent keys are also the values, and the cache's values are the RoPE keys.
+                self.table[-4:] = rows[[0, 0, 1, 1]]
+            else:
+                self.table[-4:] = rows[[0, 1, 1, 1]]
             self._cursor[5:] = 0
-            self._cursor[3:5] = buffers.capacity, min(self._window, getattr(cache, "max_size", _NO_WINDOW))
+            window = min(self._window, getattr(cache, "max_size", _NO_WINDOW))
+            self._cursor[3:5] = buffers.capacity, window
         self._cursor[0], self._cursor[1], self._cursor[2] = buffers.start, buffers.oldest, n_fillers
         if hasattr(cache, "left_padding"):
             self._cursor[5::2] = np.asarray(cache.left_padding)
@@ -131,8 +151,9 @@ class CachedAttention(AttentionOperation):
 
 @cache
 def _compile_append(arrays: tuple[tuple[str, int], ...], is_chunked: bool) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a first position, their number, that of KV heads and L.
+    """Compile a kernel that stores the `KeyRanges` bounds of new positions, then copies them into the cache.
 
+    It takes the table, a batch row, a first position, the number of positions, the number of KV heads and L.
     `arrays` has the type and width of each new array.
     """
 
@@ -155,9 +176,10 @@ def _compile_append(arrays: tuple[tuple[str, int], ...], is_chunked: bool) -> Co
         with emitter.loop_between(first.at_least(n_fillers), first + count) as position:
             index = start + position - n_fillers
             slot = (index - capacity).replace(index.less_than(capacity), index)
-            for number, (dtype, width) in enumerate(arrays, 2):
-                source = StridedArray(emitter, number, _COPY_TYPES[dtype][0])
-                target = StridedArray(emitter, number + len(arrays), _COPY_TYPES[dtype][1])
+            for table_row, (dtype, width) in enumerate(arrays, 2):
+                load_dtype, store_dtype = _COPY_TYPES[dtype]
+                source = StridedArray(emitter, table_row, load_dtype)
+                target = StridedArray(emitter, table_row + len(arrays), store_dtype)
                 lanes = vector_lanes(width)
                 with emitter.loop(n_kv_heads) as head, emitter.loop(width, lanes) as column:
                     (target.at(row, head, slot) + column).store((source.at(row, head, position) + column).load(lanes))

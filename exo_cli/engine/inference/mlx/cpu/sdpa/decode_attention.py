@@ -72,13 +72,15 @@ class _DecodeEmitter:
         self._row, kv_head, self._task, self._n_tasks, self._n_parts, self._length = emitter.integers
         self._operands = AttentionOperands(emitter, kind, self._row, kv_head)
         scratch = Scratch(emitter)
-        self._blocks = blocks = create_block_emitter(emitter, kind, self._operands, scratch)
+        blocks = create_block_emitter(emitter, kind, self._operands, scratch)
+        self._blocks = blocks
         self._first_head = kv_head * kind.group_size
         self._lanes = blocks.lanes
         # A tile's accumulators, one for each of its heads and vectors, fill half of the registers at most.
         self._n_head_tiles = math.ceil(kind.group_size / (vector_lanes() // 2))
         self._tile = blocks.lanes * (4 if 4 * kind.group_size <= vector_lanes() else 2)
-        self._count, capacity = self._length * kind.group_size, MAX_DECODE_POSITIONS * kind.group_size + self._lanes
+        self._count = self._length * kind.group_size
+        capacity = MAX_DECODE_POSITIONS * kind.group_size + self._lanes
         self._queries = scratch.allocate(capacity * blocks.key_words)
         self._keys = scratch.allocate(blocks.key_words * self._tile)
         self._values = scratch.allocate(blocks.strip * KEY_BLOCK // blocks.per_word)
@@ -87,6 +89,7 @@ class _DecodeEmitter:
         self._query_scales, self._corrections, self._weight_scales = (scratch.allocate(capacity) for _ in range(3))
 
     def emit(self) -> None:
+        """Emit a loop over the task's blocks of keys, each of which updates the online softmax of its part."""
         emitter = self._emitter
         blocks = self._blocks
         first, end = _find_keys(emitter, self._operands, self._length)
@@ -95,8 +98,9 @@ class _DecodeEmitter:
             self._load_queries()
             with emitter.loop(n_blocks) as index:
                 start = first_start + index * self._n_tasks * KEY_BLOCK
-                part = start // KEY_BLOCK & (self._n_parts - 1)
-                with emitter.when((index * self._n_tasks).less_than(self._n_parts)):
+                part = (start // KEY_BLOCK) & (self._n_parts - 1)
+                is_first_block_of_part = (index * self._n_tasks).less_than(self._n_parts)
+                with emitter.when(is_first_block_of_part):
                     self._clear_partials(part)
                 low = (first - start).at_least(0) & -self._tile
                 high = ((end - start).at_most(KEY_BLOCK) + (self._tile - 1)) & -self._tile
@@ -105,7 +109,8 @@ class _DecodeEmitter:
                 blocks.measure_values(low, high)
                 with emitter.loop(self._count) as query:
                     self._compute_weights(query, part, start, low, high, end)
-                self._accumulate_values(part, low, high, (start + self._n_tasks * KEY_BLOCK).at_most(end - 1))
+                next_start = (start + self._n_tasks * KEY_BLOCK).at_most(end - 1)
+                self._accumulate_values(part, low, high, next_start)
 
     def _locate(self, query: Value) -> tuple[Value, Value]:
         """Return the head and position of a query."""
@@ -116,6 +121,7 @@ class _DecodeEmitter:
         return self._operands.partials.at(self._row, position, part) + head * (PARTIAL_HEADER + self._kind.value_width)
 
     def _load_queries(self) -> None:
+        """Pack all queries into the scratch buffer. The last one is repeated to fill the last vector."""
         with self._emitter.loop(self._count, self._lanes) as first:
             queries = [(first + index).at_most(self._count - 1) for index in range(self._lanes)]
             rows = [self._operands.queries.at(self._row, *self._locate(query)) for query in queries]
@@ -123,6 +129,7 @@ class _DecodeEmitter:
             (self._query_scales + first).store(scales)
 
     def _clear_partials(self, part: Value) -> None:
+        """Reset each query's online softmax for a part."""
         emitter = self._emitter
         with emitter.loop(self._count) as query:
             partial = self._partial(query, part)
@@ -131,20 +138,24 @@ class _DecodeEmitter:
                 (partial + PARTIAL_HEADER + column).store(emitter.constant([0.0] * self._lanes))
 
     def _loop_over_queries(self) -> Iterator[list[Value]]:
-        """Emit loops over tiles of queries, which are as large as the registers allow."""
+        """Emit loops over tiles of queries, which are as large as the registers allow.
+
+        Yield the queries of a full tile, and then those of the remainder, so that the caller emits a body for each.
+        """
         n_heads = self._kind.group_size
-        size = math.ceil(n_heads / self._n_head_tiles)
-        whole = n_heads - n_heads % size
+        tile_heads = math.ceil(n_heads / self._n_head_tiles)
+        heads_in_full_tiles = n_heads - n_heads % tile_heads
         with self._emitter.loop(self._count, n_heads) as first:
-            with self._emitter.loop(whole, size) as head:
-                yield [first + head + index for index in range(size)]
-            if whole < n_heads:
-                yield [first + index for index in range(whole, n_heads)]
+            with self._emitter.loop(heads_in_full_tiles, tile_heads) as head:
+                yield [first + head + index for index in range(tile_heads)]
+            if heads_in_full_tiles < n_heads:
+                yield [first + index for index in range(heads_in_full_tiles, n_heads)]
 
     def _prefetch(self, row: Row, packing_passes: int) -> Progress:
         return self._blocks.prefetch(row, packing_passes + self._n_head_tiles, (self._length - 1) * self._n_head_tiles)
 
     def _multiply_keys(self, low: Value, high: Value) -> None:
+        """Store the dot product of every query with each key of the block, while prefetching the block's values."""
         emitter = self._emitter
         blocks = self._blocks
         lanes = self._lanes
@@ -162,18 +173,22 @@ class _DecodeEmitter:
                         (self._scores + query * KEY_BLOCK + key + index * lanes).store(vector)
 
     def _compute_weights(self, query: Value, part: Value, start: Value, low: Value, high: Value, end: Value) -> None:
-        """Turn a query's products into packed weights, and store the factors for its earlier sums and this block's."""
+        """Apply one step of the online softmax to a query's dot products, replacing them with packed weights.
+
+        Also store the factors by which `_accumulate_values` scales the earlier sums and those of this block.
+        """
         emitter = self._emitter
         blocks = self._blocks
         lanes = self._lanes
         partial = self._partial(query, part)
         scores = self._scores + query * KEY_BLOCK
-        (head, position) = self._locate(query)
+        head, position = self._locate(query)
         visible = [bound.convert("trunc", INT) for bound in self._operands.key_range(position)]
         if self._kind.has_bias:
             source = self._operands.bias.at(self._row, head, position)
             with emitter.loop_between(low, high) as key:
                 (self._bias + key).store((source + (start + key).at_most(end - 1)).load())
+        # Turn the products into masked scores, and find the highest.
         old_highest = partial.load().broadcast(lanes)
         query_scale = (self._query_scales + query).load()
         largest = Variable(old_highest)
@@ -185,6 +200,7 @@ class _DecodeEmitter:
             (scores + key).store(score)
             largest.value = largest.value.at_least(score)
         highest = largest.value.reduce(Value.at_least)
+        # Exponentiate the scores, and update the part's highest score and sum of weights.
         sums = WeightSums(emitter, blocks, lanes)
         with emitter.loop_between(low, high, lanes) as key:
             (scores + key).store(
@@ -195,7 +211,7 @@ class _DecodeEmitter:
         (partial + 1).store((partial + 1).load().multiply_add(correction, sums.total.value.sum_in_order()))
         (self._corrections + query).store(correction)
         scale = highest.like(1.0)
-        if blocks.is_int16:
+        if blocks.is_int16:  # Round the weights in place.
             scale = weight_scale(sums.largest.value.reduce(Value.at_least), sums.scaled_total.value.sum_in_order())
             with emitter.loop_between(low, high, lanes) as key:
                 rounded = round_scaled((scores + key).load(lanes), scale.like(1.0) / scale)
@@ -208,7 +224,8 @@ class _DecodeEmitter:
         blocks = self._blocks
         lanes = self._lanes
         slot = self._operands.find_slot(upcoming.convert("trunc", INT))
-        progress = self._prefetch(self._operands.key_parts([emitter.integer(slot)])[0][0][0], 1)
+        upcoming_rows, _, _ = self._operands.key_parts([emitter.integer(slot)])[0]
+        progress = self._prefetch(upcoming_rows[0], packing_passes=1)
         columns = range(0, min(self._tile, blocks.strip), lanes)
         depth = (high - low) // blocks.per_word
         with emitter.loop(self._kind.value_width, blocks.strip) as strip:
@@ -232,15 +249,19 @@ def _find_keys(emitter: Emitter, operands: AttentionOperands, length: Value) -> 
     first = Variable(length.like(NO_KEY))
     end = Variable(length.like(0))
     with emitter.loop(length) as position:
-        bounds = operands.key_range(position)
-        first.value, end.value = first.value.at_most(bounds[0]), end.value.at_least(bounds[1])
+        position_first, position_end = operands.key_range(position)
+        first.value, end.value = first.value.at_most(position_first), end.value.at_least(position_end)
     return first.value, end.value
 
 
 @cache
 def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a position, a range of heads, the number of parts and L."""
-    lanes, width = vector_lanes(kind.value_width), kind.value_width
+    """Compile a kernel that merges the partial results of the decode kernel, and normalizes them into the output.
+
+    It takes the table, a batch row, a position, a range of heads, the number of parts and L.
+    """
+    width = kind.value_width
+    lanes = vector_lanes(width)
 
     @jit(1, 6)
     def kernel(emitter: Emitter) -> None:
@@ -249,7 +270,7 @@ def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
         first, end = _find_keys(emitter, operands, length)
         # Only the parts from that of the first block, cyclically, have any keys.
         first_block = first // KEY_BLOCK
-        (_, n_blocks) = find_blocks(first, end, row.like(0), row.like(1))
+        _, n_blocks = find_blocks(first, end, residue=row.like(0), modulus=row.like(1))
         with emitter.loop_between(first_head, end_head) as head:
             out = operands.out.at(row, head, position)
             highest, total = map(Variable, Softmax.from_sink(operands.sinks.at(head).load().broadcast(lanes)))
@@ -261,7 +282,9 @@ def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
             ):
                 partial = operands.partials.at(row, position, part) + head * (PARTIAL_HEADER + width)
                 softmax = Softmax(partial.load().broadcast(lanes), (partial + 1).load().broadcast(lanes))
-                (highest.value, total.value), combine = Softmax(highest.value, total.value).merge(softmax)
+                merged, combine = Softmax(highest.value, total.value).merge(softmax)
+                highest.value = merged.highest
+                total.value = merged.total
                 with emitter.loop(width, lanes) as column:
                     (out + column).store(
                         combine((out + column).load(lanes), (partial + PARTIAL_HEADER + column).load(lanes))

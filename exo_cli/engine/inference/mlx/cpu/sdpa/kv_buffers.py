@@ -5,7 +5,7 @@ buffers that this module allocated, and that have not been shared with a `copy.d
 """
 
 import weakref
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import mlx.core as mx
@@ -39,6 +39,8 @@ def use_float16_caches(model: Any) -> None:
 
 @cache
 def _wrap_updates() -> None:
+    """Patch mlx-lm's caches, once, so that `update_and_fetch` stores float16 where it is wanted."""
+
     def wrap(update: Any) -> Any:
         def update_and_fetch(self: Any, keys: mx.array, values: mx.array) -> Any:
             self.buffers = None  # MLX may move or share them.
@@ -50,11 +52,14 @@ def _wrap_updates() -> None:
 
         return update_and_fetch
 
-    for cache_type in map(partial(getattr, import_model_module("cache")), _CACHE_TYPES):
+    caches = import_model_module("cache")
+    for name in _CACHE_TYPES:
+        cache_type = getattr(caches, name)
         patches.replace_function(cache_type, "update_and_fetch", wrap(cache_type.update_and_fetch))
 
 
 def _to_float16(array: mx.array) -> mx.array:
+    """Convert to float16, clamping to its range. Set `has_saturated` if that changes a value."""
     if array.dtype == mx.float16:
         return array
     if array.size and mx.abs(array).max() > MAX_FLOAT16:
@@ -88,7 +93,11 @@ class Buffers:
 
 
 def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width: int, dtype: mx.Dtype) -> None:
-    """Advance a plain, rotating or chunked cache, as if keys of `key_shape` [B, H, L, D] had been appended."""
+    """Advance a plain, rotating or chunked cache, as if keys of `key_shape` [B, H, L, D] had been appended.
+
+    The buffers are reallocated if they are too small or not the cache's own. `layer_cache.buffers.start` then tells
+    a kernel where to write.
+    """
     buffers = getattr(layer_cache, "buffers", None)
     capacity = buffers.capacity if buffers and buffers.are_owned_by(layer_cache) else 0
     length = key_shape[2]
@@ -109,11 +118,11 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
             capacity = start + length + -(start + length) % CACHE_GROWTH_TOKENS
             _reallocate(layer_cache, key_shape, value_width, dtype, spans, capacity)
             layer_cache.start_position += dropped
-    elif window is None or size + length <= window:
+    elif window is None or size + length <= window:  # Nothing is dropped.
         if index + length > capacity:
             capacity = index + length + -(index + length) % CACHE_GROWTH_TOKENS
             _reallocate(layer_cache, key_shape, value_width, dtype, [(0, index)], min(capacity, window or capacity))
-    elif length == 1 and capacity == window:
+    elif length == 1 and capacity == window:  # The ring buffer is full, so overwrite its oldest position.
         index = index % window
         dropped = 1
         oldest = index + 1
@@ -124,6 +133,7 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
         spans = [(index + dropped, n_stored), (max(0, dropped - (n_stored - index)), index)]
         index = start = n_stored - dropped
         _reallocate(layer_cache, key_shape, value_width, dtype, spans, index + length)
+    # Update the counters that mlx-lm's own `update_and_fetch` would.
     if has_index:
         layer_cache._idx = index + length
     if is_batch:
@@ -132,8 +142,10 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
         layer_cache.offset += length
     if is_batch and window:
         layer_cache.left_padding = mx.array(np.asarray(layer_cache.left_padding) - dropped)
-        layer_cache._offset, layer_cache.rotated = layer_cache._offset + length, oldest > 0
-    layer_cache.buffers.oldest, layer_cache.buffers.start = oldest, start
+        layer_cache._offset = layer_cache._offset + length
+        layer_cache.rotated = oldest > 0
+    layer_cache.buffers.oldest = oldest
+    layer_cache.buffers.start = start
 
 
 def _reallocate(

@@ -50,6 +50,9 @@ def _compile_rotate(width: int) -> CompiledKernel:
 
 @cache
 def _compile_quantize(width: int, bits: int) -> CompiledKernel:
+    """Compile a kernel that rotates a row, and stores each group's scale and its levels in offset binary."""
+    zero_point = float(1 << (bits - 1))
+
     def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, _width: Value) -> None:
         x, words, scales = (row.start for row in rows)
         _emit_rotation(emitter, x.cast("float32"), emitter.scratch, width)
@@ -57,7 +60,7 @@ def _compile_quantize(width: int, bits: int) -> CompiledKernel:
             features = (emitter.scratch + group * KV_GROUP_SIZE).load(KV_GROUP_SIZE)
             scale = _select_scale(emitter, features, bits, (emitter.scratch + width).cast("float16"))
             (scales.cast("float16") + group).store(scale)
-            levels = _round_to_levels(features, scale, bits) + float(1 << bits - 1)
+            levels = _round_to_levels(features, scale, bits) + zero_point
             levels = (levels + 2.0**23).view(INT, KV_GROUP_SIZE)  # Unlike a conversion, this is defined for NaN.
             if bits == 4:
                 even, odd = (levels.shuffle(range(first, KV_GROUP_SIZE, 2)) for first in (0, 1))
@@ -72,13 +75,15 @@ def _emit_rotation(emitter: Emitter, source: Pointer, target: Pointer, width: in
     size = rotation_size(width)
     lanes = vector_lanes()
     distances = [1 << level for level in range(size.bit_length() - 1)]
+    within_vectors = [distance for distance in distances if distance < lanes]
+    between_vectors = [distance for distance in distances if distance >= lanes]
     with emitter.loop(width, lanes) as column:
         x = (source + column).load(lanes) * (1 / math.sqrt(size))
-        for distance in (each for each in distances if each < lanes):
+        for distance in within_vectors:
             signs = emitter.constant([-1.0 if lane & distance else 1.0 for lane in range(lanes)])
             x = x.multiply_add(signs, x.shuffle([lane ^ distance for lane in range(lanes)]))
         (target + column).store(x)
-    for distance in (each for each in distances if each >= lanes):
+    for distance in between_vectors:
         with emitter.loop(width, 2 * distance) as start, emitter.loop(distance, lanes) as column:
             first = target + start + column
             second = target + start + column + distance
@@ -93,6 +98,7 @@ def _select_scale(emitter: Emitter, features: Value, bits: int, candidates: Poin
     lowest = features.reduce(Value.at_most)
     highest = features.reduce(Value.at_least)
     extreme = highest.replace(highest.less_than(lowest * -1.0), lowest)
+    # Each candidate scale maps the feature of the largest magnitude to one of these levels.
     levels = emitter.constant(EXTREME_LEVELS[bits])
     candidates.store(levels.like(extreme) / levels)
     best = Variable(candidates.load())
@@ -107,7 +113,8 @@ def _select_scale(emitter: Emitter, features: Value, bits: int, candidates: Poin
 
 
 def _round_to_levels(features: Value, scale: Value, bits: int) -> Value:
-    zero = float(1 << bits - 1)
+    """Round `features / scale` to signed integers of `bits` bits, as floats. A scale of 0 gives zeros."""
+    zero_point = float(1 << (bits - 1))
     is_nonzero = scale.like(0.0).less_than(scale.math("fabs"))
     inverse = scale.like(0.0).replace(is_nonzero, scale.like(1.0) / scale)
-    return (features * inverse).math("rint").at_least(-zero).at_most(zero - 1)
+    return (features * inverse).math("rint").at_least(-zero_point).at_most(zero_point - 1)

@@ -37,7 +37,7 @@ MAX_TASK_QUERIES = 512
 
 @cache
 def compile_prefill_attention(kind: AttentionKind) -> CompiledKernel:
-    """Compile a kernel that takes the table, a batch row, a KV head, a first query, their number and that of parts.
+    """Compile a kernel that takes the table, a batch row, a KV head, a first query, the query count and the part count.
 
     The queries of a KV head are numbered by position, then by head.
     """
@@ -73,7 +73,8 @@ class _PrefillEmitter:
         self._row, self._kv_head, self._first_query, self._count, self._n_parts = emitter.integers
         self._operands = AttentionOperands(emitter, kind, self._row, self._kv_head)
         scratch = Scratch(emitter)
-        self._blocks = blocks = create_block_emitter(emitter, kind, self._operands, scratch)
+        blocks = create_block_emitter(emitter, kind, self._operands, scratch)
+        self._blocks = blocks
         self._lanes = 2 * vector_lanes()
         self._key_tile = self._lanes // 4  # Accumulators that fill half of the registers.
         self._key_multiple = max(self._key_tile, blocks.lanes)
@@ -146,7 +147,7 @@ class _PrefillEmitter:
             with emitter.loop_between(tile, tile + lanes) as query:
                 head, position = self._locate(query)
                 softmax = Softmax.from_sink(operands.sinks.at(head).load())
-                (first, end) = operands.key_range(position)
+                first, end = operands.key_range(position)
                 (self._highest + query).store(softmax.highest)
                 (self._totals + query).store(softmax.total)
                 (self._firsts + query).store(first.convert("trunc", INT))
@@ -155,6 +156,7 @@ class _PrefillEmitter:
         return task_first.value, task_end.value
 
     def _load_block(self, start: Value, first: Value, end: Value) -> None:
+        """Pack the keys and values of the block at position `start`, as far as they lie in `range(first, end)`."""
         emitter = self._emitter
         blocks = self._blocks
         low, high = self._find_keys(start, first, end)
@@ -181,9 +183,11 @@ class _PrefillEmitter:
             if self._kind.has_bias:
                 self._load_bias(tile, start + low, count, end)
             highest = self._compute_scores(tile, start, low, count)
-            self._accumulate_values(sums, low, count, *self._compute_weights(tile, low, count, highest))
+            correction, scale = self._compute_weights(tile, low, count, highest)
+            self._accumulate_values(sums, low, count, correction, scale)
 
     def _load_bias(self, tile: Value, start: Value, count: Value, end: Value) -> None:
+        """Copy a tile's additive mask for `count` keys from position `start`, transposed to [key, lane]."""
         with self._emitter.loop(self._lanes) as lane:
             source = self._operands.bias.at(self._row, *self._locate(tile + lane))
             with self._emitter.loop(count) as key:
@@ -201,9 +205,12 @@ class _PrefillEmitter:
         highest = Variable((self._part_highest + tile).load(lanes))
         with emitter.loop(count, self._key_tile) as key:
             rows = [self._keys + (low + key) * words + index * words for index in range(self._key_tile)]
-            for index, product in enumerate(self._multiply(self._queries + tile * words, rows, stride=1, depth=words)):
+            products = self._multiply(self._queries + tile * words, rows, stride=1, depth=words)
+            for index, product in enumerate(products):
                 (self._scores + (key + index) * lanes).store(product)
-        firsts, ends, scales = ((each + tile).load(lanes) for each in (self._firsts, self._ends, self._query_scales))
+        firsts = (self._firsts + tile).load(lanes)
+        ends = (self._ends + tile).load(lanes)
+        scales = (self._query_scales + tile).load(lanes)
         with emitter.loop(count) as key:
             row = self._scores + key * lanes
             key_scale = (blocks.key_scales + low + key).load()
@@ -214,7 +221,10 @@ class _PrefillEmitter:
         return highest.value
 
     def _compute_weights(self, tile: Value, low: Value, count: Value, highest: Value) -> tuple[Value, Value]:
-        """Turn scores into packed weights. Return the factors for the earlier sums and for this block's."""
+        """Apply one step of the online softmax to a tile's scores, replacing them with packed weights.
+
+        Return the factors by which `_accumulate_values` scales the earlier sums and those of this block.
+        """
         emitter = self._emitter
         lanes = self._lanes
         blocks = self._blocks
@@ -264,6 +274,7 @@ class _PrefillEmitter:
         return [low.shuffle(range(self._lanes), high) for low, high in products]
 
     def _merge_part(self, tile: Value, part_sums: Pointer) -> None:
+        """Merge a tile's finished part into its overall softmax and weighted values."""
         lanes = self._lanes
         width = self._kind.value_width
         part = Softmax((self._part_highest + tile).load(lanes), (self._part_totals + tile).load(lanes))
@@ -275,11 +286,12 @@ class _PrefillEmitter:
             sums.store(combine(sums.load(lanes), (part_sums + feature * lanes).load(lanes)))
 
     def _store_output(self) -> None:
+        """Normalize each query's weighted values, and copy them from its lane of the tile to the output."""
         emitter = self._emitter
         lanes = self._lanes
         width = self._kind.value_width
         with emitter.loop(self._count) as query:
-            tile = query & -lanes
+            tile = query & -lanes  # Rounds down to the tile's first query.
             out = self._operands.out.at(self._row, *self._locate(query))
             sums = self._sums + tile * width + (query - tile)
             inverse = normalizer((self._totals + query).load())

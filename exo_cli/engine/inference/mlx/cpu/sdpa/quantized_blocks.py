@@ -35,7 +35,8 @@ def create_block_emitter(
 ) -> BlockEmitter:
     """Return the emitter for a kind of cache."""
     is_packed = kind.bits and WordFormat.select(kind).is_int16
-    return (_QuantizedBlockEmitter if is_packed else BlockEmitter)(emitter, kind, operands, scratch)
+    emitter_type = _QuantizedBlockEmitter if is_packed else BlockEmitter
+    return emitter_type(emitter, kind, operands, scratch)
 
 
 class _QuantizedBlockEmitter(BlockEmitter):
@@ -47,7 +48,9 @@ class _QuantizedBlockEmitter(BlockEmitter):
         self._value_multipliers = scratch.allocate(kind.value_width // KV_GROUP_SIZE * KEY_BLOCK // 2).cast("int16")
 
     def pack_keys(self, key: Value, target: Pointer, tile: int = 0, progress: Progress = ignore_progress) -> None:
-        [(rows, _, width)], lanes = self.key_rows(key, self.lanes), self.lanes
+        """Pack `lanes` keys like the base class, multiplying their levels by each group's multiplier."""
+        lanes = self.lanes
+        [(rows, _, width)] = self.key_rows(key, lanes)
         scales, multipliers = self._measure(rows, width, _MAX_KEY_NORM / math.sqrt(width))
         (self.key_scales + key).store(scales)
         for group, multiplier in enumerate(multipliers):
@@ -56,13 +59,14 @@ class _QuantizedBlockEmitter(BlockEmitter):
             progress(2 * lanes * lanes)
             words = self._key_multipliers + column // KV_GROUP_SIZE * lanes
             order = [lane + side for lane in range(lanes) for side in (0, lanes)]  # As in a packed query.
-            vectors = [
-                _scale_levels(_as_quantized(row + column).load_levels(2 * lanes).shuffle(order), words + index)
-                for index, row in enumerate(rows)
-            ]
+            vectors = []
+            for index, row in enumerate(rows):
+                levels = _as_quantized(row + column).load_levels(2 * lanes).shuffle(order)
+                vectors.append(_scale_levels(levels, words + index))
             self._store_words(vectors, target, column, tile)
 
     def measure_values(self, low: Value, high: Value) -> None:
+        """Store the scale of each value row in a range of keys, and the multipliers of its groups."""
         with self._emitter.loop_between(low, high, self.lanes) as key:
             rows = [self.value_row(key + index) for index in range(self.lanes)]
             scales, multipliers = self._measure(rows, self._kind.value_width, MAX_VALUE)
@@ -73,19 +77,22 @@ class _QuantizedBlockEmitter(BlockEmitter):
     def pack_values(
         self, low: Value, high: Value, column: Value, target: Pointer, progress: Progress = ignore_progress
     ) -> None:
+        """Pack a strip of values like the base class, interleaving the levels of two adjacent keys into words."""
         with self._emitter.loop_between(low, high, 2) as key:
             progress(2 * self.strip)
             first, second = (_as_quantized(self.value_row(key + i) + column).load_levels(self.strip) for i in (0, 1))
             for feature in range(0, self.strip, self.lanes):
                 order = [feature + lane + side for lane in range(self.lanes) for side in (0, self.strip)]
-                word = self._value_multipliers + (column // KV_GROUP_SIZE + feature // KV_GROUP_SIZE) * KEY_BLOCK + key
-                vector = _scale_levels(first.shuffle(order, second), word)
+                group = column // KV_GROUP_SIZE + feature // KV_GROUP_SIZE
+                multipliers = self._value_multipliers + group * KEY_BLOCK + key
+                vector = _scale_levels(first.shuffle(order, second), multipliers)
                 self.locate_values(target, key.like(feature), key).store(vector)
 
     def _measure(self, rows: Sequence[Row], width: int, limit: float) -> tuple[Value, list[Value]]:
         """Return the scales of `lanes` rows whose packed features are within `limit`, and each group's multipliers."""
         n_groups = width // KV_GROUP_SIZE
         lanes = self.lanes
+        # Concatenate the rows' stored scales, then split them into a vector per group, with a lane per row.
         stored = [_as_quantized(row).scales.cast("int16").load(n_groups) for row in rows]
         while len(stored) > 1:
             stored = [a.shuffle(range(2 * a.lanes), b) for a, b in zip(stored[::2], stored[1::2], strict=True)]
@@ -93,7 +100,7 @@ class _QuantizedBlockEmitter(BlockEmitter):
         # The magnitudes of floats are ordered like their bits, with NaN above all others.
         largest = _extend(functools.reduce(Value.at_least, (group & 0x7FFF for group in groups))).at_least(1e-8)
         inverse = largest.like(limit) / largest
-        scales = largest * ((1 << self._kind.bits - 1) / limit)
+        scales = largest * ((1 << (self._kind.bits - 1)) / limit)
         return scales, [round_scaled(_extend(group), inverse) for group in groups]
 
 
