@@ -85,18 +85,20 @@ class Backend(ABC):
         self.folder.close()
 
     def tokenize(self, payload: Payload, *, add_special_tokens: bool = True) -> list[int]:
-        """Return a payload's prompt as tokens. An image has negative ones, of which the first identifies it.
+        """Return a payload's prompt as tokens.
 
-        Raises:
-            EngineError: llama.cpp rejects an image.
+        An image becomes as many negative tokens as it has positions. The first of them identifies the image.
+        Raises EngineError if llama.cpp rejects an image.
         """
         if not (images := payload.get("images")):
             return self.client.tokenize(payload["prompt"], add_special_tokens=add_special_tokens)
         first, *pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
         tokens = self.client.tokenize(first, add_special_tokens=add_special_tokens)
-        for index, text in zip(pieces[::2], pieces[1::2], strict=True):
+        image_indexes, texts = pieces[::2], pieces[1::2]
+        for index, text in zip(image_indexes, texts, strict=True):
             image = images[int(index)]
-            tokens += [_identify_image(image), *[_IMAGE_TOKEN] * (self._count_image_tokens(image) - 1)]
+            tokens.append(_identify_image(image))
+            tokens += [_IMAGE_TOKEN] * (self._count_image_tokens(image) - 1)
             tokens += self.client.tokenize(text)
         return tokens
 
@@ -108,7 +110,10 @@ class Backend(ABC):
         return [markers.get(token, token) for token in tokens if token != _IMAGE_TOKEN]
 
     def stream(self, payload: Payload, on_chunk: ChunkCallback) -> None:
-        """Use the native route, which always reports token IDs, and accepts them in a prompt for a vision model."""
+        """Run a completion, and pass each chunk to `on_chunk` until that returns True or the response ends.
+
+        The native route always reports token IDs, and accepts them in a prompt for a vision model.
+        """
 
         def on_event(event: dict[str, Any]) -> bool:
             if "error" in event:
@@ -132,7 +137,8 @@ class Backend(ABC):
         request = payload | {"chat_parser": _NO_CHAT_PARSER}
         if images := request.pop("images", None):
             pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
-            request["prompt"] = self._multimodal_prompt(pieces[::2], [images[int(index)] for index in pieces[1::2]])
+            texts, image_indexes = pieces[::2], pieces[1::2]
+            request["prompt"] = self._multimodal_prompt(texts, [images[int(index)] for index in image_indexes])
         return request
 
     def _multimodal_prompt(self, texts: Sequence[str], images: Sequence[str]) -> dict[str, object]:
@@ -142,15 +148,19 @@ class Backend(ABC):
 
     def _join_prompt(self, parts: Sequence[int | str]) -> str:
         """Spell out a prompt's tokens, except for a BOS that the server adds to every text."""
-        if self.client.tokenize("", add_special_tokens=True)[:1] == [parts[0]]:
+        added_tokens = self.client.tokenize("", add_special_tokens=True)
+        starts_with_bos = added_tokens[:1] == [parts[0]]
+        if starts_with_bos:
             parts = parts[1:]
         pieces = iter(self.client.token_bytes([part for part in parts if isinstance(part, int)]))
-        return b"".join(part.encode() if isinstance(part, str) else next(pieces) for part in parts).decode(
-            errors="replace"
-        )
+        data = b"".join(part.encode() if isinstance(part, str) else next(pieces) for part in parts)
+        return data.decode(errors="replace")
 
     def _count_image_tokens(self, image: str) -> int:
-        """The tokenizer takes no images, but the server rejects an oversized prompt with its exact length."""
+        """Return how many tokens an image takes, and cache that.
+
+        The tokenizer takes no images, but the server rejects an oversized prompt with its exact length.
+        """
         key = _identify_image(image)
         if (count := self._image_tokens.get(key)) is not None:
             return count
@@ -172,9 +182,12 @@ def _identify_image(image: str) -> int:
 
 
 def _to_chunk(event: Mapping[str, Any]) -> Chunk:
+    """Convert an event of the native route to OpenAI's format. Progress passes through unchanged."""
     if "prompt_progress" in event:
         return event
-    reason = ("length" if event["stop_type"] == "limit" else "stop") if event["stop"] else None
+    reason = None
+    if event["stop"]:
+        reason = "length" if event["stop_type"] == "limit" else "stop"
     logprobs = {"content": event.get("completion_probabilities", ())}
     return {
         "choices": [{"text": event["content"], "finish_reason": reason, "logprobs": logprobs}],

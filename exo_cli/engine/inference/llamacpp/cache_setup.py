@@ -29,7 +29,7 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
     memory = GgufMemory.for_plan(config.instance, card, plan)
 
     def count_bytes(n_tokens: int) -> int:
-        """Recent builds add a slot's checkpoints to its file."""
+        """Estimate the size of a slot's file. Recent builds add the slot's checkpoints to it."""
         checkpoints_bytes = settings.n_server_checkpoints * memory.checkpoint_bytes(n_tokens)
         return _HEADER_BYTES + _TOKEN_BYTES * n_tokens + memory.sequence_bytes(n_tokens) + checkpoints_bytes
 

@@ -25,9 +25,10 @@ class ServerClient:
         self._probe: socket.socket | None = None
 
     def poll_health(self) -> bool:
-        """Return False if the previous call's request is still unanswered, and else send another. Never blocks.
+        """Return False if the previous health request is still unanswered. Otherwise send another and return True.
 
-        The server answers from a spare thread, however long its model takes. Only one thread may call this.
+        This never blocks. The server answers from a spare thread, however long its model takes.
+        Only one thread may call this.
         """
         if (probe := self._probe) is not None:
             try:
@@ -68,7 +69,8 @@ class ServerClient:
                 on_event(_parse_object(response.read()))
                 return
             for line in response:
-                if line.startswith(b"data: ") and on_event(_parse_object(line[6:])):
+                if line.startswith(b"data: ") and on_event(_parse_object(line.removeprefix(b"data: "))):
+                    # Hang up, and wait for the server to react.
                     with suppress(OSError, http.client.HTTPException):
                         connection.shutdown(socket.SHUT_WR)
                         response.read(_DRAIN_BYTES)
@@ -83,10 +85,12 @@ class ServerClient:
     def token_bytes(self, tokens: Sequence[int]) -> list[bytes]:
         """Return what each token adds to a text, which may be part of a character."""
         entries = self._call_tokenizer({"content": list(tokens), "with_pieces": True}) if tokens else []
-        return [piece.encode() if isinstance(piece := entry["piece"], str) else bytes(piece) for entry in entries]
+        pieces = (entry["piece"] for entry in entries)
+        return [piece.encode() if isinstance(piece, str) else bytes(piece) for piece in pieces]
 
     def _call_tokenizer(self, body: Mapping[str, object]) -> Any:
-        if "error" in (response := self.call("/tokenize", body)):
+        response = self.call("/tokenize", body)
+        if "error" in response:
             raise EngineError(f"llama.cpp: {response['error'].get('message')}", "bad_request")
         return response["tokens"]
 
@@ -111,6 +115,7 @@ class ServerClient:
 
 def _parse_object(data: bytes) -> dict[str, Any]:
     with suppress(ValueError):
-        if isinstance(value := json.loads(data.decode(errors="replace")), dict):
+        value = json.loads(data.decode(errors="replace"))
+        if isinstance(value, dict):
             return value
     raise ConnectionError("the response is not a JSON object")

@@ -67,9 +67,9 @@ class Completion:
         # The server cannot start a grammar midway.
         may_restart = self._penalties or self._may_lose_logprobs
         if "grammar" in payload and (may_restart or "grammar_prefix" in payload or not backend.enforces_grammars):
-            self._guide = Guide(
-                backend.vocabulary, self._payload.pop("grammar"), self._payload.pop("grammar_prefix", "")
-            )
+            grammar = self._payload.pop("grammar")
+            prefix = self._payload.pop("grammar_prefix", "")
+            self._guide = Guide(backend.vocabulary, grammar, prefix)
         self._tokens = list(self._payload.pop("prompt_tokens", None) or backend.tokenize(payload))
         self._prompt_length = len(self._tokens)
         self._room = backend.settings.context_tokens - self._prompt_length
@@ -116,10 +116,13 @@ class Completion:
         context_tokens = self._backend.settings.context_tokens
         remaining = self._max_tokens - self._n_tokens
         step_tokens = remaining if "grammar" in self._payload else count_step_tokens(context_tokens)
-        # The server withholds an incomplete character, so a request that got no further must ask for more.
         request_tokens = _UNDRAFTED_TOKENS if self._avoids_drafts else step_tokens
-        self._n_requested = min(remaining, (1 if self._penalties else request_tokens) * (1 + self._n_retries))
-        n_reserved = max(self._n_requested, min(remaining, step_tokens - self._n_tokens % step_tokens))
+        if self._penalties:  # Each token changes them.
+            request_tokens = 1
+        # The server withholds an incomplete character, so a request that got no further must ask for more.
+        self._n_requested = min(remaining, request_tokens * (1 + self._n_retries))
+        left_in_step = step_tokens - self._n_tokens % step_tokens
+        n_reserved = max(self._n_requested, min(remaining, left_in_step))
         if not self._lease.reserve(self._tokens, min(context_tokens, len(self._tokens) + n_reserved)):
             self._is_finished = True
             self._on_chunk({})
@@ -132,7 +135,8 @@ class Completion:
         chunk_end = self._find_chunk_end()
         if self._must_pause:
             return
-        if (end := min(filter(None, (stop, chunk_end)), default=None)) is not None:
+        end = min(filter(None, (stop, chunk_end)), default=None)
+        if end is not None:
             self._prefill_to(end)
             if end == stop and not self._is_finished and not self._must_pause:
                 self._lease.reach_stop(end)
@@ -145,7 +149,7 @@ class Completion:
             self._n_requests += 1
 
     def _find_chunk_end(self) -> int | None:
-        """Return where the next chunk of a prompt ends, unless the rest fits in one. Note if it must pause first."""
+        """Return where the next chunk of a prompt ends, or None if the rest fits in one. Also set `_must_pause`."""
         if not self._prefill.is_chunked or self._prefill.is_done:
             return None
         position = max(self._lease.claim.position, self._chunk_end)
@@ -154,6 +158,7 @@ class Completion:
         return end if end < len(self._tokens) else None
 
     def _prefill_to(self, end: int) -> None:
+        """Have the server prefill the first `end` tokens, and discard the one token that it generates."""
         self._sent_length = end
         prompt = self._backend.spell_prompt(self._payload, self._tokens[:end])
         request = {"prompt": prompt, "n_predict": 1, "temperature": 0, "stream": True, "return_progress": True}
@@ -162,10 +167,12 @@ class Completion:
         self._chunk_end = end
 
     def _build_request(self) -> Payload:
+        """Return the request that continues the output so far, with updated penalties and seed. Record its length."""
         request = self._payload | self._lease.request_fields | {"n_predict": self._n_requested}
         is_repeat = self._held_length == len(self._tokens)
         self._held_length = len(self._tokens) if self._n_requested == 1 else 0
-        request["prompt"], self._sent_length = self._tokens.copy(), len(self._tokens)
+        self._sent_length = len(self._tokens)
+        request["prompt"] = self._tokens.copy()
         if self._payload.get("images"):
             request["prompt"] = [*self._payload["prompt"], *self._tokens[self._prompt_length :]]
         if self._penalties:
@@ -202,12 +209,13 @@ class Completion:
         return self._is_finished or self._must_pause
 
     def _forward_chunk(self, chunk: Chunk) -> bool:
-        """Pass on a valid chunk. Return True to stop the stream."""
+        """Record a generated chunk and pass it on, unless it must be sampled again. Return True to stop the stream."""
         if "error" in chunk or "prompt_progress" in chunk:
             return self._forward_progress(chunk)
         self._has_output = self._prefill.is_done = True
         self._lease.claim.sent_tokens = self._sent_length
-        [choice], timings = chunk["choices"], chunk["timings"]
+        [choice] = chunk["choices"]
+        timings = chunk["timings"]
         self._stream_draft_counts = Counter({name: timings.get(name, 0) for name in _DRAFT_COUNTS})
         n_tokens = self._n_tokens_before_stream + timings["predicted_n"] - self._n_tokens
         if choice["finish_reason"] is not None:
@@ -245,11 +253,13 @@ class Completion:
         if self._guide is not None and n_withheld:  # That is part of a character, or another EOS token.
             self._must_resample = True
         elif is_step_end and n_tokens < self._max_tokens:
-            self._n_retries = self._n_retries + 1 if self._n_tokens == self._n_tokens_before_stream else 0
+            has_progressed = self._n_tokens != self._n_tokens_before_stream
+            self._n_retries = 0 if has_progressed else self._n_retries + 1
         elif self._guide is not None and reason != "length":
             raise EngineError("cannot enforce the JSON schema: the model ended its response early")
         else:
             self._is_finished = True
+            # An empty output, or one of a single repeated token, may come from NaN logits.
             is_degenerate = self._n_repeats == self._n_tokens and (reason != "length" or self._n_tokens > 1)
             self._must_verify = is_degenerate and (self._n_tokens > 0 or not self._backend.aborts_on_repeat)
             self._send({"finish_reason": reason}, n_tokens)
@@ -272,7 +282,7 @@ class Completion:
                 return
             self._lease.claim.sent_tokens = self._sent_length
             token = response["tokens"][0]
-            is_end = not guide.accept(token, "", 1) if guide else response["stop_type"] == "eos"
+            is_end = response["stop_type"] == "eos" if guide is None else not guide.accept(token, "", 1)
             if is_end:
                 if guide is not None and not guide.is_accepting:
                     raise EngineError("cannot enforce the JSON schema: the model can produce no allowed token")
@@ -280,14 +290,16 @@ class Completion:
                 return
             self._record_text(token, "", 1)
             text += decoder.decode(self._backend.client.token_bytes([token])[0])
-            if not decoder.getstate()[0]:
+            incomplete_bytes, _ = decoder.getstate()
+            if not incomplete_bytes:
                 entries = response.get("completion_probabilities", ())
                 self._emit(text, token, [entry | {"bytes": list(text.encode())} for entry in entries])
                 return
 
     def _record_text(self, token: int, text: str, n_tokens: int) -> None:
         """Append to the output the `n_tokens` that spell `text` and end in `token`."""
-        self._n_repeats = self._n_repeats + 1 if self._tokens[-1:] == [token] else 1
+        is_repeat = self._tokens[-1:] == [token]
+        self._n_repeats = self._n_repeats + 1 if is_repeat else 1
         if n_tokens == 1:
             self._tokens.append(token)
         else:
@@ -303,8 +315,11 @@ class Completion:
     def _finish(self, reason: str, n_tokens: int) -> None:
         """End the stream. An empty chunk stands in for EOS, so that a final special token is not taken for that."""
         self._is_finished = True
-        if reason == "length" or not self._send({}, self._n_tokens):
-            self._send({"finish_reason": reason}, n_tokens)
+        if reason != "length":
+            should_stop = self._send({}, self._n_tokens)
+            if should_stop:
+                return
+        self._send({"finish_reason": reason}, n_tokens)
 
     def _send(self, choice: Mapping[str, object], n_tokens: int, token: int = -1) -> bool:
         counts = {name: self._draft_counts[name] + self._stream_draft_counts[name] for name in _DRAFT_COUNTS}

@@ -53,8 +53,12 @@ class DiskStates:
         """Whether the state after `tokens` adds enough to those on disk."""
         if kind is StateKind.INTERVAL:
             return False
-        self._entries = {name: each for name, each in self._entries.items() if self._files.contains(_name_state(name))}
-        covered = max((match_prompt(entry, [*tokens, 0]) for entry in self._entries.values()), default=0)
+        # Forget the states that the size limit has deleted.
+        self._entries = {
+            name: entry for name, entry in self._entries.items() if self._files.contains(_name_state(name))
+        }
+        next_prompt = [*tokens, 0]  # `match_prompt` never counts the last token.
+        covered = max((match_prompt(entry, next_prompt) for entry in self._entries.values()), default=0)
         # Without the anchor at a turn's end, a template that rewrites the turn would lose all since the one before.
         min_tokens = 0 if kind is StateKind.ANCHOR and not self._is_trimmable else len(tokens) // _GROWTH_DIVISOR
         return len(tokens) - covered >= max(MIN_PREFIX_TOKENS, min_tokens)
@@ -71,15 +75,19 @@ class DiskStates:
             for name, entry in sorted(self._entries.items(), key=lambda item: len(item[1].tokens))
             if common_prefix_length(entry.tokens, tokens) == len(entry.tokens)
         ]
-        for name in [name for name in prefixes if name.startswith(_STEP)][:-1]:
+        earlier_steps = [name for name in prefixes if name.startswith(_STEP)]
+        for name in earlier_steps[:-1]:
             self._delete(name)
             prefixes.remove(name)
         packed = array("q", tokens).tobytes()
         label = _ANCHOR if state.kind is StateKind.ANCHOR else _STEP
         name = f"{label}-{len(tokens)}-{hashlib.sha256(packed).hexdigest()[:32]}"
         # Earlier steps keep their age, so that they make room for this one.
-        names = [*(each for each in prefixes if each.startswith(_ANCHOR)), name]
-        times = self._files.touch([file for each in names for file in (each, _name_state(each))])
+        anchors = [prefix for prefix in prefixes if prefix.startswith(_ANCHOR)]
+        used_files = list[str]()
+        for used in (*anchors, name):
+            used_files += [used, _name_state(used)]
+        times = self._files.touch(used_files)
         tokens_used_at_ns, used_at_ns = times[-2:]
         self._files.write(name, [memoryview(packed)], tokens_used_at_ns)
         self._files.write(_name_state(name), [memoryview(state.data)], used_at_ns)
@@ -87,7 +95,8 @@ class DiskStates:
 
     def discard(self, state: SavedState) -> None:
         """Delete the files of a state that the server could not use."""
-        for name in [name for name, entry in self._entries.items() if entry.tokens == state.entry.tokens]:
+        names = [name for name, entry in self._entries.items() if entry.tokens == state.entry.tokens]
+        for name in names:
             self._delete(name)
 
     def close(self) -> None:

@@ -45,7 +45,8 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
         card = self._config.instance.model_card
         is_reranker = card.supports("rerank")
         has_cache = bool(card.gguf_layout and card.gguf_layout.has_cache)
-        max_tokens = self._context_tokens - has_cache  # The server keeps a position of a cache free for output.
+        # The server keeps a position of a cache free for output.
+        max_tokens = self._context_tokens - 1 if has_cache else self._context_tokens
         try:
             self._encoder = _ServerInputEncoder(self._server, max_tokens, is_reranker=is_reranker)
             inputs = self._encoder.encode(build_minimal_embedding(is_reranker=is_reranker))
@@ -82,10 +83,14 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
         if inputs[0].query is None:
             body = {"input": [item.token_ids for item in inputs]}
             return _read_column(_call(self._server.client, "/v1/embeddings", body)["data"], "embedding")
-        groups = groupby(inputs, key=lambda item: item.query)
-        return np.concatenate([self._rerank(query or "", [item.document for item in group]) for query, group in groups])
+        scores = []
+        for query, group in groupby(inputs, key=lambda item: item.query):
+            documents = [item.document for item in group]
+            scores.append(self._rerank(query or "", documents))
+        return np.concatenate(scores)
 
     def _rerank(self, query: str, documents: Sequence[str]) -> Array:
+        """Return each document's relevance to `query`, as a column of logits."""
         response = _call(self._server.client, "/rerank", {"query": query, "documents": documents})
         scores = _read_column(response["results"], "relevance_score")[:, None]
         if not self._config.instance.model_card.family.startswith("qwen3"):
@@ -100,6 +105,7 @@ class _ServerInputEncoder(InputEncoder):
 
     def __init__(self, backend: Backend, max_tokens: int, *, is_reranker: bool) -> None:
         self._client = client = backend.client
+        # Find the special tokens around a text by tokenizing one with and without them.
         text_ids = client.tokenize("a")
         ids = client.tokenize("a", add_special_tokens=True)
         start = ids.index(text_ids[0])
@@ -121,7 +127,7 @@ class _ServerInputEncoder(InputEncoder):
         return TokenizedInput(kept, [], is_truncated=len(ids) > self._room)
 
     def _encode_pair(self, query: str, document: str) -> TokenizedInput:
-        """Shorten the longer text first, as sentence-transformers does."""
+        """Fit a query and a document into the context. The longer is cut first, as in sentence-transformers."""
         n_query = self._count_tokens(query)
         n_document = self._count_tokens(document)
         is_truncated = n_query + n_document > self._room
@@ -146,7 +152,8 @@ class _ServerInputEncoder(InputEncoder):
         if self._count_tokens(text) <= max_tokens:
             return text
         lengths = range(1, len(text))
-        return text[: bisect_right(lengths, max_tokens, key=lambda length: self._count_tokens(text[:length]))]
+        end = bisect_right(lengths, max_tokens, key=lambda length: self._count_tokens(text[:length]))
+        return text[:end]
 
 
 def _call(client: ServerClient, route: str, body: Mapping[str, object]) -> dict[str, Any]:

@@ -87,8 +87,8 @@ class LlamaCppEngine:
     def max_concurrent_requests(self) -> int:
         """The number of slots, or of running requests if they have reserved the whole KV cache."""
         reserved_tokens = sum(request.reserved_tokens for request in self._running.values())
-        count = len(self._running)
-        return self._plan.n_slots if reserved_tokens < self._plan.cache_tokens else count
+        n_running = len(self._running)
+        return self._plan.n_slots if reserved_tokens < self._plan.cache_tokens else n_running
 
     @property
     def cache_bytes(self) -> int:
@@ -143,7 +143,7 @@ class LlamaCppEngine:
         if card.gguf_layout is None:
             card = with_gguf_layout(card, list(headers.values()))
         model_bytes = sum(part.stat().st_size for part in parts)
-        available_bytes = memory_bytes()[1]
+        _, available_bytes = memory_bytes()
         network, clients = self._relay_tunnels(program)
         if model_bytes < available_bytes and not self._plan.mapped_bytes and not clients:
             _prefetch_weights(parts, len(shard.layers), on_progress, cancelled)
@@ -168,7 +168,8 @@ class LlamaCppEngine:
         self._start_server(self._backend, clients, remote_bytes, on_progress, cancelled)
         self._slots = create_slot_pool(self._backend, config, card, parts)
         note = f"{'llama-server' if program else 'llama.cpp'}, weights as stored"
-        note += f"; {describe_transfer(clients)}" if clients else ""
+        if clients:
+            note += f"; {describe_transfer(clients)}"
         return LoadResult(model_bytes - remote_bytes, note, self._backend.device_bytes)
 
     def _list_companions(self, model_path: Path) -> list[Path]:
@@ -195,6 +196,7 @@ class LlamaCppEngine:
         on_progress: Progress,
         cancelled: Cancelled,
     ) -> None:
+        """Start the backend, and report the progress of sending weights to other ranks. A failure closes the engine."""
         n_layers = len(self._config.shard.layers)
 
         def poll() -> bool:
@@ -240,11 +242,13 @@ class LlamaCppEngine:
         run_request(self, MINIMAL_CHAT, cancelled)
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
+        """Answer a tokenizer query at once, or start the thread that runs a chat request."""
         if not isinstance(params, ChatParams):
             raise EngineError(
                 f"the llamacpp engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
             )
-        if (backend := self._backend) is None or (slots := self._slots) is None:
+        backend, slots = self._backend, self._slots
+        if backend is None or slots is None:
             raise EngineError("no model is loaded", "not_ready")
         if params.tokenizer_query is not None:
             tokenizer = ServerTokenizer(backend, raw=bool(params.raw))
@@ -259,8 +263,11 @@ class LlamaCppEngine:
         request = Request(
             task_id, params, cancelled, self._context_tokens, backend.metadata, has_projector=has_projector
         )
-        self._running[task_id], self._poll_seconds = request, _POLL_SECONDS_RANGE[0]
-        prefill = Prefill(params.client_id, backend.settings.logical_batch_tokens, cancelled, not params.benchmark)
+        self._running[task_id] = request
+        self._poll_seconds = _POLL_SECONDS_RANGE[0]
+        prefill = Prefill(
+            params.client_id, backend.settings.logical_batch_tokens, cancelled, may_pause=not params.benchmark
+        )
         is_divisible = slots.allows_chunks and not params.benchmark and not params.images
         prefill.is_chunked = is_divisible and backend.settings.has_slow_batches
         threading.Thread(
@@ -276,7 +283,8 @@ class LlamaCppEngine:
             self._poll_seconds = min(2 * self._poll_seconds, _POLL_SECONDS_RANGE[1])
             # The server cannot cancel a request while it waits for a lost rank.
             while self._tunnels and self._running and self._config.resources.is_interrupted():
-                yield self._running.popitem()[0], GenerationResult("cancelled")
+                task_id, _ = self._running.popitem()
+                yield task_id, GenerationResult("cancelled")
             return
         self._poll_seconds = _POLL_SECONDS_RANGE[0]
         with suppress(queue.Empty):
@@ -304,6 +312,7 @@ class LlamaCppEngine:
         self._open_resources.close()
 
     def _run_request(self, backend: Backend, slots: SlotPool, task_id: str, request: Request, prefill: Prefill) -> None:
+        """Replay any checkpoint, generate the rest in a leased slot, and queue the outputs or the error."""
         queue_seconds = 0.0
         try:
             try:

@@ -78,6 +78,8 @@ class Guide:
         if self._checker.is_accepting:
             for token in self._vocabulary.metadata.eos_token_ids:
                 mask[token] = 1
-        if 2 * mask.count(0) > len(mask) and request["repeat_penalty"] == 1:
+        is_mostly_banned = 2 * mask.count(0) > len(mask)
+        if is_mostly_banned and request["repeat_penalty"] == 1:
             return [(token, biases.get(token, 0.0) + _BOOST) for token, is_allowed in enumerate(mask) if is_allowed]
-        return list((biases | {token: False for token, is_allowed in enumerate(mask) if not is_allowed}).items())
+        bans = {token: False for token, is_allowed in enumerate(mask) if not is_allowed}
+        return list((biases | bans).items())

@@ -45,7 +45,9 @@ def extract_images(params: ChatParams, *, has_projector: bool) -> tuple[ChatPara
             return describe_omission(str(error)) if error.code == "bad_request" else describe_omission()
         return format_marker(len(images) - 1)
 
-    return (replace_images(params, add) if params.images else params), images
+    if params.images:
+        params = replace_images(params, add)
+    return params, images
 
 
 def defuse_text(text: str, marker: str) -> str:
@@ -54,12 +56,13 @@ def defuse_text(text: str, marker: str) -> str:
 
 
 def _to_png(data: str) -> str:
+    """Convert a base64 image to a base64 PNG, scaled to a size and aspect ratio that llama.cpp accepts."""
     from exo_cli.engine.inference.image_decoding import decode_image
 
     image = decode_image(data, _MAX_PIXELS)
     image.thumbnail((_MAX_SIDE, _MAX_SIDE))
     min_side = max(_MIN_SIDE, max(image.size) // _MAX_ASPECT_RATIO)
-    image.resize((max(min_side, image.width), max(min_side, image.height))).save(
-        file := io.BytesIO(), "PNG", compress_level=1
-    )
+    size = (max(min_side, image.width), max(min_side, image.height))
+    file = io.BytesIO()
+    image.resize(size).save(file, "PNG", compress_level=1)
     return base64.b64encode(file.getvalue()).decode()

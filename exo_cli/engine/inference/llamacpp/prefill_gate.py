@@ -75,12 +75,14 @@ class PrefillGate:
             return CPU_BATCH_TOKENS if self._list_others(prefill) else prefill.batch_tokens
 
     def record_progress(self, prefill: Prefill, processed: int, total: int) -> bool:
-        """Return whether the prefill should pause."""
+        """Record that a prefill has processed `processed` of `total` tokens, and return whether it should pause."""
         if prefill.is_done:
             return False
         # If the server lost a paused prompt's cache, another pause might repeat that forever.
-        prefill.may_pause &= processed >= prefill.processed_tokens
-        prefill.processed_tokens, now = processed, self._clock()
+        if processed < prefill.processed_tokens:
+            prefill.may_pause = False
+        prefill.processed_tokens = processed
+        now = self._clock()
         with self._lock:
             is_contended = bool(self._list_others(prefill))
         if not is_contended or prefill.slice_start is None:
@@ -95,7 +97,8 @@ class PrefillGate:
 
     def pause(self, prefill: Prefill) -> None:
         """Block until it is this prefill's turn again. After a cancellation, the server runs one more batch."""
-        n_unreported, n_running = (0, 0) if prefill.is_chunked else (_CANCEL_BATCHES, 1)
+        n_unreported = 0 if prefill.is_chunked else _CANCEL_BATCHES
+        n_running = 0 if prefill.is_chunked else 1
         slice_seconds = (prefill.n_batches + n_unreported) * prefill.batch_seconds
         prefill.slice_start = None
         with self._lock:
@@ -114,6 +117,7 @@ class PrefillGate:
             self._sleep(_POLL_SECONDS)
 
     def _may_resume(self, prefill: Prefill) -> bool:
+        """Whether no other client has work, or this prefill is first in line and the others have had their time."""
         others = self._list_others(prefill)
         now = self._clock()
         if not others:

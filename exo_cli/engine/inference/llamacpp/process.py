@@ -96,6 +96,7 @@ class ServerProcess:
             on_exit(self.loss_error())
 
     def loss_error(self) -> GroupLostError:
+        """Return the error for a server that has exited, with the cause that its exit code and log show."""
         if self._process.returncode == 0:  # It handles SIGTERM and SIGINT, and has no other reason to end.
             return GroupLostError(f"{self._name} exited cleanly, as if it {describe_exit_code(-signal.SIGTERM)}")
         lines = list(self.log)

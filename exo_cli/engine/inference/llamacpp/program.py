@@ -59,6 +59,7 @@ class ProgramBackend(Backend):
         return self._process.pid if self._process else None
 
     def start(self, cancelled: Cancelled) -> None:
+        """Adapt the settings to the options in the program's help, then launch it and supervise it."""
         environment = self._build_environment()
         help_text = self._read_help(environment)
         options = frozenset(re.findall(r"--[a-z][a-z0-9-]*", help_text))
@@ -80,7 +81,10 @@ class ProgramBackend(Backend):
         process.supervise(self._on_exit)
 
     def _launch(self, argv: list[str], environment: Mapping[str, str], cancelled: Cancelled) -> ServerProcess:
-        """Return a healthy server. One that fails without a cause is asked again: it may exit before it logs that."""
+        """Start the server and wait until it is healthy. Raises EngineError if it exits first.
+
+        One that exits with code 1 and no cause is started again, because it may exit before it logs the cause.
+        """
         for _ in range(_LAUNCH_ATTEMPTS):
             self.folder.socket_path.unlink(missing_ok=True)  # A failed server leaves it, and the next could not bind.
             self._process = process = ServerProcess("llama-server", argv, environment, self.folder.process_group)
@@ -96,7 +100,9 @@ class ProgramBackend(Backend):
 
     def explain(self, error: ConnectionError) -> EngineError:
         process = self._process
-        return process.loss_error() if process and process.wait_for_exit() else super().explain(error)
+        if process and process.wait_for_exit():
+            return process.loss_error()
+        return super().explain(error)
 
     def close(self) -> None:
         if self._process is not None:
@@ -104,6 +110,7 @@ class ProgramBackend(Backend):
         super().close()
 
     def _build_environment(self) -> dict[str, str]:
+        """Return the server's environment, which selects the projector's device and hides the user's config.ini."""
         environment = build_environment()
         if self.settings.first_device:
             environment["MTMD_BACKEND_DEVICE"] = self.settings.first_device
@@ -128,7 +135,8 @@ class ProgramBackend(Backend):
         except (OSError, subprocess.TimeoutExpired) as error:
             raise EngineError(f"cannot run {self._program}: {error}", "no_backend") from error
         if result.returncode:
-            cause = result.stderr.strip().rpartition("\n")[2] or describe_exit_code(result.returncode)
+            last_line = result.stderr.strip().rpartition("\n")[2]
+            cause = last_line or describe_exit_code(result.returncode)
             code = "load_failed" if result.returncode == -signal.SIGKILL else "no_backend"
             raise EngineError(f"cannot run {self._program}: {cause}", code)
         return result.stdout
@@ -147,11 +155,13 @@ def _draft_error(program: Path, missing: str) -> EngineError:
 def _check_options(program: Path, arguments: list[str], options: frozenset[str]) -> None:
     """Raise EngineError if the build lacks an option that the plan needs."""
     missing = [argument for argument in arguments if argument.startswith("--") and argument not in options]
-    if missing and all(option.startswith("--spec-") for option in missing) and options & VERSION_MARKERS:
+    has_version_marker = bool(options & VERSION_MARKERS)
+    if missing and all(option.startswith("--spec-") for option in missing) and has_version_marker:
         raise _draft_error(program, missing[0])
     if missing == [EXPERT_CACHE_OPTION]:
         raise EngineError(f"{program} cannot follow --expert-cache: run exo engine install", "no_backend")
-    if missing or not options & VERSION_MARKERS:
-        reason = f"{program} is unsupported (it has no {[*missing, min(VERSION_MARKERS)][0]})"
+    if missing or not has_version_marker:
+        option = missing[0] if missing else min(VERSION_MARKERS)
+        reason = f"{program} is unsupported (it has no {option})"
         remedy = f"install llama.cpp b{OLDEST_BUILD} or later, or start the node with --llama-server wheel"
         raise EngineError(f"{reason}: {remedy}", "no_backend")

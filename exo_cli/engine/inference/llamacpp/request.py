@@ -105,11 +105,12 @@ class Request:
         if not prompt.content:
             raise EngineError("the prompt is empty", "bad_request")
         self._checksums = checksum_prompt(IMAGE_MARKER.sub("", str(prompt.content)))  # Markers differ between runners.
-        self._prompt: list[int | str] = (
-            tokenizer_metadata.split_prompt(_prepare_text(prompt.content, len(self._images)), raw=bool(params.raw))
-            if isinstance(prompt.content, str)
-            else list(prompt.content)
-        )
+        self._prompt: list[int | str]
+        if isinstance(prompt.content, str):
+            text = _prepare_text(prompt.content, len(self._images))
+            self._prompt = tokenizer_metadata.split_prompt(text, raw=bool(params.raw))
+        else:
+            self._prompt = list(prompt.content)
         characters = sum(len(part) for part in self._prompt if isinstance(part, str))
         if characters > max(LONG_PROMPT_CHARACTERS, context_tokens * tokenizer_metadata.max_token_characters):
             reason = f"the prompt has {characters} characters; the context length is {context_tokens} tokens"
@@ -162,7 +163,8 @@ class Request:
 
     def _enforce_step(self) -> bool:
         """Have the server enforce the current step of a call. Return False if there is none, or it already does."""
-        if not isinstance(step := self._parser.constraint, Step) or step is self._constraint:
+        step = self._parser.constraint
+        if not isinstance(step, Step) or step is self._constraint:
             return False
         self._broken_step = step
         return True
@@ -195,13 +197,16 @@ class Request:
         if not self._segment_prompt:
             validate_strict_tools(self._params.enabled_tools)
             if (schema := build_response_schema(self._params)) is not None:
-                to_llamacpp_grammar(schema, {})
+                to_llamacpp_grammar(schema, {})  # This only validates the schema.
             self._segment_prompt = self._prompt
         elif self._needed_constraint is self._constraint:
             return
         else:
-            self._segment_prompt = [*self._prompt[:-1], f"{self._prompt[-1]}{''.join(self._output_texts)}"]
-        self._constraint, self._resumed_tokens = self._needed_constraint, self._usage.tokens
+            *head, last_text = self._prompt
+            output = "".join(self._output_texts)
+            self._segment_prompt = [*head, f"{last_text}{output}"]
+        self._constraint = self._needed_constraint
+        self._resumed_tokens = self._usage.tokens
         tracked = None if isinstance(self._constraint, Step) else self._constraint  # The parser tracks a step.
         self._grammar = None if tracked is None else create_byte_grammar(tracked, self._output_bytes)
         self.segment = []
@@ -241,12 +246,14 @@ class Request:
             return backend.tokenize({"prompt": parts, "images": self._images}, add_special_tokens=False)
 
         params = self._rendered_params
-        tokens = self._tokenized = backend.tokenize({"prompt": as_single_prompt(self._prompt), "images": self._images})
+        tokens = backend.tokenize({"prompt": as_single_prompt(self._prompt), "images": self._images})
+        self._tokenized = tokens
         self._prompt_tokens = len(tokens)
         boundaries = find_turn_boundaries(params, self._metadata, encode, len(tokens))
         starts_turn = not params.raw and params.messages[-1].role == "user"
-        if params.raw and (earlier := len(tokens) - backend.settings.plan.batch_tokens) > 0:
-            boundaries.insert(0, earlier)  # Without messages, an edit is likeliest near the end.
+        last_batch_start = len(tokens) - backend.settings.plan.batch_tokens
+        if params.raw and last_batch_start > 0:
+            boundaries.insert(0, last_batch_start)  # Without messages, an edit is likeliest near the end.
         return SlotClaim(tokens, self.reserved_tokens, boundaries, starts_turn, uses_cache=not params.benchmark)
 
     @convert_panics()
@@ -316,14 +323,17 @@ class Request:
                 cached_tokens=int(progress["cache"]),
             )
             return (TextDelta("", 0, prompt_usage=self._usage if should_report else None, prefill=prefill),)
-        if "draft_n" in (timings := chunk.get("timings") or {}):
+        timings = chunk.get("timings") or {}
+        if "draft_n" in timings:
             self._draft_counts[-1] = int(timings["draft_n"]), int(timings["draft_n_accepted"])
         num_generated = self._resumed_tokens + int(timings.get("predicted_n", 0))
         if not chunk.get("choices"):
             return ()
-        [choice], token_id = chunk["choices"], parse_token_id(chunk)
+        [choice] = chunk["choices"]
+        token_id = parse_token_id(chunk)
         if not self._expected:
             return list(self._process_choice(choice, num_generated, token_id))
+        # The server is decoding a checkpoint's tokens again, so compare them instead of emitting them.
         expected = self._expected.popleft()
         if (token_id, choice["text"]) != (expected.token_id, expected.text):
             self._has_diverged = True
@@ -338,7 +348,9 @@ class Request:
             raise EngineError("llama.cpp ended the response without a finish reason")
         outputs = [] if self._params.count_only else list(self._parser.close(is_complete=self._finish_reason == "stop"))
         logprobs = () if self._logprobs is None else self._logprobs.flush()
-        yield from annotate_last_delta(outputs, logprobs=logprobs) if logprobs else outputs
+        if logprobs:
+            outputs = annotate_last_delta(outputs, logprobs=logprobs)
+        yield from outputs
         seconds = time.perf_counter() - self._start_time
         usage = self._usage.model_copy(
             update={
@@ -359,31 +371,35 @@ class Request:
         pending = self._pending_delta
         self._pending_delta = None
         reason = choice.get("finish_reason")
+        if pending and reason in (None, "length"):  # It was not EOS.
+            yield from self._emit_text(*pending)
         if reason is None:
-            yield from self._emit_text(*pending) if pending else ()
-            delta = choice["text"], _parse_logprobs(choice, self._params.top_logprobs), num_generated, token_id
-            if delta[0].endswith(self._special_tokens):
+            text = choice["text"]
+            delta = text, _parse_logprobs(choice, self._params.top_logprobs), num_generated, token_id
+            if text.endswith(self._special_tokens):
                 self._pending_delta = delta
             elif not self.is_finished and not self.must_resume:
                 yield from self._emit_text(*delta)
             return
-        if reason == "length":
-            yield from self._emit_text(*pending) if pending else ()
-        else:
+        if reason != "length":
+            # Drop the EOS token from both the text and the count.
             text = pending[0] if pending else ""
-            num_generated = num_generated - 1
-            yield from self._emit_text(
-                text.removesuffix(next(filter(text.endswith, self._special_tokens), "")), (), num_generated
-            )
+            eos_text = next(filter(text.endswith, self._special_tokens), "")
+            num_generated -= 1
+            yield from self._emit_text(text.removesuffix(eos_text), (), num_generated)
         yield from self._end_response(reason, num_generated)
 
     def _end_response(self, reason: str, num_generated: int) -> Iterator[ParsedOutput]:
         """Finish the request, unless the model has stopped inside a call that the server can still enforce."""
-        if not self.is_finished and (reason == "length" or not self._enforce_step()):
-            yield from self._emit_text("", (), num_generated)
-            if reason != "length" and self._is_unconstrained and self._grammar and not self._grammar.is_accepting:
-                raise EngineError("cannot enforce the JSON schema: the resumed response ended early")
-            self._finish_reason = "length" if reason == "length" else "stop"
+        if self.is_finished:
+            return
+        is_truncated = reason == "length"
+        if not is_truncated and self._enforce_step():
+            return
+        yield from self._emit_text("", (), num_generated)
+        if not is_truncated and self._is_unconstrained and self._grammar and not self._grammar.is_accepting:
+            raise EngineError("cannot enforce the JSON schema: the resumed response ended early")
+        self._finish_reason = "length" if is_truncated else "stop"
 
     def _emit_text(
         self, text: str, token_logprobs: Sequence[SampledTokenLogprob], num_generated: int, token_id: int = -1
@@ -398,8 +414,10 @@ class Request:
         )
         self._output_texts.append(text)
         if self._params.checkpoint and token_id >= 0:
-            self.segment.append(GeneratedToken(token_id, next(iter(token_logprobs), None), text, tokens))
-            self._unreported.append(self.segment[-1])
+            logprob = token_logprobs[0] if token_logprobs else None
+            token = GeneratedToken(token_id, logprob, text, tokens)
+            self.segment.append(token)
+            self._unreported.append(token)
         if text and self._strip_leading_space:
             text = text.removeprefix(" ")
             self._strip_leading_space = False
@@ -423,7 +441,10 @@ class Request:
         return self._logprobs.pop_ready(self._parser.buffered_characters)
 
     def _report_tokens(self, outputs: list[ParsedOutput]) -> list[ParsedOutput]:
-        """What a grammar cannot resume enters the checkpoint only once the client sees it. Until then, it restarts."""
+        """Attach the unreported tokens to `outputs`, which adds them to the checkpoint.
+
+        A grammar cannot resume midway, so its tokens wait until the client sees output. Until then, it can restart.
+        """
         if self._unreported and (self._grammar is None or any(map(is_visible, outputs))):
             outputs = attach_tokens(outputs, *self._unreported)
             self._unreported = []
@@ -441,7 +462,10 @@ class Request:
 
 
 def _prepare_text(text: str, n_images: int) -> str:
-    """A prompt with images can hold no token IDs, so an invisible character breaks up quoted control tokens."""
+    """Adapt a prompt's text to its images. Raises EngineError if the chat template has dropped one.
+
+    A prompt with images can hold no token IDs, so an invisible character breaks up quoted control tokens.
+    """
     if not n_images:
         return text
     if len(set(IMAGE_MARKER.findall(text))) < n_images:
@@ -481,13 +505,13 @@ def _parse_logprobs(choice: Chunk, top: int | None) -> tuple[SampledTokenLogprob
     """Parse a chunk's logprobs. For a multi-token character, the server reports only the last token."""
     if top is None:
         return ()
-    return tuple(
-        SampledTokenLogprob(
-            **_parse_logprob_entry(entry),
-            top=tuple(TokenLogprob(**_parse_logprob_entry(other)) for other in entry["top_logprobs"][:top]),
-        )
-        for entry in (choice.get("logprobs") or {}).get("content", ())
-    )
+    entries = (choice.get("logprobs") or {}).get("content", ())
+    logprobs = []
+    for entry in entries:
+        fields = _parse_logprob_entry(entry)
+        alternatives = tuple(TokenLogprob(**_parse_logprob_entry(other)) for other in entry["top_logprobs"][:top])
+        logprobs.append(SampledTokenLogprob(**fields, top=alternatives))
+    return tuple(logprobs)
 
 
 def _parse_logprob_entry(entry: Chunk) -> dict[str, Any]:

@@ -89,17 +89,23 @@ def _measure(engine: Engine, trial: rpc.SelfTestTrial, references: dict[rpc.Self
         else:
             references[mode] = logprobs
     [(_, usage)] = _generate(engine, [build_speed_request()])
-    trial["tokens_per_second"] = (usage.tokens - 1) / max(1e-6, usage.seconds - (usage.first_token_seconds or 0))
+    decode_seconds = usage.seconds - (usage.first_token_seconds or 0)
+    trial["tokens_per_second"] = (usage.tokens - 1) / max(1e-6, decode_seconds)
     if wrong := [mode for mode, error in trial["errors"].items() if error > LIMIT]:
         trial["status"], trial["detail"] = "failed", f"wrong logits: {', '.join(wrong)}"
 
 
 def _align_top_logprobs(actual: SampledTokenLogprob, expected: SampledTokenLogprob) -> tuple[list[float], list[float]]:
     """Pair the logprobs of the tokens in either list. One that a list lacks has at most that list's lowest value."""
-    tops = [{entry.token: entry.logprob for entry in each.top} for each in (actual, expected)]
-    tokens = sorted(tops[0].keys() | tops[1].keys())
-    left, right = ([top.get(token, min(top.values(), default=np.nan)) for token in tokens] for top in tops)
-    return left, right
+    actual_top = {entry.token: entry.logprob for entry in actual.top}
+    expected_top = {entry.token: entry.logprob for entry in expected.top}
+    tokens = sorted(actual_top.keys() | expected_top.keys())
+
+    def look_up(top: dict[int, float]) -> list[float]:
+        lowest = min(top.values(), default=np.nan)
+        return [top.get(token, lowest) for token in tokens]
+
+    return look_up(actual_top), look_up(expected_top)
 
 
 @contextmanager
@@ -189,7 +195,7 @@ def write_model(file: Path, n_experts: int) -> None:
             if name == "token_embd":
                 # Each token marks its experts for the router by a wide margin, so that rounding cannot select others.
                 weight[:, :_N_EXPERTS] = 8 * (weight[:, :_N_EXPERTS].argsort() < _N_ACTIVE_EXPERTS)
-            else:  # Even attention would average a wrong key or value away.
+            else:  # Larger queries sharpen attention. If it were uniform, it would average a wrong key or value away.
                 weight *= (2 if name.endswith("attn_q") else 1) / np.sqrt(shape[-1])
             kind = gguf.GGMLQuantizationType.Q4_0 if ".ffn_" in name else gguf.GGMLQuantizationType.Q8_0
             writer.add_tensor(f"{name}.weight", gguf.quantize(weight, kind), raw_dtype=kind)
@@ -212,10 +218,15 @@ def _list_shapes(n_experts: int) -> Iterator[tuple[str, tuple[int, ...]]]:
     }
     shapes |= dict.fromkeys(("attn_norm", "ffn_norm"), (_HIDDEN_SIZE,))
     for name in ("ffn_gate", "ffn_up", "ffn_down"):
-        shapes |= {f"{name}_exps": (n_experts, *square)} if n_experts else {name: square}
+        if n_experts:
+            shapes[f"{name}_exps"] = (n_experts, *square)
+        else:
+            shapes[name] = square
     if n_experts:
         shapes["ffn_gate_inp"] = (n_experts, _HIDDEN_SIZE)
-    yield from ((f"blk.{layer}.{name}", shape) for layer in range(_N_LAYERS) for name, shape in shapes.items())
+    for layer in range(_N_LAYERS):
+        for name, shape in shapes.items():
+            yield f"blk.{layer}.{name}", shape
 
 
 def _add_vocabulary(writer: Any) -> None:

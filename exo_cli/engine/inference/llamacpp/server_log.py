@@ -36,9 +36,10 @@ def load_error(subject: str, lines: Sequence[str], fallback: str) -> EngineError
     """Return the error for a failed load. Its code is permanent if the log shows that a retry cannot help."""
     lines = [line for line in lines if not _INFO_LINE.match(line)]  # These quote the model's metadata.
     for code, pattern in (*_LOAD_FAILURES, ("load_failed", r"(?i)error|fail")):
-        if line := next((line for line in lines if re.search(pattern, line)), None):
-            remedy = _REMEDIES.get(code, "") if "unknown" in line else ""
-            return EngineError(f"llama.cpp cannot load {subject}: {_shorten(line)}{remedy}", code)
+        for line in lines:
+            if re.search(pattern, line):
+                remedy = _REMEDIES.get(code, "") if "unknown" in line else ""
+                return EngineError(f"llama.cpp cannot load {subject}: {_shorten(line)}{remedy}", code)
     return EngineError(f"llama.cpp cannot load {subject}: {fallback}", "load_failed")
 
 
@@ -48,7 +49,9 @@ def report_load_fallbacks(lines: Sequence[str], *, expects_gpu: bool, speculates
         (FallbackKind.GPU, expects_gpu, _NO_GPU),
         (FallbackKind.SPECULATION, speculates, _NO_SPECULATION),
     ):
-        if is_expected and (line := next(filter(pattern.search, lines), None)):
+        if not is_expected:
+            continue
+        if line := next(filter(pattern.search, lines), None):
             report_fallback(kind, f"llama.cpp says: {_shorten(line)}")
 
 
@@ -79,7 +82,8 @@ def find_gpu_shortage(message: str, lines: Sequence[str]) -> str | None:
     if not message.startswith(("decode() failed", "Compute error")):
         return None
     for line in (message, *lines):
-        if (shortage := find_shortage(line)) and shortage.cause is FailureCause.DEVICE_MEMORY:
+        shortage = find_shortage(line)
+        if shortage and shortage.cause is FailureCause.DEVICE_MEMORY:
             return line.strip()[:_MAX_CAUSE_CHARACTERS]
     return None
 

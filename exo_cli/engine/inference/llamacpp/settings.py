@@ -82,9 +82,11 @@ class ServerSettings:
         counts = dict(self.gpu_layers or {})
         if self.remote_layers:
             if counts and self.plan.has_gpu_head:
-                counts[next(reversed(counts))] -= 1
+                last_local = list(counts)[-1]
+                counts[last_local] -= 1
             counts |= {f"RPC{index}": count for index, count in enumerate(self.remote_layers)}
-            counts[next(reversed(counts))] += 1
+            last_remote = list(counts)[-1]
+            counts[last_remote] += 1
         return counts
 
     @property
@@ -122,7 +124,8 @@ class ServerSettings:
         layers = "|".join(map(str, self.plan.cpu_expert_layers))
         rules = [rf"^blk\.({layers})\.ffn_\w+_(ch)?exps\.=CPU"] if layers else []
         if self.remote_layers and self.gpu_layers and self.plan.has_gpu_head:
-            rules.append(f"^output={next(reversed(self.gpu_layers))}")
+            last_local = list(self.gpu_layers)[-1]
+            rules.append(f"^output={last_local}")
         elif self.remote_layers:
             rules.append(r"^(output|token_embd\.)=CPU")  # A tied head is a second tensor named like the embeddings.
         return ",".join(rules) or None
@@ -214,7 +217,8 @@ def list_served_devices(shard: Shard) -> list[tuple[str, int]]:
     """Return the name and layer count of each device that a rank's RPC server offers, in layer order."""
     gpu_layers = _count_gpu_layers(shard)
     n_cpu_layers = len(shard.layers) - sum(gpu_layers.values())
-    return [*([("CPU", n_cpu_layers)] if n_cpu_layers else []), *gpu_layers.items()]
+    cpu = [("CPU", n_cpu_layers)] if n_cpu_layers else []
+    return [*cpu, *gpu_layers.items()]
 
 
 def has_slot_files(settings: ServerSettings, options: Collection[str]) -> bool:
@@ -225,6 +229,7 @@ def has_slot_files(settings: ServerSettings, options: Collection[str]) -> bool:
 def server_arguments(settings: ServerSettings, options: Collection[str] = ()) -> list[str]:
     """Return the arguments of `llama-server`, except its address. `options` are the flags in the build's help."""
     plan = settings.plan
+    prompt_cache_mib = -(-plan.prompt_cache_bytes >> 20)  # Rounded up.
     keeps_own_cache = not has_slot_files(settings, options)
     values: dict[str, object] = {
         "--model": settings.model_path,
@@ -240,7 +245,7 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--ubatch-size": plan.batch_tokens,
         "--cache-type-k": settings.cache_type,
         "--cache-type-v": settings.cache_type,
-        "--cache-ram": -(-plan.prompt_cache_bytes >> 20) if keeps_own_cache else 0,
+        "--cache-ram": prompt_cache_mib if keeps_own_cache else 0,
         "--ctx-checkpoints": plan.n_checkpoints if keeps_own_cache else settings.n_server_checkpoints,
         "--override-tensor": settings.tensor_override,
         EXPERT_CACHE_OPTION: plan.expert_cache_bytes >> 20 or None,
@@ -265,7 +270,11 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         switches.append("--no-repack")
     if settings.projector_path and settings.gpu_layers == {}:
         switches.append("--no-mmproj-offload")
-    return [*(part for flag, value in values.items() if value is not None for part in (flag, str(value))), *switches]
+    arguments = list[str]()
+    for flag, value in values.items():
+        if value is not None:
+            arguments += [flag, str(value)]
+    return arguments + switches
 
 
 def _select_log_level(settings: ServerSettings, options: Collection[str]) -> int:

@@ -66,7 +66,9 @@ class SlotFiles:
         shared_file = self._folder.shared_memory_path
         try:
             with suppress(OSError):
-                if _ROOM_FACTOR * size_bytes < min(shutil.disk_usage(shared_file.parent).free, memory_bytes()[1]):
+                free_shared_bytes = shutil.disk_usage(shared_file.parent).free
+                _, available_bytes = memory_bytes()
+                if _ROOM_FACTOR * size_bytes < min(free_shared_bytes, available_bytes):
                     os.close(os.open(shared_file, os.O_CREAT | os.O_EXCL, 0o600))
                     file.symlink_to(shared_file)
             yield file
@@ -75,6 +77,6 @@ class SlotFiles:
         except OSError as error:
             raise SlotFileError(f"{error.strerror or error} in {file.parent}") from error
         finally:
-            for each in (file, shared_file):
+            for path in (file, shared_file):
                 with suppress(OSError):
-                    each.unlink()
+                    path.unlink()

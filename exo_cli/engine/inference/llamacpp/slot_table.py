@@ -154,7 +154,8 @@ class SlotTable:
             # The server is already on its way to the first stop.
             stop = min(leader.stops)
             if stop < shared:
-                stop = next((each for each in leader.stops if 0 <= shared - each < self._min_stop_tokens), shared)
+                nearby = (position for position in leader.stops if 0 <= shared - position < self._min_stop_tokens)
+                stop = next(nearby, shared)
             elif stop > shared and not self.shape.is_trimmable:
                 continue
             gain = min(stop, shared) - reusable
@@ -177,14 +178,17 @@ class SlotTable:
                 save[slot] = previous
         if source is not None:
             claim.inherited_tokens = len(source.entry.tokens)
-        self.running[slot], claim.position = claim, cached_tokens
+        self.running[slot] = claim
+        claim.position = cached_tokens
         self.refresh(claim)
-        others, erase = self.clear_idle_slots(sum(self.shape.count_bytes(len(each.tokens)) for each in save.values()))
+        pending_bytes = sum(self.shape.count_bytes(len(entry.tokens)) for entry in save.values())
+        others, erase = self.clear_idle_slots(pending_bytes)
         if may_abort and not cached_tokens:
             erase.append(slot)
         if claim.uses_cache:
             claim.stops = self._plan_stops(claim, branch)
         if self.shape.aborts_on_repeat and source is None and cached_tokens:
+            # A stop there could send exactly the prompt that the slot or its checkpoint holds.
             end = self._last_prompt_tokens[slot]
             for position in range(end - _SERVER_CHECKPOINT_TOKENS, end + 1):
                 claim.stops.pop(position, None)
@@ -206,7 +210,8 @@ class SlotTable:
         if claim.sent_tokens:
             # The last token may not have been decoded.
             tokens = claim.tokens
-            checkpoints = dict.fromkeys((max(0, claim.sent_tokens - _SERVER_CHECKPOINT_TOKENS), len(tokens) - 1), 0)
+            server_checkpoint = max(0, claim.sent_tokens - _SERVER_CHECKPOINT_TOKENS)
+            checkpoints = dict.fromkeys((server_checkpoint, len(tokens) - 1), 0)
         prompt_length = min(claim.boundaries[-1], len(tokens)) if claim.boundaries else len(tokens)
         self.idle[slot] = PrefixEntry(
             tokens if claim.uses_cache else [], self.shape.is_trimmable, checkpoints, prompt_length
@@ -216,20 +221,28 @@ class SlotTable:
         """Keep a state, in place of any that it covers. Call `evict` next."""
         self.saved = [old for old in self.saved if not _covers(state, old)]
         state.is_demoted = state.kind is StateKind.INTERVAL
-        self.saved.insert(0 if state.is_demoted else len(self.saved), state)
+        if state.is_demoted:
+            self.saved.insert(0, state)
+        else:
+            self.saved.append(state)
 
     def discard(self, state: SavedState) -> None:
         self.saved = [other for other in self.saved if other is not state]
 
     def evict(self, incoming_bytes: int = 0) -> None:
         """Drop states until they fit the limit, along with one of `incoming_bytes` if that can fit at all."""
-        limit_bytes = self.limit_bytes - (incoming_bytes if incoming_bytes <= self.limit_bytes else 0)
+        limit_bytes = self.limit_bytes
+        if incoming_bytes <= limit_bytes:
+            limit_bytes -= incoming_bytes
         self.saved = [state for state in self.saved if len(state.data) <= self.limit_bytes]
         while self.saved_bytes > limit_bytes or len(self.saved) > _MAX_STATES:
             del self.saved[0]
 
     def refresh(self, claim: SlotClaim) -> None:
-        """Mark the states that a conversation still needs as used, and retire those of its earlier steps."""
+        """Reorder the saved states for eviction: a conversation's retired steps first, and those that it needs last.
+
+        It needs the best state for each turn boundary and for its end. All but two of its earlier steps are dropped.
+        """
         shared = {state: common_prefix_length(state.entry.tokens, claim.tokens) for state in self.saved}
         needed = set[SavedState]()
         for position in (*claim.boundaries, len(claim.tokens)):
@@ -245,13 +258,15 @@ class SlotTable:
         ]
         # This prompt may be a side request, after which the conversation continues from its last step.
         retired = sorted(passed, key=lambda state: len(state.data))[-2:]
-        for state in (*retired, *needed):
-            state.is_demoted = state not in needed
+        for state in retired:
+            state.is_demoted = True
+        for state in needed:
+            state.is_demoted = False
         others = [state for state in self.saved if state not in needed and state not in passed]
         self.saved = [*retired, *others, *sorted(needed, key=lambda state: -len(state.entry.tokens))]
 
     def _hide_unsafe_prefixes(self, claim: SlotClaim) -> bool:
-        """Withhold what an idle slot could serve only by aborting the server. Return whether any reuse may do that."""
+        """Forget the prefixes of idle slots whose reuse would abort the server. Return whether any reuse could."""
         may_rewind = not self.shape.rewinds_alone or len(self.running) + len(self.idle) <= 1
         for slot, entry in self.idle.items():
             has_same_length = len(entry.tokens) - 1 <= len(claim.tokens) == self._last_prompt_tokens[slot]
@@ -265,7 +280,7 @@ class SlotTable:
     def _choose_source(self, claim: SlotClaim) -> tuple[int, SavedState | None, int]:
         """Return a slot, any state to restore into it, and the tokens that the request then reuses."""
         unused = (slot for slot in range(self.shape.n_slots) if slot not in self.running and slot not in self.idle)
-        spare_slot = next(iter((*unused, *self.idle)))
+        spare_slot = next(iter((*unused, *self.idle)))  # An empty slot, or else the one that has been idle longest.
         if not claim.uses_cache:
             return spare_slot, None, 0
         in_slots = {slot: match_prompt(entry, claim.tokens) for slot, entry in self.idle.items()}
@@ -277,7 +292,8 @@ class SlotTable:
             cached_tokens = in_slots.get(spare_slot, 0)
         states = [state for state in self.saved if len(state.entry.tokens) <= self.free_tokens]
         certain_tokens = cached_tokens
-        if not self.shape.is_trimmable and cached_tokens and cached_tokens < len(self.idle[slot].tokens) - 1:
+        needs_rewind = cached_tokens > 0 and cached_tokens < len(self.idle[slot].tokens) - 1
+        if not self.shape.is_trimmable and needs_rewind:
             # Builds differ in which checkpoint they keep, so a state that serves as much is safer than a rewind.
             states = [state for state in states if match_prompt(state.entry, claim.tokens) >= cached_tokens]
             certain_tokens = 0
@@ -298,13 +314,18 @@ class SlotTable:
         return max((common_prefix_length(tokens, claim.tokens) for tokens in known), default=0)
 
     def _plan_stops(self, claim: SlotClaim, branch: int) -> dict[int, StateKind]:
+        """Return the positions at which a prefill stops to save a state, and the kind of each.
+
+        A candidate must lie ahead, far enough from the saved states and the previous stop, and fit in RAM or on disk.
+        """
         last = len(claim.tokens) - 1
         if self.shape.is_trimmable:
-            candidates = {**dict.fromkeys(claim.boundaries[:-1][:1], StateKind.ANCHOR), last: StateKind.STEP}
+            candidates = {claim.boundaries[0]: StateKind.ANCHOR} if len(claim.boundaries) > 1 else {}
+            candidates[last] = StateKind.STEP
         else:
             candidates = dict.fromkeys((branch, *claim.boundaries), StateKind.ANCHOR)
-            if not claim.starts_turn:
-                candidates |= dict.fromkeys(claim.boundaries[-1:], StateKind.STEP)
+            if claim.boundaries and not claim.starts_turn:
+                candidates[claim.boundaries[-1]] = StateKind.STEP
         stops = dict[int, StateKind]()
         previous = 0
         for position, kind in sorted(candidates.items()):
@@ -312,7 +333,8 @@ class SlotTable:
             covered = max((previous, *(match_prompt(state.entry, prefix) for state in self.saved)))
             is_far = position - covered >= max(self._min_stop_tokens, position // self.shape.copy_speedup)
             if claim.position < position <= last and is_far and (self._has_disk or self._fits(position)):
-                stops[position], previous = kind, position
+                stops[position] = kind
+                previous = position
         return dict.fromkeys(self._plan_intervals(claim), StateKind.INTERVAL) | stops
 
     def _plan_intervals(self, claim: SlotClaim) -> Sequence[int]:
@@ -328,10 +350,14 @@ class SlotTable:
     def clear_idle_slots(
         self, pending_bytes: int = 0, *, is_forced: bool = False
     ) -> tuple[dict[int, PrefixEntry], list[int]]:
-        """Move idle sequences out, since they slow every step. One that would evict a state stays while it has room."""
+        """Remove idle sequences, which slow every step. Return the entries to save by slot, and the slots to erase.
+
+        A sequence whose copy would evict a saved state stays, as long as the KV cache has room for it.
+        """
         save = dict[int, PrefixEntry]()
         erase = list[int]()
-        spare_bytes = self.limit_bytes - pending_bytes - sum(len(s.data) for s in self.saved if not s.is_demoted)
+        kept_bytes = sum(len(state.data) for state in self.saved if not state.is_demoted)
+        spare_bytes = self.limit_bytes - pending_bytes - kept_bytes
         for slot, entry in list(self.idle.items()):
             size_bytes = self.shape.count_bytes(len(entry.tokens))
             is_needless = not self._adds_prefix(entry)
@@ -375,9 +401,9 @@ def find_best_entry(
 def _continues(prompt: Sequence[int], entry: PrefixEntry) -> bool:
     """Whether a prompt is the next step of an entry's conversation, so that it leaves only a response behind."""
     shared = common_prefix_length(entry.tokens, prompt)
-    return shared >= entry.prompt_length and (
-        len(prompt) > len(entry.tokens) or shared >= SUPERSEDED_FRACTION * len(entry.tokens)
-    )
+    if shared < entry.prompt_length:
+        return False
+    return len(prompt) > len(entry.tokens) or shared >= SUPERSEDED_FRACTION * len(entry.tokens)
 
 
 def _covers(new: SavedState, old: SavedState) -> bool:

@@ -60,9 +60,10 @@ class SlotPool:
         with self._changed:
             if not self._wait_for_turn(claim, cancelled, is_resuming=is_resuming):
                 return None
-            disk = self._disk if claim.uses_cache else None
-            if disk is not None and (state := disk.load(claim.tokens, self._table.count_reusable(claim))):
-                self._table.add(state)
+            if self._disk is not None and claim.uses_cache:
+                state = self._disk.load(claim.tokens, self._table.count_reusable(claim))
+                if state:
+                    self._table.add(state)
             assignment = self._table.assign(claim)
             if is_resuming:
                 claim.stops.clear()
@@ -82,14 +83,18 @@ class SlotPool:
         if reserved_tokens <= claim.reserved_tokens:
             return True
         with self._changed:
-            if (steps := self._table.extend(claim, reserved_tokens)) is not None:
-                self._clear(*steps)
-            return steps is not None
+            steps = self._table.extend(claim, reserved_tokens)
+            if steps is None:
+                return False
+            save, erase = steps
+            self._clear(save, erase)
+            return True
 
     def confirm(self, claim: SlotClaim, cached_tokens: int) -> None:
         """Note what the server has reused. Some builds report a successful restore and then reuse nothing."""
         claim.inherited_tokens = 0
-        if (state := self._restored.pop(claim, None)) and cached_tokens < claim.position - MIN_PREFIX_TOKENS:
+        state = self._restored.pop(claim, None)
+        if state and cached_tokens < claim.position - MIN_PREFIX_TOKENS:
             with self._changed:
                 self._discard(state, f"llama.cpp reused {cached_tokens} of {claim.position} tokens")
 
@@ -152,6 +157,7 @@ class SlotPool:
                 self._files.erase(slot)
 
     def _save(self, slot: int, entry: PrefixEntry, kind: StateKind = StateKind.STEP) -> None:
+        """Copy a slot's state into the table and onto any disk tier. A failed or unusable copy is dropped."""
         assert self._files is not None, "without files, the table has no room for states"
         size_bytes = self._table.shape.count_bytes(len(entry.tokens))
         self._table.evict(size_bytes)
@@ -164,13 +170,18 @@ class SlotPool:
         if n_tokens < MIN_PREFIX_TOKENS or (n_tokens > len(entry.tokens) and not entry.is_trimmable):
             return
         saved = PrefixEntry(entry.tokens[:n_tokens], entry.is_trimmable, {}, min(entry.prompt_length, n_tokens))
-        self._table.add(state := SavedState(saved, data, kind))
+        state = SavedState(saved, data, kind)
+        self._table.add(state)
         self._table.evict()
         if self._disk is not None:
             self._disk.store(state)
 
     def _restore(self, claim: SlotClaim, slot: int, state: SavedState, cancelled: Cancelled) -> None:
-        """Builds such as b9222 save expired cells of a sliding window too, which fit only into an empty cache."""
+        """Load a state into a claim's slot. If that fails, the claim prefills from the start.
+
+        Builds such as b9222 save expired cells of a sliding window too, which fit only into an empty cache. So a
+        failed restore is tried again once the other slots are empty.
+        """
         error = self._try_restore(slot, state)
         if error is not None and (self._table.idle or len(self._table.running) > 1):
             if not self._wait_until_alone(claim, cancelled):
@@ -185,7 +196,7 @@ class SlotPool:
             claim.position = 0
 
     def _try_restore(self, slot: int, state: SavedState) -> str | None:
-        """Return the cause of a failure, which leaves the slot empty."""
+        """Load a state into a slot. Return None, or the cause of a failure, which leaves the slot empty."""
         assert self._files is not None, "without files, the table has no states"
         try:
             self._files.restore(slot, state.data)
@@ -254,7 +265,8 @@ class SlotLease:
 
     def record_progress(self, cached_tokens: int, processed_tokens: int) -> None:
         self._pool.confirm(self.claim, cached_tokens)
-        self.claim.position, self.claim.sent_tokens = processed_tokens, 0
+        self.claim.position = processed_tokens
+        self.claim.sent_tokens = 0
         if self.cached_tokens is None:
             self.cached_tokens = cached_tokens
 

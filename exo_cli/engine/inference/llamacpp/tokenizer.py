@@ -24,7 +24,7 @@ class ServerTokenizer:
         return text.removeprefix(" ") if self._metadata.adds_space_prefix else text
 
     def decode_token(self, token: int) -> str:
-        """Fetch the pieces of all encoded tokens at once, since a round trip for each would stall other requests."""
+        """Return a token's text. All encoded tokens are fetched at once: a request for each would stall others."""
         if token not in self._pieces:
             tokens = list({token, *self._encoded})
             self._pieces |= zip(tokens, self._client.token_bytes(tokens), strict=True)

@@ -65,7 +65,10 @@ class TokenizerMetadata:
         self.adds_space_prefix = is_sentencepiece and metadata.get("tokenizer.ggml.add_space_prefix") is not False
 
     def split_prompt(self, prompt: str, *, raw: bool = False) -> list[int | str]:
-        """Return token IDs and texts, which the server tokenizes one by one. The last part is a text."""
+        """Split a prompt at its `BREAK`s into token IDs and texts, which the server tokenizes one by one.
+
+        The last part is always a text.
+        """
         first, *pieces = prompt.split(BREAK)
         parts = self.split_leading_special_token(first, raw=raw)
         for piece in pieces:
@@ -73,10 +76,13 @@ class TokenizerMetadata:
                 # The server puts a space before each text, so a text can start only at a space or a control token.
                 end = self.control_tokens.find(piece)
                 space = piece.find(" ", 0, max(0, end - 1))
-                head, rest = (piece[:end], piece[end:]) if space < 0 else (piece[:space], piece[space + 1 :])
+                if space < 0:
+                    head, rest = piece[:end], piece[end:]
+                else:
+                    head, rest = piece[:space], piece[space + 1 :]
             else:
                 # Without any token ID, the server would take the texts for a batch of prompts.
-                length = int(len(parts) == 1)
+                length = 1 if len(parts) == 1 else 0
                 head = piece[:length]
                 rest = piece[length:]
             parts += [*self._spell(head), rest]
@@ -91,8 +97,9 @@ class TokenizerMetadata:
 
     def _spell(self, text: str) -> Iterator[int]:
         """Yield a token for each character, or else for each of its bytes."""
-        is_bytes = self._is_byte_level
-        characters = text.encode().decode("latin-1").translate(_BYTE_TO_UNICODE) if is_bytes else text
+        characters = text
+        if self._is_byte_level:
+            characters = text.encode().decode("latin-1").translate(_BYTE_TO_UNICODE)
         for character in characters.replace(" ", "\u2581"):
             if character in self._character_ids:
                 yield self._character_ids[character]

@@ -60,16 +60,20 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
     params.cpuparams.n_threads = params.cpuparams_batch.n_threads = settings.threads
     params.n_parallel = plan.n_slots
     params.kv_unified = True
-    params.n_ctx, params.kv_unified_per_slot = plan.cache_tokens, settings.context_tokens
-    params.n_batch, params.n_ubatch = settings.logical_batch_tokens, plan.batch_tokens
+    params.n_ctx = plan.cache_tokens
+    params.kv_unified_per_slot = settings.context_tokens
+    params.n_batch = settings.logical_batch_tokens
+    params.n_ubatch = plan.batch_tokens
     params.cache_type_k = params.cache_type_v = getattr(xllamacpp.ggml_type, f"GGML_TYPE_{settings.cache_type.upper()}")
     params.flash_attn_type = xllamacpp.llama_flash_attn_type.LLAMA_FLASH_ATTN_TYPE_ENABLED
-    params.cache_ram_mib, params.n_ctx_checkpoints = 0, settings.n_server_checkpoints
+    params.cache_ram_mib = 0
+    params.n_ctx_checkpoints = settings.n_server_checkpoints
     params.fit_params = False
     params.warmup = False
     params.ui = False
     params.endpoint_slots = False
-    params.verbosity, params.n_threads_http = constants.LOG_LEVEL_ERROR, plan.n_slots + 1
+    params.verbosity = constants.LOG_LEVEL_ERROR
+    params.n_threads_http = plan.n_slots + 1
     params.special = True
     params.chat_template = "chatml"
     params.use_jinja = False
@@ -83,7 +87,8 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
     if plan.expert_cache_bytes:
         params.moe_cache_size = plan.expert_cache_bytes
     if settings.projector_path:
-        params.mmproj.path, params.mmproj_use_gpu = str(settings.projector_path), settings.gpu_layers != {}
+        params.mmproj.path = str(settings.projector_path)
+        params.mmproj_use_gpu = settings.gpu_layers != {}
         if settings.first_device:
             params.mmproj_device = settings.first_device
     if settings.pooling:
@@ -97,12 +102,16 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
 
 
 def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]) -> None:
-    """The bindings have no device list, so select none or one as the main GPU, and several by their shares."""
+    """Put the layers on the planned GPUs. Raises EngineError if the wheel lacks one, or has them in another order.
+
+    The bindings have no device list, so none or one is selected as the main GPU, and several by their shares.
+    """
     from xllamacpp import llama_split_mode
 
     devices = list_wheel_devices() if gpu_layers else []
     # llama.cpp ignores integrated GPUs if there are others.
-    names = [str(each["name"]) for each in [each for each in devices if not each["is_integrated"]] or devices]
+    discrete = [device for device in devices if not device["is_integrated"]]
+    names = [str(device["name"]) for device in discrete or devices]
     if [name for name in names if name in gpu_layers] != list(gpu_layers):
         planned = ", then ".join(gpu_layers)
         available = ", ".join(names) or "none"
@@ -113,7 +122,7 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
         params.tensor_split = [float(gpu_layers.get(name, 0)) for name in names]
     else:
         params.split_mode = llama_split_mode.LLAMA_SPLIT_MODE_NONE
-        params.main_gpu = next(map(names.index, gpu_layers), -1)
+        params.main_gpu = names.index(next(iter(gpu_layers))) if gpu_layers else -1
 
 
 def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSettings) -> None:
@@ -126,7 +135,8 @@ def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSet
     types = [common_speculative_type.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
     if settings.draft_type is not None:
         draft.mparams.path = str(settings.draft_path or "")
-        draft.n_max, draft.p_min = count_draft_tokens(settings.draft_head), settings.min_draft_probability
+        draft.n_max = count_draft_tokens(settings.draft_head)
+        draft.p_min = settings.min_draft_probability
         draft.cpuparams.n_threads = draft.cpuparams_batch.n_threads = settings.threads
         draft.n_gpu_layers = 0 if settings.gpu_layers == {} else constants.ALL_LAYERS
         if len(settings.gpu_layers or ()) > 1:  # Otherwise the main GPU applies to the draft model too.

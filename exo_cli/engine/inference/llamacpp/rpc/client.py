@@ -70,7 +70,8 @@ class RpcClient:
             self._tunnel.send(Frame.LOADED)
 
     def forward_load_error(self, error: EngineError) -> bool:
-        """Send the rank an error of llama-server's that names one of its buffers, and return whether it does."""
+        """If an error of llama-server's names one of this rank's buffers, send it to the rank and return True."""
+        # "RPC0[host:port] buffer" becomes "a buffer".
         message, n_names = re.subn(rf"RPC\d*\[{re.escape(self.endpoint)}\]", "a", str(error))
         if n_names:
             with suppress(OSError):  # The receiving thread reports it.
@@ -94,6 +95,7 @@ class RpcClient:
         threading.Thread(target=run, name=f"tunnel to rank {self._rank}", daemon=True).start()
 
     def _receive_replies(self) -> None:
+        """Read the rank's inventory of cached blocks, start relaying requests, and then relay replies forever."""
         _, inventory = self._tunnel.receive()
         self._cached = {inventory[start : start + DIGEST_BYTES] for start in range(0, len(inventory), DIGEST_BYTES)}
         self._start_thread(self._send_requests)
@@ -114,24 +116,33 @@ class RpcClient:
             connection.close()
 
     def _relay_connection(self, reader: BufferedReader) -> None:
-        """Send whole requests. A token's inputs are many small ones, which share a frame with the next command."""
+        """Relay a connection's requests to the rank. The body of a large request goes in blocks, which can be cached.
+
+        A token's inputs are many small requests, which share a frame with the next command.
+        """
         held = bytearray()
-        while len(header := read_local(reader, _REQUEST_HEADER.size)) == _REQUEST_HEADER.size:
+        while True:
+            header = read_local(reader, _REQUEST_HEADER.size)
+            if len(header) != _REQUEST_HEADER.size:
+                return
             command, size = _REQUEST_HEADER.unpack(header)
             n_plain = _UNCACHED_BYTES if size >= _MIN_CACHED_BYTES else size
             held += header + read_local(reader, n_plain)
-            if command == _SET_TENSOR and n_plain == size and len(held) < READ_BYTES:
+            is_small_tensor = command == _SET_TENSOR and n_plain == size
+            if is_small_tensor and len(held) < READ_BYTES:
                 continue
             self._tunnel.send(Frame.DATA, bytes(held))
             held.clear()
-            for block in read_blocks(reader, size - n_plain, BLOCK_BYTES if self._is_loading else READ_BYTES):
+            block_bytes = BLOCK_BYTES if self._is_loading else READ_BYTES
+            for block in read_blocks(reader, size - n_plain, block_bytes):
                 self._send_block(block)
 
     def _send_block(self, block: bytes) -> None:
         if not self._is_loading:
             self._tunnel.send(Frame.DATA, block)
             return
-        if (digest := digest_block(block)) in self._cached:
+        digest = digest_block(block)
+        if digest in self._cached:
             self._tunnel.send(Frame.CACHED_BLOCK, digest)
         else:
             self._tunnel.send(Frame.NEW_BLOCK, digest + block)

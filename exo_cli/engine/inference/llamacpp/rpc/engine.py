@@ -91,7 +91,8 @@ class RpcServerEngine:
 
         if not server.wait_until(has_ended, cancelled):
             raise load_error(card.model_id, list(server.log), server.describe_exit())
-        if isinstance(failure := self._load_failure, ServerDisconnectedError):
+        failure = self._load_failure
+        if isinstance(failure, ServerDisconnectedError):
             has_exited = server.wait_for_exit()
             raise load_error(card.model_id, list(server.log), server.describe_exit() if has_exited else str(failure))
         if failure is not None:
@@ -105,7 +106,8 @@ class RpcServerEngine:
             llama_server = find_llama_server()
         except UsageError as error:
             raise EngineError(str(error), "no_backend") from error
-        if (program := llama_server and find_rpc_server(llama_server)) is None:
+        program = find_rpc_server(llama_server) if llama_server else None
+        if program is None:
             raise EngineError("this node's llama.cpp has no RPC server: build it with -DGGML_RPC=ON", "no_backend")
         devices = ",".join(name for name, _ in list_served_devices(self._shard))
         options = ("--host", LOOPBACK, "--port", str(port), "--threads", str(self._config.threads), "--device", devices)
@@ -115,6 +117,7 @@ class RpcServerEngine:
         return self._resources.enter_context(closing(server))
 
     def _fail(self, error: EngineError) -> None:
+        """Keep the relay's first error for `load` to raise, or after the load, fail the runner."""
         if not self._is_loaded or self._server is None:
             self._load_failure = self._load_failure or error
         elif not isinstance(error, ServerDisconnectedError) or not self._server.wait_for_exit():

@@ -88,9 +88,10 @@ class RpcRelay:
         elif kind is Frame.DATA:
             self._send_to_server(payload)
         elif kind is Frame.NEW_BLOCK:
-            self._send_weights(block := payload[DIGEST_BYTES:])
-            self._cache.store(payload[:DIGEST_BYTES], block)
-        elif (cached := self._cache.read(payload)) is not None:
+            digest, block = payload[:DIGEST_BYTES], payload[DIGEST_BYTES:]
+            self._send_weights(block)
+            self._cache.store(digest, block)
+        elif (cached := self._cache.read(payload)) is not None:  # A CACHED_BLOCK, whose payload is its digest.
             self._send_weights(cached)
         else:
             raise EngineError("the tensor cache was damaged, and has been cleared", "load_failed")
@@ -123,8 +124,12 @@ class RpcRelay:
     def _send_replies(self, connection: socket.socket) -> None:
         """Send each reply's size, which the server writes separately, in one frame with the start of its body."""
         with open_reader(connection) as reader:
-            while len(header := read_local(reader, _REPLY_HEADER.size)) == _REPLY_HEADER.size:
-                blocks = read_blocks(reader, _REPLY_HEADER.unpack(header)[0], READ_BYTES)
+            while True:
+                header = read_local(reader, _REPLY_HEADER.size)
+                if len(header) != _REPLY_HEADER.size:
+                    break
+                (size,) = _REPLY_HEADER.unpack(header)
+                blocks = read_blocks(reader, size, READ_BYTES)
                 try:
                     self._tunnel.send(Frame.DATA, header + next(blocks, b""))
                     for block in blocks:

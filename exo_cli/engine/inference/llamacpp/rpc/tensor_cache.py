@@ -60,7 +60,8 @@ class TensorCache:
         """Return a block, or None if it is missing or damaged. The folder is then emptied, so a retry succeeds."""
         self._used.add(digest.hex())
         with suppress(OSError):
-            if digest_block(block := (self._folder / digest.hex()).read_bytes()) == digest:
+            block = (self._folder / digest.hex()).read_bytes()
+            if digest_block(block) == digest:
                 return block
         shutil.rmtree(self._folder, ignore_errors=True)
         return None

@@ -69,7 +69,9 @@ class Tunnel:
             self._socket.sendall(header + self._aead.encrypt(nonce, payload, header))
 
     def receive(self) -> tuple[Frame, bytes]:
-        kind, size = _HEADER.unpack(header := self._read(_HEADER.size))
+        """Read and decrypt the next frame. Raises ConnectionError if it is oversized or not authentic."""
+        header = self._read(_HEADER.size)
+        kind, size = _HEADER.unpack(header)
         if size <= MAX_PAYLOAD_BYTES:
             nonce = _NONCE.pack(not self._is_rank0, next(self._n_received))
             with suppress(InvalidTag):
@@ -79,7 +81,8 @@ class Tunnel:
 
     def _read(self, size: int) -> bytes:
         with suppress(ValueError):  # Another thread has closed the file.
-            if len(data := self._reader.read(size)) == size:
+            data = self._reader.read(size)
+            if len(data) == size:
                 return data
         raise ConnectionError("the connection was closed")
 
