@@ -18,7 +18,7 @@ _ANSWER = ChatMessage(role="assistant", content="exo1marker")
 def add_answer_wrapper(
     markers: ReasoningMarkers | None, template: ChatTemplate, params: ChatParams, render: Callable[[ChatParams], str]
 ) -> ReasoningMarkers | None:
-    """Return the markers for the parser of this request's response."""
+    """Return `markers`, extended with any header or tags that the template puts around this request's answer."""
     if markers is None:
         header = _find_answer_header(template)
         return ReasoningMarkers(openers=(header,)) if header else None

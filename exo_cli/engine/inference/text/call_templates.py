@@ -27,12 +27,14 @@ def to_regex(template: str, names: Iterable[str] = ()) -> str:
     patterns = _PATTERNS | {NAME: "|".join([*unusual, _PATTERNS[NAME]])}
     if template.lstrip().startswith("<"):
         patterns['"'] = "[\"']?"  # Models vary the quotes of XML attributes.
-    return "".join(
-        f"(?P<{atom[1:]}>{patterns[atom]})"
-        if atom in (NAME, KEY, TYPE)
-        else _GROUPS.get(atom) or patterns.get(atom) or re.escape(atom)
-        for atom in _ATOM.findall(template)
-    )
+    pieces = []
+    for atom in _ATOM.findall(template):
+        if atom in (NAME, KEY, TYPE):
+            group_name = atom.removeprefix("$")
+            pieces.append(f"(?P<{group_name}>{patterns[atom]})")
+        else:
+            pieces.append(_GROUPS.get(atom) or patterns.get(atom) or re.escape(atom))
+    return "".join(pieces)
 
 
 def to_literal(template: str, values: Mapping[str, str]) -> str:

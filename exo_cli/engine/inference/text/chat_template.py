@@ -94,7 +94,8 @@ class ChatTemplate:
         def render(turns: Sequence[ChatMessage], **defaults: object) -> str:
             try:
                 plain = to_template_messages(turns)
-                if (with_parts := with_image_parts(plain)) != plain:
+                with_parts = with_image_parts(plain)
+                if with_parts != plain:
                     with suppress(Exception):  # The templates of some fine-tunes accept only strings.
                         return render_function({**defaults, **variables, "messages": with_parts})
                 try:
@@ -111,7 +112,8 @@ class ChatTemplate:
         if reasoning_effort is not None:
             with suppress(EngineError):  # Each template has its own levels, and clients send one regardless.
                 text = render(turns, reasoning_effort=reasoning_effort)
-        text = render(turns) if text is None else text
+        if text is None:
+            text = render(turns)
         return _truncate_after_prefill(text) if prefill else text
 
     def _get_compiled(self, source: str) -> RenderFunction:
@@ -145,7 +147,10 @@ def _create_environment(*, edits_lists: bool = False) -> jinja2.Environment:
 
 
 def _adapt_inputs(render: RenderFunction, defaults: Mapping[str, object]) -> RenderFunction:
-    """Adapt to a template that requires a list of tools, content as a list of parts, or a reasoning field."""
+    """Return `render`, or else the first wrapper of it with which the template renders a probe conversation.
+
+    Some templates require a list of tools, content as a list of parts, or a reasoning field.
+    """
 
     def render_with_tool_list(variables: dict[str, Any]) -> str:
         return render({**variables, "tools": variables["tools"] or []})
@@ -273,18 +278,21 @@ def _to_template_message(message: ChatMessage, tool_names: Mapping[str, str]) ->
 
 
 def _parse_replayed_arguments(call: ToolCall) -> dict[str, Any]:
-    """Keep malformed arguments as text. Clients resend their history, so an error would block every later turn."""
+    """Return the arguments of an earlier call as an object. Malformed ones are kept as text under one key.
+
+    Clients resend their history, so an error would block every later turn.
+    """
     with suppress(ValueError, RecursionError):
-        if isinstance(arguments := replace_lone_surrogates(json.loads(call.arguments)), dict):
+        arguments = replace_lone_surrogates(json.loads(call.arguments))
+        if isinstance(arguments, dict):
             return arguments
     return {"arguments": call.arguments} if call.arguments.strip() else {}
 
 
 def _normalize_call_id(call_id: str) -> str:
     """Return a call ID that strict templates accept, since the original may come from another model."""
-    return (
-        call_id if ":" in call_id or (call_id.isalnum() and len(call_id) == CALL_ID_LENGTH) else derive_call_id(call_id)
-    )
+    is_accepted = ":" in call_id or (call_id.isalnum() and len(call_id) == CALL_ID_LENGTH)
+    return call_id if is_accepted else derive_call_id(call_id)
 
 
 def _tojson(

@@ -38,10 +38,10 @@ class ControlTokens:
         Qwen and DeepSeek do not flag all of their control tokens, and Gemma adds ordinary text such as `<table>`.
         """
         template += _COMMON_TAGS
+        flagged = frozenset(token for token in special if len(token) > 1 and _PUNCTUATION.search(token))
         tags = (token for token in added if _TAG.fullmatch(token))
-        self.tokens = frozenset(token for token in special if len(token) > 1 and _PUNCTUATION.search(token)) | {
-            token for token in tags if _BARRED_TAG.fullmatch(token) or token in template
-        }
+        unflagged = {token for token in tags if _BARRED_TAG.fullmatch(token) or token in template}
+        self.tokens = flagged | unflagged
 
     @cached_property
     def _pattern(self) -> re.Pattern[str]:
@@ -82,7 +82,9 @@ class ControlTokens:
         """Escape the arguments both decoded and as written, since either form can reach the prompt."""
         fields = dict(call)
         with suppress(ValueError, RecursionError):
-            if (escaped := self._escape_json(arguments := json.loads(call.arguments))) != arguments:
+            arguments = json.loads(call.arguments)
+            escaped = self._escape_json(arguments)
+            if escaped != arguments:
                 fields["arguments"] = json.dumps(escaped, ensure_ascii=False)
         return call.model_copy(update=self._escape_values(fields))
 
@@ -109,7 +111,10 @@ def encode_escaped(text: str, encode: Callable[[str], list[int]]) -> list[int]:
     for piece in pieces:
         # SentencePiece puts a space before its input, so let a discarded digit take it.
         anchored = encode(_ANCHOR + piece)
-        tokens += anchored[len(anchor) :] if anchored[: len(anchor)] == anchor else encode(piece)
+        if anchored[: len(anchor)] == anchor:
+            tokens += anchored[len(anchor) :]
+        else:
+            tokens += encode(piece)
     return tokens
 
 
@@ -123,4 +128,5 @@ def _to_trie_pattern(words: Sequence[str]) -> str:
     if words[0] == prefix:
         return re.escape(prefix)
     groups = groupby((word[len(prefix) :] for word in words), key=lambda word: word[0])
-    return f"{re.escape(prefix)}(?:{'|'.join(_to_trie_pattern(list(group)) for _, group in groups)})"
+    branches = "|".join(_to_trie_pattern(list(group)) for _, group in groups)
+    return f"{re.escape(prefix)}(?:{branches})"

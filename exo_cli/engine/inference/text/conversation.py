@@ -31,9 +31,9 @@ def normalize_conversation(
         message.model_copy(update={"role": "system"}) if message.role == "developer" else message
         for message in messages
     )
-    if [message.role for message in merged] == ["user"]:
-        return merged
     roles = [message.role for message in merged]
+    if roles == ["user"]:
+        return merged
     if ("tool", "system") in pairwise(roles) and not _allows_system_after_result(render):
         merged = _append_system_to_results(merged)
     rejected: list[list[ChatMessage]] = []
@@ -42,12 +42,14 @@ def normalize_conversation(
             if _is_lossless(candidate, render):
                 return candidate
             rejected.append(candidate)
+    # No rewrite is lossless, so put the whole conversation into one user message.
     history, tail = (merged[:-1], merged[-1:]) if prefill else (merged, [])
     transcript = _join(f"{message.role}: {message.content}" for message in _inline_tool_history(history))
     return [ChatMessage(role="user", content=transcript), *tail]
 
 
 def _generate_rewrites(messages: list[ChatMessage]) -> Iterator[list[ChatMessage]]:
+    """Yield rewrites of a conversation's tool calls and system messages, from least to most invasive."""
     tool_rewrites: tuple[Callable[[list[ChatMessage]], list[ChatMessage]], ...] = (
         list,
         _separate_text_from_calls,
@@ -69,7 +71,7 @@ def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
     Templates drop earlier reasoning by design.
     """
     markers: list[str] = []
-    late_systems: list[int] = []
+    late_systems: list[int] = []  # The marker indexes of the system messages that follow other text.
 
     def add_marker() -> str:
         markers.append(f"exo{len(markers)}marker")
@@ -82,18 +84,19 @@ def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
         )
         if message.role == "system" and message.content and markers:
             late_systems.append(len(markers))
-        probe.append(message.model_copy(update={"content": message.content and add_marker(), "calls": calls}))
+        content = add_marker() if message.content else ""
+        probe.append(message.model_copy(update={"content": content, "calls": calls}))
     try:
         positions = {marker: index for index, marker in enumerate(_MARKER.findall(render(probe)))}
     except EngineError:
         return False
-    return positions.keys() >= set(markers) and all(
-        positions[markers[index]] > positions[markers[index - 1]] for index in late_systems
-    )
+    if not positions.keys() >= set(markers):
+        return False
+    return all(positions[markers[index]] > positions[markers[index - 1]] for index in late_systems)
 
 
 def _allows_system_after_result(render: Renderer) -> bool:
-    """Check that such a message stays in place and does not end the turn, which would drop its reasoning.
+    """Whether a system message after a tool result stays in place, and does not make the turn drop its reasoning.
 
     The probe is fixed, so that the answer, and with it the prompt's prefix, does not change as a conversation grows.
     """
@@ -143,7 +146,7 @@ def _convert_system_to_user(messages: list[ChatMessage], start: int) -> list[Cha
 
 def _start_with_user(messages: list[ChatMessage]) -> list[ChatMessage]:
     """Insert a placeholder user turn before an opening assistant message."""
-    index = int(messages[0].role == "system")
+    index = 1 if messages[0].role == "system" else 0
     if index == len(messages) or messages[index].role == "user":
         return messages
     return [*messages[:index], ChatMessage(role="user", content="..."), *messages[index:]]

@@ -17,9 +17,9 @@ def create_deepseek_template() -> ChatTemplate:
 def _render(variables: dict[str, Any]) -> str:
     messages = with_string_arguments(variables["messages"])
     if tools := variables["tools"]:  # Tools are part of the first system message.
-        has_system = messages[0]["role"] == "system"
-        system = messages[0] if has_system else {"role": "system", "content": ""}
-        messages = [{**system, "tools": tools}, *messages[has_system:]]
+        if messages[0]["role"] != "system":
+            messages = [{"role": "system", "content": ""}, *messages]
+        messages = [{**messages[0], "tools": tools}, *messages[1:]]
     last = messages[-1]
     # Thinking mode rejects a current assistant message, such as a prefill, that has neither reasoning nor calls.
     lacks_reasoning = last["role"] == "assistant" and not last.keys() & {"reasoning_content", "tool_calls"}

@@ -16,9 +16,8 @@ def find_default_system_prompt(template: ChatTemplate, params: ChatParams, rende
         params = params.model_copy(update={"think": False})
 
     def render_head(*messages: ChatMessage) -> str:
-        return render(params.model_copy(update={"messages": messages, "tools": ()})).partition(PROBE_QUESTION.content)[
-            0
-        ]
+        prompt = render(params.model_copy(update={"messages": messages, "tools": ()}))
+        return prompt.partition(PROBE_QUESTION.content)[0]
 
     try:
         head = render_head(PROBE_QUESTION)
@@ -28,12 +27,13 @@ def find_default_system_prompt(template: ChatTemplate, params: ChatParams, rende
     if not has_system or not head.startswith(before):
         return ""
     text = head.removeprefix(before)
-    suffix = commonprefix((text[::-1], after[::-1]))[::-1]  # noqa: RUF071  # text, not paths
-    text = text.removesuffix(suffix).strip()
+    common_suffix = commonprefix((text[::-1], after[::-1]))[::-1]  # noqa: RUF071  # text, not paths
+    text = text.removesuffix(common_suffix).strip()
     return text if " " in text else ""  # A single word is what remains of a marker.
 
 
 def _ignores_switch_with_tools(template: ChatTemplate, params: ChatParams) -> bool:
+    """Whether the template renders the same prompt with reasoning on and off, given the request's tools."""
     try:
         on, off = (template.render([PROBE_QUESTION], params.listed_tools, think) for think in (True, False))
     except EngineError:

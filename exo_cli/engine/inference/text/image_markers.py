@@ -28,9 +28,12 @@ def _to_parts(content: str) -> str | list[dict[str, str]]:
     start = 0
     for marker in IMAGE_MARKER.finditer(content):
         parts += _text_part(content[start : marker.start()])
-        parts += {"type": "image"}, *_text_part(f"{_PREFIX}{marker['index']}part")
+        parts.append({"type": "image"})
+        parts += _text_part(f"{_PREFIX}{marker['index']}part")
         start = marker.end()
-    return parts + _text_part(content[start:]) if parts else content
+    if not parts:
+        return content
+    return parts + _text_part(content[start:])
 
 
 def _text_part(text: str) -> list[dict[str, str]]:

@@ -72,9 +72,10 @@ def matches_argument_schema(tool: Tool, arguments: object) -> bool:
     """Whether the grammar of a tool's arguments would allow `arguments`, with its keys in any order."""
     schema = build_argument_schema(tool)
     if isinstance(arguments, dict):
-        arguments = {
-            key: arguments[key] for key in json.loads(schema).get("properties", ()) if key in arguments
-        } | arguments
+        # The grammar fixes the order of the keys, so put the declared ones first, in the schema's order.
+        declared = json.loads(schema).get("properties", ())
+        ordered = {key: arguments[key] for key in declared if key in arguments}
+        arguments = ordered | arguments
     checker = TextChecker(schema)
     return checker.accept(json.dumps(arguments, ensure_ascii=False)) and checker.is_accepting
 
@@ -88,7 +89,10 @@ class Properties(NamedTuple):
 
 @lru_cache(_CACHE_SIZE)
 def split_properties(text: str) -> Properties | None:
-    """Take apart the result of `build_argument_schema`. Return None unless its properties say all about the object."""
+    """Split the result of `build_argument_schema` into a standalone schema per property, and the required keys.
+
+    Return None if the object has any constraint that those cannot express.
+    """
     root = json.loads(text)
     references = [str(schema["$ref"]) for schema in _walk(root) if "$ref" in schema]
     if (
@@ -98,11 +102,11 @@ def split_properties(text: str) -> Properties | None:
     ):
         return None
     definitions = {key: root[key] for key in ("$defs", "definitions") if key in root}
-    schemas = {
-        key: ({} if schema is True else schema) | definitions
-        for key, schema in root.get("properties", {}).items()
-        if schema is not False
-    }
+    schemas = dict[str, Schema]()
+    for key, schema in root.get("properties", {}).items():
+        if schema is False:
+            continue
+        schemas[key] = ({} if schema is True else schema) | definitions
     required = frozenset(root.get("required", ()))
     return Properties(schemas, required) if required <= schemas.keys() else None
 
@@ -118,7 +122,8 @@ def _select_schema(text: str, rewrites: tuple[Callable[[Schema], None], ...], *,
         validate_schema(text)  # Reports the error.
         return text
     for schema in _walk(root):
-        if isinstance(names := schema.get("propertyNames"), dict) and names.keys() == {"$ref"}:
+        names = schema.get("propertyNames")
+        if isinstance(names, dict) and names.keys() == {"$ref"}:
             schema["propertyNames"] = resolve_ref(root, str(names["$ref"])) or names
     for rewrite in rewrites:
         for schema in _walk(root):
@@ -126,7 +131,8 @@ def _select_schema(text: str, rewrites: tuple[Callable[[Schema], None], ...], *,
         if _is_enforceable(root) and not (bounds_arrays and sum_array_bounds(root) > MAX_LLAMACPP_ARRAY_ITEMS):
             break
     # Check before closing, which could make the branches of a oneOf look disjoint.
-    validate_schema(unclosed := json.dumps(root, ensure_ascii=False))
+    unclosed = json.dumps(root, ensure_ascii=False)
+    validate_schema(unclosed)
     with suppress(TypeError, AttributeError):  # llguidance does not check the definitions that nothing refers to.
         _close_objects(root)
     return json.dumps(root, ensure_ascii=False) if _is_enforceable(root) else unclosed
@@ -160,11 +166,14 @@ def _narrow(schema: Schema) -> None:
     if isinstance(branches := schema.get("anyOf"), list):  # zod 3 writes `undefined` this way.
         schema["anyOf"] = [branch for branch in branches if branch != {"not": {}}]
     patterns = _split_lookahead(schema["pattern"]) if isinstance(schema.get("pattern"), str) else []
-    if implied := _PATTERNS_BY_FORMAT.get(str(schema.get("contentEncoding") or schema.get("format"))):
-        patterns.append(implied)
-    if patterns and isinstance(all_of := schema.get("allOf", []), list):
+    format_name = str(schema.get("contentEncoding") or schema.get("format"))
+    if format_name in _PATTERNS_BY_FORMAT:
+        patterns.append(_PATTERNS_BY_FORMAT[format_name])
+    all_of = schema.get("allOf", [])
+    if patterns and isinstance(all_of, list):
         schema["pattern"], *others = patterns
-        schema |= {"allOf": [*all_of, *({"pattern": each} for each in others)]} if others else {}
+        if others:
+            schema["allOf"] = all_of + [{"pattern": pattern} for pattern in others]
     if isinstance(schema.get("propertyNames"), dict) and not schema.keys() & {"properties", "patternProperties"}:
         _narrow_property_names(schema)
 
@@ -197,7 +206,9 @@ def _narrow_property_names(schema: Schema) -> None:
         case {"format": "uuid" | "uuid4", **rest} if not rest:
             schema["patternProperties"] = {_UUID4: values}
         case _ if names and names.keys() <= {"minLength", "maxLength"}:
-            schema["patternProperties"] = {f"^.{{{names.get('minLength', 0)},{names.get('maxLength', '')}}}$": values}
+            min_length = names.get("minLength", 0)
+            max_length = names.get("maxLength", "")
+            schema["patternProperties"] = {f"^.{{{min_length},{max_length}}}$": values}
         case _ if names:
             return
         case _:
@@ -252,17 +263,18 @@ def _close_objects(root: object) -> None:
     Schemas that must all hold for one value, such as the members of an allOf, are closed together.
     """
     groups = [_collect_group(schema, root) for schema in _walk(root) if "properties" in schema or _joins(schema)]
-    members = {id(member) for _, *others in groups for member in others}
+    joined_ids = {id(member) for group in groups for member in group[1:]}  # These are closed with their group.
     for group in groups:
         schema = group[0]
         declared = [key for member in group for key in member.get("properties", ())]
         is_open = any(member.keys() & {"additionalProperties", "patternProperties"} for member in group)
         needs_more = any(member.get("minProperties", 0) > len(declared) for member in group)
         is_empty = not declared and not (schema is root and "properties" in schema)
-        if id(schema) in members or is_open or needs_more or is_empty:
+        if id(schema) in joined_ids or is_open or needs_more or is_empty:
             continue
         properties = schema.setdefault("properties", {})
-        for key in (*declared, *(key for member in group for key in member.get("required", ()))):
+        required = [key for member in group for key in member.get("required", ())]
+        for key in declared + required:
             properties.setdefault(key, True)
         schema["additionalProperties"] = False
 
@@ -276,9 +288,10 @@ def _collect_group(schema: Schema, root: object) -> list[Schema]:
     """Return a schema, followed by those that apply to the same value through combinators and references."""
     group = [schema]
     seen = {id(schema)}
-    for member in group:
+    for member in group:  # The list grows during the loop.
         target = resolve_ref(root, member.get("$ref", ""))
-        for other in (target, *(item for keyword in _COMBINATORS for item in member.get(keyword, ()))):
+        branches = [item for keyword in _COMBINATORS for item in member.get(keyword, ())]
+        for other in (target, *branches):
             if isinstance(other, dict) and id(other) not in seen:
                 seen.add(id(other))
                 group.append(other)

@@ -24,8 +24,13 @@ class LogprobBuffer:
     def pop_ready(self, buffered_characters: int) -> tuple[SampledTokenLogprob, ...]:
         """Pop the logprobs of all text except the last `buffered_characters`."""
         ready = []
-        while self._pending and self._pending[0][0] <= self._text_length - buffered_characters:
-            ready.append(self._pending.popleft()[1])
+        released_length = self._text_length - buffered_characters
+        while self._pending:
+            text_end, logprob = self._pending[0]
+            if text_end > released_length:
+                break
+            self._pending.popleft()
+            ready.append(logprob)
         return tuple(ready)
 
     def flush(self) -> tuple[SampledTokenLogprob, ...]:

@@ -48,6 +48,7 @@ class QuoteTracker:
         self._n_nested_fences = 0
 
     def feed(self, text: str) -> None:
+        """Add text, and open or close a code fence for each line that it completes."""
         if "\n" not in text:
             self.line += text
             return
@@ -58,11 +59,12 @@ class QuoteTracker:
                 self._fence = Quote(fence[1], is_empty=True) if fence else None
                 continue
             if fence and fence[1].startswith(self._fence.delimiter):
-                if not fence[2].strip() and not self._n_nested_fences:
+                language = fence[2].strip()
+                if not language and not self._n_nested_fences:
                     self._fence = None
                     continue
                 # Models nest fences of one length, which Markdown does not allow. An inner one names its language.
-                self._n_nested_fences += 1 if fence[2].strip() else -1
+                self._n_nested_fences += 1 if language else -1
             if line.strip():
                 self._fence = self._fence._replace(is_empty=False)
 

@@ -44,12 +44,18 @@ class StopFilter:
 
     def feed(self, text: str) -> str:
         """Return the text that is safe to emit. A match sets `stopped` and suppresses all later text."""
-        if self.stopped or not self._stops:
-            return "" if self.stopped else text
+        if self.stopped:
+            return ""
+        if not self._stops:
+            return text
         if not self._buffer and self._first_characters.isdisjoint(text):
             return text  # Most tokens cannot start a match.
         pending = self._buffer + text
-        matches = [(index + len(stop), index) for stop in self._stops if (index := pending.find(stop)) >= 0]
+        matches = []
+        for stop in self._stops:
+            start = pending.find(stop)
+            if start >= 0:
+                matches.append((start + len(stop), start))
         if matches:
             end, start = min(matches)
             self.stopped = True
@@ -159,9 +165,14 @@ _MARKERS_BY_TEMPLATE_TEXT = {
 
 def detect_reasoning_markers(has_token: Callable[[str], bool], template: str) -> ReasoningMarkers | None:
     """Detect reasoning markers from the vocabulary or chat template. Return None for non-reasoning models."""
-    detected = next((markers for text, markers in _MARKERS_BY_TEMPLATE_TEXT.items() if text in template), None)
-    detected = detected or next((markers for token, markers in _MARKERS_BY_TOKEN.items() if has_token(token)), None)
-    return detected or (ReasoningMarkers() if ReasoningMarkers().end in template else None)
+    for text, markers in _MARKERS_BY_TEMPLATE_TEXT.items():
+        if text in template:
+            return markers
+    for token, markers in _MARKERS_BY_TOKEN.items():
+        if has_token(token):
+            return markers
+    default = ReasoningMarkers()
+    return default if default.end in template else None
 
 
 ParsedOutput = TextDelta | ToolCall
@@ -235,7 +246,9 @@ class OutputParser:
 
     def limit_reasoning(self, tokens: int, end_marker: str) -> None:
         """Force the model to emit `end_marker` once it has reasoned for `tokens` tokens."""
-        self._reasoning_budget, self._end_of_reasoning, self._is_over_budget = tokens, Choice((end_marker,)), not tokens
+        self._reasoning_budget = tokens
+        self._end_of_reasoning = Choice((end_marker,))
+        self._is_over_budget = not tokens
 
     def expect_reasoning(self, explain: Callable[[], str | None]) -> None:
         """Note that the request asked for reasoning. If none comes, `explain` supplies the `warning`."""
@@ -301,8 +314,10 @@ class OutputParser:
                 self._is_over_budget = self.reasoning_tokens >= self._reasoning_budget
         yield from self._parse(text)
         is_streaming = self._state == "call" and not self.is_finished
-        if self._streamer and is_streaming and (call := self._guide.preview if self._guide else self._call_text):
-            yield from self._limit_calls(self._streamer.update(call))
+        if self._streamer and is_streaming:
+            call = self._guide.preview if self._guide else self._call_text
+            if call:
+                yield from self._limit_calls(self._streamer.update(call))
 
     def feed_token(self, text: str) -> list[ParsedOutput]:
         """Consume one token's text and count the token on the last delta."""
@@ -319,12 +334,15 @@ class OutputParser:
 
     def _parse(self, text: str) -> Iterator[ParsedOutput]:
         self._pending += text
-        while not self.is_finished and (self._pending or self._guide) and (yield from self._advance()):
-            pass
+        while not self.is_finished and (self._pending or self._guide):
+            can_continue = yield from self._advance()
+            if not can_continue:
+                return
 
     def _enter(self, state: ParserState) -> None:
         """Start a section after a marker."""
-        self._state, self._quotes = state, QuoteTracker()
+        self._state = state
+        self._quotes = QuoteTracker()
         self._is_at_start = self._is_after_marker = True
 
     def _take(self, length: int) -> str:
@@ -333,14 +351,20 @@ class OutputParser:
         return text
 
     def _advance(self) -> _Step:
+        """Emit the pending text up to the next marker, and handle that. Return False if more text is needed."""
         if self._guide:
             return (yield from self._advance_guide(self._guide))
         if self._is_at_start and self._state != "call":
             return (yield from self._advance_start())
         # Markers inside JSON strings are data.
         is_data = self._json_schema is not None and self._state == "text"
-        index, marker = (len(self._pending), "") if is_data else self._finders[self._state].find(self._pending)
-        yield from self._emit(self._take(len(self._pending) if self._is_closing and not marker else index))
+        if is_data:
+            index, marker = len(self._pending), ""
+        else:
+            index, marker = self._finders[self._state].find(self._pending)
+        if self._is_closing and not marker:  # The start of a marker can no longer become one.
+            index = len(self._pending)
+        yield from self._emit(self._take(index))
         if not marker or self.is_finished:
             return False
         verdict = yield from self._on_marker(marker)
@@ -349,33 +373,45 @@ class OutputParser:
         return verdict is not Partial.MATCH
 
     def _on_marker(self, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
-        """Handle the marker that the pending text starts with. Return whether it is one, unless that is still open."""
+        """Handle the marker that starts the pending text.
+
+        Return True if it was consumed, False if it is ordinary text here, or `Partial.MATCH` if more text must decide.
+        """
         if self._state == "call":
             if self._calls.ends_in_value(self._call_text):
                 return False
-            self._call_text += self._take(len(marker)) if marker == self._calls.end else ""
+            if marker == self._calls.end:
+                self._call_text += self._take(len(marker))
             yield from self._finish_call(is_complete=True)
             return True
         if self._tool_parser and marker in self._tool_parser.start_markers:
             return (yield from self._on_call_marker(0, marker))
         if self._state == "text":
             return (yield from self._on_closer())
-        if (is_quoted := self._is_quoted(marker)) is not False:
-            return is_quoted is Partial.MATCH and is_quoted
+        is_quoted = self._is_quoted(marker)
+        if is_quoted is Partial.MATCH:
+            return Partial.MATCH
+        if is_quoted:
+            return False
         self._take(len(marker))
         self._enter("text")
         return True
 
     def _is_quoted(self, marker: str) -> bool | Partial:
         """Whether a quotation on this line closes right after `marker`. Any other end of reasoning is the real one."""
-        if self._is_over_budget or (quote := self._quotes.inline_quote) is None:
+        quote = None if self._is_over_budget else self._quotes.inline_quote
+        if quote is None:
             return False
+        mark = quote.delimiter[0]
         rest = self._pending[len(marker) :]
         gap = rf"\S{{0,{_MAX_CHARACTERS_TO_QUOTE}}}"
         # Before a letter, the mark belongs to the answer, as in "I'll".
-        if re.match(gap + quote.delimiter[0] + (r"(?!\w)" if self._is_closing else r"\W"), rest):
+        no_letter = r"(?!\w)" if self._is_closing else r"\W"
+        if re.match(gap + mark + no_letter, rest):
             return True
-        return Partial.MATCH if re.fullmatch(f"{gap}{quote.delimiter[0]}?", rest) and not self._is_closing else False
+        if re.fullmatch(f"{gap}{mark}?", rest) and not self._is_closing:
+            return Partial.MATCH
+        return False
 
     def _advance_start(self) -> _Step:
         """Handle what can only begin a section: blank lines, reasoning, wrappers and calls without markers."""
@@ -383,7 +419,8 @@ class OutputParser:
         if not text and not self._is_closing:
             return False
         if self._state == "text" and text:
-            if (verdict := self._skip_opener(text)) is False and self._tool_parser:
+            verdict = self._skip_opener(text)
+            if verdict is False and self._tool_parser:
                 verdict = yield from self._on_leading_call(text)
             if verdict is not False:
                 return verdict is True
@@ -393,6 +430,7 @@ class OutputParser:
         return True
 
     def _skip_opener(self, text: str) -> bool | Partial:
+        """Consume a wrapper or the start of reasoning, if `text` begins with one. Return as `_on_marker` does."""
         if (markers := self._markers) is None:
             return False
         candidates = (*markers.wrappers, markers.start) if self._may_reason else markers.wrappers
@@ -403,9 +441,10 @@ class OutputParser:
                 self._enter("reasoning" if marker == markers.start else "text")
                 return True
         is_partial = not self._is_closing and any(marker.lstrip().startswith(text) for marker in candidates)
-        return is_partial and Partial.MATCH
+        return Partial.MATCH if is_partial else False
 
     def _on_leading_call(self, text: str) -> Generator[ParsedOutput, None, bool | Partial]:
+        """Handle a call, with or without its marker, that begins the section `text`. Return as `_on_marker` does."""
         index, marker = self._finders["text"].find(self._pending)
         if not self._pending[:index].strip():
             if marker in self._calls.start_markers:
@@ -424,12 +463,13 @@ class OutputParser:
             return Partial.MATCH
         if not isinstance(bare, re.Match):
             return False
-        if self._calls.start and (name := bare.groupdict().get("name")) and name not in self._calls.tools:
+        name = bare.groupdict().get("name")
+        if self._calls.start and name and name not in self._calls.tools:
             return False
         return (yield from self._on_misplaced_call(text))
 
     def _on_call_marker(self, index: int, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
-        """Open a call at `index` of the pending text, if it has the start of one after `marker`."""
+        """Open a call if one follows the `marker` at `index` of the pending text. Return as `_on_marker` does."""
         rest = self._pending[index + len(marker) :]
         quote = self._quotes.quote
         is_in_place = quote is None and self._state == "text"
@@ -440,7 +480,7 @@ class OutputParser:
             if (opener := self._calls.opener.match(rest)) is None:
                 return False
             if opener is Partial.MATCH:
-                return not self._is_closing and opener
+                return False if self._is_closing else Partial.MATCH
         if not is_in_place:
             return (yield from self._on_misplaced_call(self._pending[index:]))
         yield from self._flush_stop_filter()
@@ -449,15 +489,21 @@ class OutputParser:
         return True
 
     def _on_misplaced_call(self, text: str) -> Generator[ParsedOutput, None, bool | Partial]:
-        """Hold `text`, which ends the pending text, for as long as the response could consist of it."""
+        """Handle what looks like a call but lacks its marker, or is inside reasoning or a quotation.
+
+        `text` ends the pending text. It is held back while it could be all calls, and emitted as calls only if the
+        response ends with it. Return as `_on_marker` does.
+        """
         if self._markers and self._state == "reasoning" and self._markers.end in text:
             return False
         wrappers = self._markers.wrappers if self._markers else ()
-        if (sections := self._calls.split_sections(text, wrappers, is_complete=self._is_closing)) is None:
+        sections = self._calls.split_sections(text, wrappers, is_complete=self._is_closing)
+        if sections is None:
             return False
         if not self._is_closing:
             return Partial.MATCH
-        if not self._is_complete or not (calls := self._calls.parse_misplaced(sections)):
+        calls = self._calls.parse_misplaced(sections) if self._is_complete else []
+        if not calls:
             return False
         self._pending = ""
         yield from self._flush_stop_filter()
@@ -471,7 +517,8 @@ class OutputParser:
         rest = self._pending
         while closer := next(filter(rest.startswith, closers), None):
             rest = rest.removeprefix(closer).lstrip()
-        followers = (self._markers.message_start, *(self._tool_parser.start_markers if self._tool_parser else ()))
+        call_starts = self._tool_parser.start_markers if self._tool_parser else ()
+        followers = (self._markers.message_start, *call_starts)
         if not self._is_closing and any(marker.startswith(rest) and marker != rest for marker in closers + followers):
             return Partial.MATCH
         if rest and not rest.startswith(tuple(filter(None, followers))):
@@ -493,13 +540,15 @@ class OutputParser:
             self._calls.issues["unconstrained"] += 1
 
     def _advance_guide(self, guide: GuidedCalls) -> _Step:
+        """Feed the pending text to the guide and emit its calls. Once it is done, parse the text that it has left."""
         for call in guide.feed(self._take(len(self._pending))):
             yield from self._emit_calls([call])
             if self.is_finished:
                 return False
         if guide.state in ("open", "between") and not self._is_closing:
             return False
-        self._guide, self._pending = None, "" if guide.state == "between" else guide.text
+        self._guide = None
+        self._pending = "" if guide.state == "between" else guide.text
         if guide.state in ("open", "abandoned"):
             self._call_text = guide.marker
         else:
@@ -532,10 +581,12 @@ class OutputParser:
             yield TextDelta(buffered, 0)
 
     def _finish_call(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
+        """Emit the open call. A malformed or truncated one becomes content, unless part of it has been streamed."""
         text = self._call_text
         self._call_text = ""
         self._enter("text")
-        if calls := self._calls.parse(text) if is_complete else []:
+        calls = self._calls.parse(text) if is_complete else []
+        if calls:
             yield from self._emit_calls(calls)
             return
         self._calls.issues["malformed" if is_complete else "truncated"] += 1
@@ -562,7 +613,8 @@ def annotate_last_delta(
     outputs: Sequence[ParsedOutput], *, tokens: int = 0, logprobs: tuple[SampledTokenLogprob, ...] = ()
 ) -> list[ParsedOutput]:
     """Attach a token count and logprobs to the final text delta, appending an empty delta if needed."""
-    if outputs and isinstance(last := outputs[-1], TextDelta):
+    last = outputs[-1] if outputs else None
+    if isinstance(last, TextDelta):
         # This runs for every token, and `dataclasses.replace` is much slower than the constructor.
         return [*outputs[:-1], TextDelta(last.text, last.tokens + tokens, last.kind, logprobs, last.prompt_usage)]
     return [*outputs, TextDelta("", tokens, logprobs=logprobs)]
@@ -603,6 +655,7 @@ class HarmonyParser(OutputParser):
         return not self._is_in_header and self._state == "reasoning"
 
     def _advance(self) -> _Step:
+        """Parse a message's header once it is whole, or else its body. Return False if more text is needed."""
         if not self._is_in_header:
             return (yield from super()._advance())
         text = self._pending.lstrip()
@@ -621,14 +674,20 @@ class HarmonyParser(OutputParser):
         return True
 
     def _on_leading_call(self, text: str) -> Generator[ParsedOutput, None, bool | Partial]:
-        if self._json_schema is not None or (bare := self._calls.bare_opener.match(text)) is None:
+        if self._json_schema is not None:
             return False
-        return not self._is_closing and bare if bare is Partial.MATCH else (yield from self._on_misplaced_call(text))
+        bare = self._calls.bare_opener.match(text)
+        if bare is None:
+            return False
+        if bare is Partial.MATCH:
+            return False if self._is_closing else Partial.MATCH
+        return (yield from self._on_misplaced_call(text))
 
     def _on_marker(self, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
         """End the message if another one or the end of the response follows."""
         rest = self._pending[len(marker) :]
-        if not (rest.startswith(_NEXT_HEADERS) or (self._is_over_budget and self._is_reasoning)):
+        is_forced_end = self._is_over_budget and self._is_reasoning
+        if not rest.startswith(_NEXT_HEADERS) and not is_forced_end:
             if not any(header.startswith(rest) for header in _NEXT_HEADERS):
                 return False
             if not self._is_closing:
@@ -697,9 +756,10 @@ def create_output_parser(
         initial_state = "call"
         prompt_suffix = prompt_suffix + tool_parser.call_prefix
     markers = None if params.json_schema is not None else reasoning_markers
-    has_reasoned = markers is not None and (prompt_end + prompt_suffix).rstrip().endswith(
-        (markers.end, markers.content_start or markers.end)
-    )
+    has_reasoned = False
+    if markers is not None:
+        reasoning_ends = (markers.end, markers.content_start or markers.end)
+        has_reasoned = (prompt_end + prompt_suffix).rstrip().endswith(reasoning_ends)
     options = _get_parser_options(params) | {"has_reasoned": has_reasoned, "prefill": prefill}
     return prompt_suffix, OutputParser(params.stop, markers, tool_parser, initial_state=initial_state, **options)
 
@@ -737,6 +797,7 @@ def _create_tool_parser(
 def _create_harmony_parser(
     params: ChatParams, prompt_end: str, tool_parser: ToolCallParser | None
 ) -> tuple[str, OutputParser]:
+    """Return the prompt suffix and the parser for gpt-oss. Output that has no channel headers gets the plain parser."""
     is_in_content = prompt_end.rstrip().endswith(HARMONY_MARKERS.content_start)
     content_start = "" if is_in_content else HARMONY_MARKERS.content_start
     has_native_tools = tool_parser is not None and tool_parser.format is TOOL_FORMATS["harmony"]
@@ -745,7 +806,9 @@ def _create_harmony_parser(
         prompt_suffix = ("" if has_native_tools else content_start) + tool_parser.call_prefix
         return prompt_suffix, OutputParser(params.stop, None, tool_parser, initial_state="call", **options)
     has_schema = params.json_schema is not None
-    if (has_schema and is_in_content) or (not has_native_tools and (has_schema or tool_parser is not None)):
+    has_only_content = is_in_content and has_schema
+    needs_final_channel = not has_native_tools and (has_schema or tool_parser is not None)
+    if has_only_content or needs_final_channel:
         return content_start, OutputParser(params.stop, None, tool_parser, **options)
     if not is_in_content and resolve_enable_thinking(params) is not False:
         return "", HarmonyParser(params.stop, tool_parser, **options)

@@ -19,7 +19,8 @@ def resolve_seed(params: ChatParams) -> int:
 
 def attach_tokens(outputs: Sequence[ParsedOutput], *tokens: GeneratedToken) -> list[ParsedOutput]:
     """Report `tokens` with the first of their outputs, so that a checkpoint covers everything a client has received."""
-    if outputs and isinstance(first := outputs[0], TextDelta):
+    first = outputs[0] if outputs else None
+    if isinstance(first, TextDelta):
         delta = TextDelta(first.text, first.tokens, first.kind, first.logprobs, first.prompt_usage, tokens)
         return [delta, *outputs[1:]]
     return [TextDelta("", 0, generated=tokens), *outputs]

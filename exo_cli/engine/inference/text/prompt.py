@@ -73,7 +73,8 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     if params.suffix or params.prompt_token_ids or params.prompt_logprobs is not None:
         raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
     params = params.model_copy(update={"think": _resolve_think(params), "json_schema": build_response_schema(params)})
-    if len(params.messages) > 1 and params.messages[-1] == ChatMessage(role="assistant", content=""):
+    empty_answer = ChatMessage(role="assistant", content="")
+    if len(params.messages) > 1 and params.messages[-1] == empty_answer:
         params = params.model_copy(update={"messages": params.messages[:-1]})
     prefill = _get_prefill(params)
     get_tool_format = partial(detect_tool_format, formats.template)
@@ -104,9 +105,11 @@ def _find_open_section(text: str, prefill: str, markers: ReasoningMarkers | None
     """Return the end of the prompt, from which the parser learns its first section, and the content so far."""
     if not prefill or markers is None:
         return text[-MAX_MARKER_CHARACTERS:], prefill
-    if prefill.lstrip().startswith(markers.start) and markers.end not in prefill:
+    is_in_reasoning = prefill.lstrip().startswith(markers.start) and markers.end not in prefill
+    if is_in_reasoning:
         return markers.start, ""
-    return markers.content_start or markers.end, prefill.rpartition(markers.end)[2].lstrip()
+    content = prefill.rpartition(markers.end)[2].lstrip()
+    return markers.content_start or markers.end, content
 
 
 def _render(formats: ModelFormats, params: ChatParams, *, prefill: bool = False) -> str:
@@ -135,7 +138,9 @@ def _is_output_marker(
 
 def _resolve_think(params: ChatParams) -> bool | None:
     """Combine the ways to switch reasoning, so that the template and the parser agree."""
-    for value in (params.think, *map((params.template_kwargs or {}).get, THINKING_VARIABLES)):
+    template_kwargs = params.template_kwargs or {}
+    switches = [params.think, *(template_kwargs.get(name) for name in THINKING_VARIABLES)]
+    for value in switches:
         if isinstance(value, bool):
             return value
     return False if params.reasoning_effort == "none" else None

@@ -45,12 +45,15 @@ def inline_reasoning(
         return params
     messages = list(params.messages)
     start = max((index for index, message in enumerate(messages) if message.role == "user"), default=0)
-    if any(item in _PRESERVING_VALUES.items() for item in (params.template_kwargs or {}).items()):
+    template_kwargs = params.template_kwargs or {}
+    keeps_all_turns = any(item in _PRESERVING_VALUES.items() for item in template_kwargs.items())
+    if keeps_all_turns:
         start = 0
     layouts = dict[bool, tuple[str, str] | None]()
     for index, message in enumerate(messages[start:], start):
         if message.calls and message.reasoning:
-            if (has_text := bool(message.content)) not in layouts:
+            has_text = bool(message.content)
+            if has_text not in layouts:
                 layouts[has_text] = _select_layout(markers, partial(_render_probe, params, render), message)
             if layout := layouts[has_text]:
                 messages[index] = _move_reasoning(message, *layout)
@@ -60,7 +63,11 @@ def inline_reasoning(
 def _select_layout(
     markers: ReasoningMarkers, render_turn: Callable[[ChatMessage], str], message: ChatMessage
 ) -> tuple[str, str] | None:
-    """Return the texts to put around the reasoning. gpt-oss's template writes a call's content as reasoning itself."""
+    """Return the texts to put before and after reasoning in a call's content, so that it renders as reasoning.
+
+    Return None if the template renders the reasoning field itself, or if no layout works. The layout without markers
+    is for gpt-oss, whose template writes a call's content as reasoning.
+    """
     call = message.calls[0].model_copy(update={"arguments": "{}"})
     probe = ChatMessage(role="assistant", content=message.content and "text", reasoning=_REASONING, calls=(call,))
     if _REASONING in render_turn(probe):
@@ -79,7 +86,9 @@ def _render_probe(params: ChatParams, render: Callable[[ChatParams], str], messa
     next_call = ChatMessage(role="assistant", content="", calls=message.calls)
     messages = (ChatMessage(role="user", content=_QUESTION), message, result, next_call, result)
     with suppress(EngineError):
-        return render(params.model_copy(update={"messages": messages})).partition(_QUESTION)[2].partition(_RESULT)[0]
+        prompt = render(params.model_copy(update={"messages": messages}))
+        after_question = prompt.partition(_QUESTION)[2]
+        return after_question.partition(_RESULT)[0]
     return ""
 
 

@@ -21,8 +21,10 @@ def explain_missing_reasoning(
         cause = "a forced tool call starts without it"
     elif has_prefill:
         cause = "the response continues an assistant message"
-    elif not (cause := _find_template_cause(params, markers, render)):
-        return None
+    else:
+        cause = _find_template_cause(params, markers, render)
+        if not cause:
+            return None
     return f"reasoning was requested, but {cause}"
 
 
@@ -48,7 +50,11 @@ def _find_template_cause(params: ChatParams, markers: ReasoningMarkers, render: 
         return markers.start in render(bare) and markers.start not in text
 
     with suppress(EngineError):
-        if is_off(params):
-            conditions = () if is_off(bare) else (text for text, request in variants.items() if is_off(request))
-            return f"the chat template turns it off {next(iter(conditions), 'for this request')}"
+        if not is_off(params):
+            return ""
+        if not is_off(bare):
+            for condition, request in variants.items():
+                if is_off(request):
+                    return f"the chat template turns it off {condition}"
+        return "the chat template turns it off for this request"
     return ""

@@ -125,7 +125,8 @@ def export_vocabulary(tokenizer: Any, eos_token_id: int) -> ByteLevelVocabulary 
     tokens = [b""] * (max(vocab.values()) + 1)
     for text, token_id in vocab.items():
         if token_id in added:
-            tokens[token_id] = (_SPECIAL_TOKEN_PREFIX if token_id in special_ids else b"") + text.encode()
+            prefix = _SPECIAL_TOKEN_PREFIX if token_id in special_ids else b""
+            tokens[token_id] = prefix + text.encode()
         else:
             tokens[token_id] = text.translate(UNICODE_TO_BYTE).encode("latin-1")
     return ByteLevelVocabulary(
@@ -289,12 +290,14 @@ class Grammar:
             raise self._matcher_error()
         mask = bytearray(mask_bytes)
         for token, spelling in self._spellings.items():
-            mask[token] |= self._matcher.validate_tokens(spelling) == len(spelling)
+            is_spelling_allowed = self._matcher.validate_tokens(spelling) == len(spelling)
+            mask[token] |= is_spelling_allowed
         allowed = mx.array(cast("Any", memoryview(mask)))[: logits.shape[-1]]  # the stub omits buffers
         padding = mx.zeros(logits.shape[-1] - allowed.size, allowed.dtype)
         return mx.where(mx.concatenate([allowed, padding])[None] > 0, logits, _NEG_INF)
 
     def _consume_new_tokens(self) -> None:
+        """Advance the matcher over the new output. A token in `_spellings` that it forbids counts as its text."""
         tokens = list(self._output_tokens[self._num_consumed :])
         if self._spellings.keys().isdisjoint(tokens):
             self._matcher.consume_tokens(tokens)
@@ -333,7 +336,8 @@ class GrammarCompiler:
     def create_grammar(self, constraint: Constraint, output_tokens: Sequence[int]) -> Grammar:
         """Create a grammar for the tokens appended from now on. Raises EngineError if the schema is rejected."""
         spellings = {}
-        for marker in constraint.markers if isinstance(constraint, Step) else ():
+        markers = constraint.markers if isinstance(constraint, Step) else ()
+        for marker in markers:
             match self._tokenizer.tokenize_str(marker, parse_special=True):
                 case [token] if self._tokenizer.is_special_token(token) and token not in self._eos_token_ids:
                     spellings[token] = self._tokenizer.greedy_tokenize(marker)
@@ -428,7 +432,8 @@ class TokenChecker:
     def _accept(self, tokens: list[int]) -> bool:
         is_empty = not self._tokenizer.decode_bytes(tokens)
         is_valid = not is_empty and self._matcher.validate_tokens(tokens) == len(tokens)
-        if (is_valid and not self._matcher.consume_tokens(tokens)) or self._matcher.is_error():
+        has_failed = is_valid and not self._matcher.consume_tokens(tokens)
+        if has_failed or self._matcher.is_error():
             raise EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(self._matcher)}")
         return is_valid
 
@@ -442,7 +447,10 @@ class TokenCheckerFactory:
         tokens = [*pieces, _SPECIAL_TOKEN_PREFIX + b"<end of output>"]
         for token in special_ids:
             tokens[token] = _SPECIAL_TOKEN_PREFIX + tokens[token]
-        vocabulary = ByteLevelVocabulary(tokens, [*sorted(special_ids), len(pieces)], len(pieces), lambda _: [])
+        eos_token_id = len(pieces)
+        vocabulary = ByteLevelVocabulary(
+            tokens, [*sorted(special_ids), eos_token_id], eos_token_id, encode=lambda _: []
+        )
         self._tokenizer = LLTokenizer(TokenizerWrapper(vocabulary), slices=[])
 
     @convert_panics()
@@ -552,7 +560,9 @@ def _to_lark(constraint: Choice | Step, special_token_ids: Mapping[str, int], op
     """Write a constraint in llguidance's Lark syntax."""
     text = _join_literals(constraint)
     token_ids = {token: token_id for token, token_id in special_token_ids.items() if token and token in text}
-    special = re.compile(f"({'|'.join(map(re.escape, sorted(token_ids, key=len, reverse=True))) or '(?!)'})")
+    longest_first = sorted(token_ids, key=len, reverse=True)
+    any_token = "|".join(map(re.escape, longest_first)) or "(?!)"
+    special = re.compile(f"({any_token})")
     terminals = dict[str, str]()
     if isinstance(constraint, Step):  # Masking the rest of `\u00e9` would force another character.
         options = {**options, "json_allow_general_unicode_escapes": True}
@@ -566,18 +576,19 @@ def _to_lark(constraint: Choice | Step, special_token_ids: Mapping[str, int], op
 
     def write(part: Part) -> str:
         match part:
-            case str():  # A Lark string never matches a special token, so accept those by ID as well.
-                return (
-                    " ".join(
-                        f"({write_text(text)} | <[{token_ids[text]}]>)" if text in token_ids else write_text(text)
-                        for text in filter(None, special.split(part))
-                    )
-                    or '""'
-                )
+            case str():
+                lexemes = []
+                for piece in filter(None, special.split(part)):
+                    lexeme = write_text(piece)
+                    if piece in token_ids:  # A Lark string never matches a special token, so accept its ID as well.
+                        lexeme = f"({lexeme} | <[{token_ids[piece]}]>)"
+                    lexemes.append(lexeme)
+                return " ".join(lexemes) or '""'
             case Choice():
                 alternatives = list(map(write, part.literals))
                 if part.schema is not None:
-                    alternatives.append(f"%json {json.dumps({**_load_schema(part.schema), 'x-guidance': options})}")
+                    schema = {**_load_schema(part.schema), "x-guidance": options}
+                    alternatives.append(f"%json {json.dumps(schema)}")
                 return " | ".join(alternatives)
             case OneOf():
                 return " | ".join(map(write_sequence, part.branches))
@@ -597,7 +608,8 @@ def sum_array_bounds(schema: object) -> float:
         return sum(map(sum_array_bounds, schema))
     if not isinstance(schema, dict):
         return 0
-    bounds = [bound for key in ("minItems", "maxItems") if isinstance(bound := schema.get(key), int | float)]
+    values = (schema.get("minItems"), schema.get("maxItems"))
+    bounds = [value for value in values if isinstance(value, int | float)]
     return max([0, *bounds]) + sum(map(sum_array_bounds, schema.values()))
 
 

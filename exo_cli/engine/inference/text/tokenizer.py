@@ -120,6 +120,7 @@ class StreamingDetokenizer:
         self._read_offset = 0
 
     def add_token(self, token: int) -> str:
+        """Return the text that a token adds, or "" while its character is incomplete."""
         self._window.append(token)
         # A token's text can depend on the previous token, so decode both.
         prefix_text = self._decode(self._window[: self._read_offset])
@@ -146,7 +147,8 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
         EngineError: The tokenizer is unreadable or needs untrusted remote code.
     """
     tokenizer_config = load_optional_model_json(folder, "tokenizer_config.json")
-    if has_remote_code := "auto_map" in tokenizer_config:
+    has_remote_code = "auto_map" in tokenizer_config
+    if has_remote_code:
         model_files.check_remote_code(
             folder, tokenizer_config["auto_map"], config.get("auto_map"), trusts_code=trusts_code
         )
@@ -191,6 +193,7 @@ def _find_control_tokens(added: Collection[Any], special: Iterable[str], templat
 
 
 def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_token_ids: set[int]) -> ModelTokenizer:
+    """Load a tokenizer with `tokenizers`, completed from tokenizer_config.json. Adds its EOS to `eos_token_ids`."""
     from tokenizers import AddedToken, Tokenizer
 
     try:
@@ -241,6 +244,7 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
 def _load_with_mlx_lm(
     folder: Path, eos_token_ids: set[int], *, trust_remote_code: bool, has_python_template: bool
 ) -> ModelTokenizer:
+    """Load a tokenizer with mlx-lm and transformers. They also render its template if that may involve Python code."""
     if trust_remote_code:
         _prepare_for_remote_code()
     # Always pass this option, or transformers prompts on the terminal.

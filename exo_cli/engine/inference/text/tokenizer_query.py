@@ -62,8 +62,12 @@ def answer_tokenizer_query(
         if isinstance(content, str):
             tokens = tokenizer.encode(content, add_special_tokens=params.tokenizer_query.add_special_tokens)
         else:
-            check_tokens("the prompt", tokens := list(content), tokenizer.vocab_size or 1 << 31)
-        answer |= {"text": tokenizer.decode(tokens)} if form == "text" else {"tokens": tokens}
+            tokens = list(content)
+            check_tokens("the prompt", tokens, tokenizer.vocab_size or 1 << 31)
+        if form == "text":
+            answer["text"] = tokenizer.decode(tokens)
+        else:
+            answer["tokens"] = tokens
         if form == "pieces":
             pieces = {token: tokenizer.decode_token(token) for token in set(tokens)}
             answer["pieces"] = [pieces[token] for token in tokens]

@@ -45,21 +45,30 @@ class CallReader:
             end = find_literal_end(text, start, syntax.quotes)
             return None if end is None else (text[start:end], end)
         closer = syntax.value_end.rstrip("\n").replace(KEY, key)
-        if syntax.escape and (body := text[start:].lstrip()).startswith(syntax.escape[0]):
-            value, is_closed, rest = body[len(syntax.escape[0]) :].partition(syntax.escape[1] + closer)
-            return (value, len(text) - len(rest)) if is_closed else None
-        follower = self._next_tag
-        if is_streaming:
-            follower = r"\n|" + follower.replace(r"|\Z", "") if syntax.value_end.endswith("\n") else ""
+        if syntax.escape:
+            escape_start, escape_end = syntax.escape
+            body = text[start:].lstrip()
+            if body.startswith(escape_start):
+                value, is_closed, rest = body.removeprefix(escape_start).partition(escape_end + closer)
+                return (value, len(text) - len(rest)) if is_closed else None
+        if not is_streaming:
+            follower = self._next_tag
+        elif syntax.value_end.endswith("\n"):
+            follower = r"\n|" + self._next_tag.replace(r"|\Z", "")
+        else:
+            follower = ""
         for match in re.compile(f"{re.escape(closer)}(?={follower})").finditer(text, start):
             value = text[start : match.start()]
+            # If the tag is named after the key, the closing tag of a nested element with that name does not count.
             if KEY not in syntax.value_end or value.count(syntax.argument.replace(KEY, key)) <= value.count(closer):
                 return value.removeprefix(syntax.padding).removesuffix(syntax.padding), match.end()
         return None
 
     def may_have_closed_value(self, text: str) -> bool:
         """Whether `text` ends with a closing tag and part of the tag that would confirm it."""
-        _, closer, rest = text.rpartition(self._syntax.value_end.rstrip("\n")) if self.is_tagged else ("", "", "")
+        if not self.is_tagged:
+            return False
+        _, closer, rest = text.rpartition(self._syntax.value_end.rstrip("\n"))
         return bool(closer) and self._partial_tag.match(rest) is Partial.MATCH
 
     def ends_in_value(self, text: str) -> bool:
@@ -68,17 +77,23 @@ class CallReader:
             return ends_in_string(text, self._syntax.quotes)
         position = 0
         while match := self.argument.search(text, position):
-            if (value := self.find_value(text, match.end(), match["key"])) is None:
-                return not match["key"].startswith(("/", "invoke "))
-            position = value[1]
+            found = self.find_value(text, match.end(), match["key"])
+            if found is None:
+                is_other_tag = match["key"].startswith(("/", "invoke "))
+                return not is_other_tag
+            _, position = found
         return False
 
     def parse(self, text: str, schemas: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
         """Parse a sequence of calls. Raises ValueError unless all of the text belongs to them."""
         calls = []
         position = 0
-        while (position := _skip_between_calls(text, position)) < len(text):
-            if (header := self.header.match(text, position)) is None:
+        while True:
+            position = _skip_between_calls(text, position)
+            if position >= len(text):
+                break
+            header = self.header.match(text, position)
+            if header is None:
                 raise ValueError("expected a call")
             arguments, position = self._parse_arguments(text, header.end(), schemas.get(header["name"], {}))
             if closing := self.closing.match(text, position):
@@ -89,12 +104,17 @@ class CallReader:
         return calls
 
     def _parse_arguments(self, text: str, position: int, schema: Mapping[str, Any]) -> tuple[Any, int]:
+        """Return the arguments at `position`, as one JSON block or one by one, and the position after them."""
         syntax = self._syntax
         arguments = {}
         if syntax.json_block and (block := re.compile(to_regex(syntax.json_block[0])).match(text, position)):
             value, end = DECODER.raw_decode(text, block.end())
-            return value, len(text) - len(text[end:].lstrip().removeprefix(syntax.json_block[1]))
-        while not self.closing.match(text, position) and (match := self.argument.match(text, position)):
+            rest = text[end:].lstrip().removeprefix(syntax.json_block[1])
+            return value, len(text) - len(rest)
+        while not self.closing.match(text, position):
+            match = self.argument.match(text, position)
+            if match is None:
+                break
             key = match["key"].strip()
             label = match.groupdict().get("type")
             if (found := self.find_value(text, match.end(), key)) is None:
@@ -102,7 +122,7 @@ class CallReader:
             value, position = found
             if not self.is_tagged:
                 arguments[key] = decode_literal(value, syntax.quotes)
-            elif label and label == syntax.type_labels[0]:
+            elif label and label == syntax.type_labels[0]:  # The first label marks a string.
                 arguments[key] = value
             else:
                 arguments[key] = decode_untyped_value(value, key, schema, prefers_json=bool(label))

@@ -24,7 +24,8 @@ def parse_element_calls(marker: str, text: str, schemas: Mapping[str, Any]) -> l
     """Parse a sequence of `invoke` elements. Raises ValueError or LookupError if it is malformed or incomplete."""
     calls = []
     for invoke in _parse_elements(marker, text):
-        if (match := _INVOKE.fullmatch(invoke.name)) is None or invoke.text.strip():
+        match = _INVOKE.fullmatch(invoke.name)
+        if match is None or invoke.text.strip():
             raise ValueError(f"not a call: {invoke.name}")
         schema = schemas.get(match[1], {})
         calls.append({"name": match[1], "arguments": _decode_object(invoke, schema, schema)})
@@ -58,6 +59,7 @@ def _parse_elements(marker: str, text: str) -> list[_Element]:
 
 
 def _decode(element: _Element, schema: Any, root_schema: Any) -> Any:
+    """Convert an element to a JSON value: a leaf by its schema, `item` children to an array, others to an object."""
     schemas = dict(list_allowed_types(schema, root_schema))
     if not element.children:
         return _decode_leaf(element.text, set(schemas))

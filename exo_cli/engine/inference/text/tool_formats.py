@@ -151,10 +151,11 @@ def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
     for tool_format in TOOL_FORMATS.values():
         turn = render_turn(tool_format.format_call_id(_PROBE_CALL, 0))
         for text in _find_calls(turn.removeprefix(generation_prompt), tool_format):
-            if _is_probe_call(text + tool_format.end, tool_format):
-                if _PROBE_TOOL.name in prompt:
-                    return tool_format
-                return replace(tool_format, needs_tool_prompt=True) if tool_format.call_start else GENERIC_FORMAT
+            if not _is_probe_call(text + tool_format.end, tool_format):
+                continue
+            if _PROBE_TOOL.name in prompt:
+                return tool_format
+            return replace(tool_format, needs_tool_prompt=True) if tool_format.call_start else GENERIC_FORMAT
     # SmolLM3's template asks for calls in the generic format, but does not render them.
     describes_format = all(text in prompt for text in (_PROBE_TOOL.name, GENERIC_FORMAT.start, '"arguments"'))
     return replace(GENERIC_FORMAT, needs_tool_prompt=False) if describes_format else GENERIC_FORMAT

@@ -116,16 +116,20 @@ class GuidedCalls:
         self._parser.issues["unconstrained"] += 1
 
     def feed(self, text: str) -> Iterator[ToolCall]:
-        """Raise EngineError if the grammar of a strict tool cannot be compiled."""
+        """Consume output, advance through the steps that it completes, and yield each finished call.
+
+        Raises EngineError if the grammar of a strict tool cannot be compiled.
+        """
         self.text += text
         if self.constraint and self._checker and not self._checker.accept(text):
             self._reject(self.constraint.parts)
         while self.state == "open" or (self.state == "between" and self._skip_separator()):
             if self._free_value:
                 key, start = self._free_value
-                if not (found := self._parser.reader.find_value(self.text, start, key, is_streaming=True)):
+                found = self._parser.reader.find_value(self.text, start, key, is_streaming=True)
+                if not found:
                     return
-                self._position = found[1]
+                _, self._position = found
                 self._free_value = None
             elif self._checker is None:
                 self._start_step()
@@ -136,12 +140,14 @@ class GuidedCalls:
                 yield from self._finish_step()
 
     def _start_step(self) -> None:
+        """Set the constraint for the header or the next argument, or abandon the call if there can be none."""
         try:
             parts = self._describe_header() if self._tool is None else self._describe_arguments(self._tool)
             if parts is None:
                 self.abandon()
                 return
-            self.constraint, self._checker = Step(parts, self.step_text, self._markers), TextChecker(Step(parts))
+            self._checker = TextChecker(Step(parts))
+            self.constraint = Step(parts, self.step_text, self._markers)
         except (EngineError, ImportError):
             if self._tool and self._tool.strict:
                 raise
@@ -151,9 +157,11 @@ class GuidedCalls:
             self._reject(parts)
 
     def _reject(self, parts: tuple[Part, ...]) -> None:
+        """Handle text that breaks the step: discard it if a grammar is required, or else abandon the call."""
         if self._parser.requires_grammar:
             self.text = self.text[: self._position]
-            self.constraint, self._checker = Step(parts, "", self._markers), TextChecker(Step(parts))
+            self._checker = TextChecker(Step(parts))
+            self.constraint = Step(parts, "", self._markers)
         else:
             self.abandon()
 
@@ -165,7 +173,8 @@ class GuidedCalls:
             header = reader.header.search(text)
             tools = {self._parser.escape(name): tool for name, tool in self._parser.tools.items()}
             if header and header["name"] in tools:
-                self._tool, self._position = tools[header["name"]], header.end()
+                self._tool = tools[header["name"]]
+                self._position = header.end()
             else:
                 self.abandon()
         elif self._properties is None:
@@ -176,9 +185,14 @@ class GuidedCalls:
             self._finish_member()
 
     def _finish_member(self) -> None:
+        """Move past the argument that the step matched, or up to its value if that is free.
+
+        A quoted value is rewritten without its JSON quotes. If no argument matches, the call is abandoned.
+        """
         for member in self._members:
             pattern = r"\s*".join(map(re.escape, member.head.split(GAP)))
-            if not (head := re.compile(pattern).match(self.text, self._position)):
+            head = re.compile(pattern).match(self.text, self._position)
+            if not head:
                 continue
             self._seen_keys |= {member.key}
             if member.kind == "free":
@@ -189,14 +203,17 @@ class GuidedCalls:
                 if member.kind == "quoted" and isinstance(decoded := json.loads(value), str):
                     padding = self._syntax.padding
                     call = f"{self.text[: head.end()]}{padding}{decoded}{padding}{self._close_value(member.key)}"
-                    self.text, self._position = call + self.text[self._position :], len(call)
+                    self.text = call + self.text[self._position :]
+                    self._position = len(call)
                 return
         self.abandon()
 
     def _finish_call(self, end: int) -> Iterator[ToolCall]:
+        """Yield the call that the text holds up to `end`, and reset for the next. Abandon it if it does not parse."""
         call = self.text[:end]
         wrapper_end = "}" if self._format.header.startswith("{") else ""
-        if not (calls := self._parser.parse_guided(self.marker + call + wrapper_end)):
+        calls = self._parser.parse_guided(self.marker + call + wrapper_end)
+        if not calls:
             self.abandon()
             return
         self.state = "between" if self._syntax.closing else "ended"
@@ -209,25 +226,31 @@ class GuidedCalls:
 
     def _skip_separator(self) -> bool:
         """Skip to the next call of the section. Return whether one is open."""
-        while isinstance(filler := self._filler.match(self.text), re.Match):
+        filler = self._filler.match(self.text)
+        while isinstance(filler, re.Match):
             self.text = self.text[filler.end() :]
+            filler = self._filler.match(self.text)
         end = self._end.match(self.text)
         opener = self._parser.opener.match(self.text)
         if isinstance(end, re.Match):
-            self.state, self.text = "ended", self.text[end.end() :]
+            self.state = "ended"
+            self.text = self.text[end.end() :]
         elif isinstance(opener, re.Match):
-            self.state, self.marker = "open", self._parser.start
+            self.state = "open"
+            self.marker = self._parser.start
         elif Partial.MATCH not in (filler, end, opener) or len(self.text) > _MAX_SEPARATOR_CHARACTERS:
             self.state = "left"
         return self.state == "open"
 
     def _describe_header(self) -> tuple[Part, ...]:
+        """Describe the header of a call to any offered tool, and the start of what follows it."""
         parser = self._parser
         numbers = {INDEX: str(parser.n_earlier_calls + parser.n_calls), POSITION: str(parser.n_calls + 1)}
         headers: dict[bool, list[str]] = {False: [], True: []}
         for tool in parser.tools.values():
             header = to_literal(self._format.header_template, {NAME: parser.escape(tool.name), **numbers})
-            headers[not tool.parameters.get("required")].append(header)
+            may_close = not tool.parameters.get("required")
+            headers[may_close].append(header)
         branches = tuple(
             (Choice(tuple(literals)), self._describe_next(is_first=True, has_more=True, may_close=may_close))
             for may_close, literals in headers.items()
@@ -242,7 +265,9 @@ class GuidedCalls:
         """Describe the start of the next argument, or the end of the call."""
         argument = to_literal(self._syntax.argument.partition(KEY)[0], {})
         literals = [(self._lead_in(is_first=is_first) + argument).rstrip(GAP)] if has_more else []
-        return Choice((*literals, self._close_call(is_first=is_first)) if may_close else tuple(literals))
+        if may_close:
+            literals.append(self._close_call(is_first=is_first))
+        return Choice(tuple(literals))
 
     def _lead_in(self, *, is_first: bool) -> str:
         return GAP + (self._syntax.opening if is_first else self._syntax.separator) + GAP
@@ -260,7 +285,8 @@ class GuidedCalls:
         if properties is None:
             if self._syntax != JSON_ARGUMENTS:
                 return None
-            self._parser.issues["unconstrained"] += schema == ANY_OBJECT and bool(tool.parameters.get("properties"))
+            has_lost_schema = schema == ANY_OBJECT and bool(tool.parameters.get("properties"))
+            self._parser.issues["unconstrained"] += int(has_lost_schema)
             return GAP, Choice(schema=schema)
         keys = [key for key in properties.schemas if key not in self._seen_keys]
         missing = properties.required - self._seen_keys
@@ -271,11 +297,16 @@ class GuidedCalls:
         ]
         branches: list[tuple[Part, ...]] = [] if missing else [(self._close_call(is_first=not self._seen_keys),)]
         for member in self._members:
-            following = self._describe_next(is_first=False, has_more=len(keys) > 1, may_close=missing <= {member.key})
-            branches.append((member.head, *member.value, *(() if member.kind == "free" else (following,))))
+            branch = (member.head, *member.value)
+            if member.kind != "free":
+                may_close = missing <= {member.key}
+                following = self._describe_next(is_first=False, has_more=len(keys) > 1, may_close=may_close)
+                branch = (*branch, following)
+            branches.append(branch)
         return (OneOf(tuple(branches)),)
 
     def _list_members(self, key: str, schema: Schema, *, is_strict: bool) -> Iterator[_Member]:
+        """Yield the ways in which the format can write the argument `key`: as JSON, between tags, or as a literal."""
         syntax = self._syntax
 
         def format_head(label: str = "") -> str:
@@ -287,24 +318,28 @@ class GuidedCalls:
         elif syntax.value_end:
             string_label, *other_labels = syntax.type_labels or ("",)
             string = self._describe_tagged_string(_Member(key, format_head(string_label)), schema, is_strict=is_strict)
-            yield from [string] if string else ()
+            if string:
+                yield string
             if other_labels or string is None or string.kind == "constrained":
                 for label in other_labels or ("",):
                     other = self._describe_tagged_json(_Member(key, format_head(label)), schema, is_strict=is_strict)
-                    yield from [other] if other else ()
+                    if other:
+                        yield other
         else:
             yield self._describe_literal(_Member(key, format_head()), schema, is_strict=is_strict)
 
     def _describe_tagged_string(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
+        """Describe a string between tags: one of some literals, quoted or free. None means that it is not allowed."""
         types = list_allowed_types(schema, schema)
         closer = self._close_value(member.key)
         strings = [subschema for json_type, subschema in types if json_type == "string"]
         if types and not strings:
             return None
         if strings and all(subschema.keys() & {"const", "enum"} for subschema in strings):
-            values = [
-                value for each in strings for value in each.get("enum") or [each["const"]] if isinstance(value, str)
-            ]
+            values = list[str]()
+            for subschema in strings:
+                options = subschema.get("enum") or [subschema["const"]]
+                values += [option for option in options if isinstance(option, str)]
             paddings = dict.fromkeys((self._syntax.padding, ""))
             literals = tuple(f"{padding}{value}{padding}{closer}" for value in values for padding in paddings)
             return member._replace(value=(Choice(literals),))

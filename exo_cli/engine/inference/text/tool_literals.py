@@ -53,9 +53,12 @@ def find_literal_end(text: str, start: int = 0, quotes: tuple[str, ...] = JSON_Q
             depth += 1
         elif not depth and not token["string"]:
             return token.start()
-        elif not (depth := depth - (token[0] in ("]", "}", ")"))):
-            may_be_triple_quote = "'" in quotes and token.end() == len(text) and token[0] in ('""', "''")
-            return None if may_be_triple_quote else token.end()
+        else:
+            if token[0] in ("]", "}", ")"):
+                depth -= 1
+            if not depth:
+                may_be_triple_quote = "'" in quotes and token.end() == len(text) and token[0] in ('""', "''")
+                return None if may_be_triple_quote else token.end()
     return None
 
 
@@ -76,7 +79,8 @@ def to_json(text: str, quotes: tuple[str, ...]) -> str:
     def rewrite(token: re.Match[str]) -> str:
         if token["string"]:
             return json.dumps(_decode_string(token[0], quotes))
-        if token["word"] and text[token.end() : token.end() + 1] == ":":
+        is_bare_key = token["word"] and text.startswith(":", token.end())
+        if is_bare_key:
             return json.dumps(token[0])
         return (_CONSTANTS | {"(": "[", ")": "]"}).get(token[0], token[0])
 
@@ -94,6 +98,7 @@ def decode_literal(text: str, quotes: tuple[str, ...]) -> Any:
 
 
 def _decode_string(text: str, quotes: tuple[str, ...]) -> str:
+    """Decode a quoted string: verbatim between Gemma's quote tokens, else as JSON, else as a Python literal."""
     if text[0] not in PYTHON_QUOTES:
         return text[len(quotes[0]) : -len(quotes[0])]
     with suppress(ValueError):
@@ -116,9 +121,11 @@ def list_json_repairs(text: str, *, is_terminated: bool) -> Iterator[str]:
         text = to_json(text, PYTHON_QUOTES) if is_python else _compile_tokens(JSON_QUOTES).sub(_repair_token, text)
     except ValueError:
         return
-    yield (text := _remove_trailing_commas(text).rstrip())
+    text = _remove_trailing_commas(text).rstrip()
+    yield text
     if is_terminated and text.endswith("}"):
-        yield from (f"{text}}}", text[:-1])
+        yield text + "}"
+        yield text.removesuffix("}")
 
 
 def _repair_token(token: re.Match[str]) -> str:

@@ -95,9 +95,10 @@ def parse_json_calls(text: str, _schemas: Schemas) -> list[dict[str, Any]]:
     """Parse a sequence of JSON calls, which may be in lists. Raises ValueError or LookupError for anything else."""
     calls = []
     for value in decode_json_objects(text):
+        # Flatten a call such as {"function": {"name": ...}}.
         nested: dict[str, Any] = next((value[key] for key in _NAME_KEYS if isinstance(value.get(key), dict)), {})
         call = {key: item for key, item in value.items() if item is not nested} | nested
-        [name] = {call[key] for key in _NAME_KEYS if key in call}
+        [name] = {call[key] for key in _NAME_KEYS if key in call}  # Raises unless there is exactly one name.
         arguments = [call[key] for key in _ARGUMENT_KEYS if key in call]
         if len(arguments) > 1 or not call.keys() <= _CALL_KEYS:
             raise ValueError("the arguments are ambiguous")
@@ -162,11 +163,14 @@ class ToolCallParser:
         """The templates of a call's start, up to a point that prose does not reach by chance."""
         header = self.format.header_template
         syntax = self.format.arguments
-        header = ("\n$([\n$)" if self.format.allows_list else "\n") + header
+        lead = "\n$([\n$)" if self.format.allows_list else "\n"  # Whitespace, and an optional bracket.
+        header = lead + header
         if not strip_optional(header).endswith(NAME):
             return [header]
+        if syntax.opening:
+            return [header + syntax.opening]
         followers = (syntax.argument.partition(KEY)[0], syntax.closing or self.end, "{")
-        return [header + syntax.opening] if syntax.opening else [f"{header}\n{text}" for text in followers]
+        return [f"{header}\n{text}" for text in followers]
 
     @cached_property
     def _header(self) -> PrefixMatcher:
@@ -221,10 +225,14 @@ class ToolCallParser:
         return sections
 
     def _measure_section(self, text: str) -> int:
+        """Return the length of the first section: a bare JSON value, or up to the first end marker outside a value."""
         if not text.startswith(self.start_markers) and text.lstrip("[ \n").startswith("{"):
             return find_literal_end(text) or len(text)
-        ends = re.finditer(re.escape(self.end), text) if self.end else ()
-        return next((end.end() for end in ends if not self.ends_in_value(text[: end.start()])), len(text))
+        if self.end:
+            for end in re.finditer(re.escape(self.end), text):
+                if not self.ends_in_value(text[: end.start()]):
+                    return end.end()
+        return len(text)
 
     def parse(self, text: str) -> list[ToolCall]:
         """Parse the calls in `text`, which includes the delimiters. Return [] if any call is invalid."""
@@ -245,7 +253,9 @@ class ToolCallParser:
         calls = [call for group in groups for call in group]
         is_known = all(call.name in self.tools for call in calls)
         is_native = not self.start and all(isinstance(self._header.match(text), re.Match) for text in sections)
-        return self._accept(calls, is_repaired=not is_native) if all(groups) and (is_known or is_native) else []
+        if not all(groups) or not (is_known or is_native):
+            return []
+        return self._accept(calls, is_repaired=not is_native)
 
     def read_calls(self, text: str) -> list[ParsedCall]:
         """Like `parse`, but without counting the calls or serializing their arguments."""
@@ -286,13 +296,15 @@ class ToolCallParser:
         """Return the calls in `text`, and whether they needed a repair."""
         body = self.strip_start(text).removesuffix(self.end)
         is_terminated = bool(self.end) and text.endswith(self.end)
-        for index, (parse, reading) in enumerate(self._list_readings(body, is_terminated=is_terminated)):
+        for index, (parse, candidate) in enumerate(self._list_readings(body, is_terminated=is_terminated)):
             with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
-                calls = parse(reading, self.schemas)
-                if not (needs_arguments and any(call["arguments"] is None for call in calls)):
-                    written = list(map(self._to_parsed_call, calls))
-                    coerced = list(map(self._coerce_arguments, written))
-                    return coerced, index > 0 or coerced != written
+                calls = parse(candidate, self.schemas)
+                if needs_arguments and any(call["arguments"] is None for call in calls):
+                    continue
+                parsed = list(map(self._to_parsed_call, calls))
+                coerced = list(map(self._coerce_arguments, parsed))
+                is_repaired = index > 0 or coerced != parsed
+                return coerced, is_repaired
         return [], False
 
     def _list_readings(
@@ -308,6 +320,7 @@ class ToolCallParser:
         elif named := re.fullmatch(rf"\s*({NAME_PATTERN})\s*(\{{.*)", body, re.DOTALL):
             yield parse_json_calls, f'{{"name": "{named[1]}", "arguments": {named[2]}}}'
         elif is_terminated and syntax.value_end and syntax.closing and KEY not in syntax.value_end:
+            # Supply the closing tag of the call, or that of its last value.
             unclosed, is_closed, rest = body.rpartition(syntax.closing)
             yield parse, body + syntax.closing
             if is_closed and not rest.strip():

@@ -55,7 +55,8 @@ class CallStreamer:
             return
         self._n_completed += len(completed)
         yield from map(self._complete, completed)
-        if len(prefix) > len(self._sent) and prefix.startswith(self._sent) and len(earlier) == self._n_completed:
+        has_grown = len(prefix) > len(self._sent) and prefix.startswith(self._sent)
+        if has_grown and len(earlier) == self._n_completed:
             if self._header is None:
                 self._n_headers += 1
                 call_id = last.call_id or derive_call_id(f"{self._parser.task_id} header {self._n_headers}")
@@ -88,7 +89,8 @@ class CallStreamer:
     def _preview(self, text: str) -> list[ParsedCall]:
         """Parse text that ends with the cursor. Return [] unless the cursor is in a string of the last call."""
         for closed in self._close(text):
-            if (calls := self._parser.read_calls(closed)) and _CURSOR in _get_last_string(calls[-1].arguments):
+            calls = self._parser.read_calls(closed)
+            if calls and _CURSOR in _get_last_string(calls[-1].arguments):
                 return calls
         return []
 
@@ -98,7 +100,9 @@ class CallStreamer:
         if syntax.value_end:
             # An element that is named after its key is closed by the end of the call.
             closer = ("" if KEY in syntax.value_end else syntax.value_end) + syntax.closing
-            yield from (text + closer, text + syntax.escape[1] + closer) if syntax.escape else (text + closer,)
+            yield text + closer
+            if syntax.escape:
+                yield text + syntax.escape[1] + closer
         body = self._parser.strip_start(text)
         for quote in syntax.quotes or ('"',):
             yield close_literal(body, quote, syntax.quotes)

@@ -31,7 +31,8 @@ def coerce_to_schema(value: Any, schema: Any, root_schema: Any) -> Any:
         if _has_json_type(value, json_type):
             return _coerce_children(value, choice, root_schema)
     for json_type, choice in choices:
-        if _has_json_type(converted := _convert_type(value, json_type), json_type):
+        converted = _convert_type(value, json_type)
+        if _has_json_type(converted, json_type):
             return _coerce_children(converted, choice, root_schema)
     return value
 
@@ -55,14 +56,18 @@ def _iter_allowed_types(schema: Any, root_schema: Any, visited: set[int]) -> Ite
         return
     visited.add(id(schema))
     json_types = schema.get("type") or _infer_types(schema)
-    for json_type in json_types if isinstance(json_types, list) else [json_types]:
+    if not isinstance(json_types, list):
+        json_types = [json_types]
+    for json_type in json_types:
         if isinstance(json_type, str) and json_type in _JSON_TYPES:
             yield json_type, schema
     for name in ("anyOf", "oneOf", "allOf"):
         subschemas = schema.get(name)
-        for item in subschemas if isinstance(subschemas, list) else []:
-            yield from _iter_allowed_types(item, root_schema, visited)
-    if isinstance(path := schema.get("$ref"), str) and path.startswith("#/"):
+        if isinstance(subschemas, list):
+            for item in subschemas:
+                yield from _iter_allowed_types(item, root_schema, visited)
+    path = schema.get("$ref")
+    if isinstance(path, str) and path.startswith("#/"):
         part = root_schema
         for segment in path.removeprefix("#/").split("/"):
             part = part.get(segment) if isinstance(part, dict) else None

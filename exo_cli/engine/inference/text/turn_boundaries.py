@@ -29,13 +29,17 @@ def find_turn_boundaries(
 
 
 def _diverging_tails(params: ChatParams, formats: ModelFormats) -> Iterator[str]:
+    """Yield the end of the prompt that changes with another conversation, another user turn, and a response."""
+
     def render(*messages: ChatMessage) -> str:
         return str(prepare_prompt("", params.model_copy(update={"messages": messages}), formats)[0].content)
 
     text = render(*params.messages)
     system = takewhile(lambda message: message.role in ("system", "developer"), params.messages)
-    for messages in ((*system, _USER), (*params.messages, _ASSISTANT, _USER), (*params.messages, _ASSISTANT)):
+    continuations = ((*system, _USER), (*params.messages, _ASSISTANT, _USER), (*params.messages, _ASSISTANT))
+    for messages in continuations:
         tail = ""
         with suppress(EngineError):  # A template may reject a continuation.
-            tail = text[len(commonprefix((text, render(*messages)))) :]  # noqa: RUF071  # text, not paths
+            shared = commonprefix((text, render(*messages)))  # noqa: RUF071  # text, not paths
+            tail = text[len(shared) :]
         yield tail
