@@ -48,15 +48,22 @@ class InputEncoder(ABC):
     def encode(self, params: EmbeddingParams) -> list[TokenizedInput]:
         """Tokenize a request. Raises EngineError for an unknown prompt, or a long input that may not be truncated."""
         prompt = self._get_prompt(params.prompt_name or self._default_prompt_name)
-        query, is_query_cut = (None, False) if params.query is None else self._prepare_query(prompt + params.query)
+        query: str | None = None
+        is_query_cut = False
+        if params.query is not None:
+            query, is_query_cut = self._prepare_query(prompt + params.query)
         inputs = list[TokenizedInput]()
         for item in params.inputs:
             if isinstance(item, TokenInput) and self._has_own_ids(item):
                 inputs.append(self._accept_ids(list(item.token_ids), params))
                 continue
-            original = item if isinstance(item, str) else item.text or ""
-            text, is_cut = self._prepare(prompt + original if query is None else original)
-            encoded = self._encode_text(text) if query is None else self._encode_pair(query, text)
+            original = item if isinstance(item, str) else (item.text or "")
+            if query is None:
+                text, is_cut = self._prepare(prompt + original)
+                encoded = self._encode_text(text)
+            else:
+                text, is_cut = self._prepare(original)
+                encoded = self._encode_pair(query, text)
             is_truncated = any((is_cut, is_query_cut, encoded.is_truncated))
             if is_truncated and not params.truncate:
                 message = f"input {original[:40]!r}... exceeds the context length of {self._max_tokens} tokens"
@@ -88,7 +95,8 @@ class InputEncoder(ABC):
         ids = list(item.token_ids)
         first = self._first_ids
         last = self._last_ids
-        if first or last:
+        has_special_tokens = bool(first or last)
+        if has_special_tokens:
             is_own = ids[: len(first)] == first and ids[len(ids) - len(last) :] == last
             reason = f"the model's (which start with {first} and end with {last})"
         else:
@@ -96,13 +104,13 @@ class InputEncoder(ABC):
             is_own = self._retokenize(head) == head
             reason = "the model's"
         hint = "send text (in LangChain: check_embedding_ctx_length=False)"
-        if item.decode_error and not (is_own and (first or last)):
+        if item.decode_error and not (is_own and has_special_tokens):
             message = f"the token IDs may be from OpenAI's cl100k_base, but {item.decode_error}"
             raise EngineError(f"input: {message}; {hint}", "bad_request")
         if not is_own and item.text is None:
             message = f"the token IDs are not {reason}, and could not be decoded with OpenAI's cl100k_base"
             raise EngineError(f"input: {message}; {hint}", "bad_request")
-        if is_own and item.text is not None and not (first or last):
+        if is_own and item.text is not None and not has_special_tokens:
             raise EngineError(f"input: the token IDs may be the model's or OpenAI's; {hint}", "bad_request")
         return is_own
 
@@ -110,7 +118,8 @@ class InputEncoder(ABC):
         """Use the model's own tokens as they are, without a prompt. Truncation keeps the final special tokens."""
         if params.query is not None or params.prompt_name is not None:
             raise EngineError("the model's own token IDs cannot be combined with a query or prompt", "bad_request")
-        if is_truncated := len(ids) > self._max_tokens:
+        is_truncated = len(ids) > self._max_tokens
+        if is_truncated:
             if not params.truncate:
                 message = f"an input of {len(ids)} tokens exceeds the context length of {self._max_tokens} tokens"
                 raise EngineError(message, "context_overflow")

@@ -55,7 +55,8 @@ class EmbeddingScheduler:
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Run one batch. Yield the result of each finished request, and an empty delta as progress for the others."""
-        for task_id in [task_id for task_id, request in self._requests.items() if request.cancelled()]:
+        cancelled_ids = [task_id for task_id, request in self._requests.items() if request.cancelled()]
+        for task_id in cancelled_ids:
             del self._requests[task_id]
             yield task_id, GenerationResult("cancelled")
         if not self._requests:
@@ -64,15 +65,23 @@ class EmbeddingScheduler:
         vectors = self._forward([self._requests[task_id].inputs[index] for task_id, index in batch])
         for (task_id, index), vector in zip(batch, vectors, strict=True):
             self._requests[task_id].vectors[index] = vector
-        for task_id in dict(batch):
-            is_finished = not self._requests[task_id].pending()
-            yield task_id, self._build_result(self._requests.pop(task_id)) if is_finished else TextDelta("", 0)
+        batch_task_ids = dict.fromkeys(task_id for task_id, _ in batch)
+        for task_id in batch_task_ids:
+            if self._requests[task_id].pending():
+                yield task_id, TextDelta("", 0)
+            else:
+                yield task_id, self._build_result(self._requests.pop(task_id))
 
     def _select_batch(self) -> list[tuple[str, int]]:
+        """Return the (task ID, input index) pairs of the next batch.
+
+        The longest input of the request whose turn it is sets the width. Those that need the least padding fill it.
+        """
         pending = {task_id: request.pending() for task_id, request in self._requests.items()}
         self._is_oldest_turn = not self._is_oldest_turn
-        first = next(iter(pending)) if self._is_oldest_turn else min(pending, key=lambda key: len(pending[key]))
-        width = max(pending[first])[0]
+        oldest = next(iter(pending))
+        first = oldest if self._is_oldest_turn else min(pending, key=lambda task_id: len(pending[task_id]))
+        width = max(length for length, _ in pending[first])
         candidates = sorted(
             (width - length, task_id != first, task_id, index)
             for task_id, inputs in pending.items()
@@ -81,8 +90,10 @@ class EmbeddingScheduler:
         )
         batch = list[tuple[str, int]]()
         total_padding = 0
-        for padding, _, task_id, index in candidates[: max(1, self._batch_tokens // width)]:
-            if (total_padding := total_padding + padding) > self._batch_tokens * _MAX_PADDING_FRACTION:
+        max_inputs = max(1, self._batch_tokens // width)
+        for padding, _, task_id, index in candidates[:max_inputs]:
+            total_padding += padding
+            if total_padding > self._batch_tokens * _MAX_PADDING_FRACTION:
                 break
             batch.append((task_id, index))
         return batch
