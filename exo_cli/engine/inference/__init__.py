@@ -298,14 +298,15 @@ _OPTIONAL_DEPENDENCIES = {"mlx-diffusion": "mlx_vlm", "mlx-embedding": "mlx_vlm"
 
 def available_engines() -> list[str]:
     """List the engines installed on this machine, built-in ones before plugins."""
-    builtin = [
-        name
-        for name in ENGINES
-        if name not in _OPTIONAL_DEPENDENCIES
-        or find_spec(_OPTIONAL_DEPENDENCIES[name])
-        or (name == "llamacpp" and locate_program())
-    ]
-    return [*builtin, *(name for name in discover_engine_plugins() if name not in ENGINES)]
+    builtin = [name for name in ENGINES if _is_installed(name)]
+    plugins = [name for name in discover_engine_plugins() if name not in ENGINES]
+    return builtin + plugins
+
+
+def _is_installed(name: str) -> bool:
+    if name not in _OPTIONAL_DEPENDENCIES or find_spec(_OPTIONAL_DEPENDENCIES[name]):
+        return True
+    return name == "llamacpp" and bool(locate_program())
 
 
 def create_engine(setting: EngineConfig) -> Engine:
@@ -323,5 +324,6 @@ def create_engine(setting: EngineConfig) -> Engine:
         factory = plugin.load()
     else:
         raise EngineError(f"unknown engine {name!a} (available: {', '.join(available_engines())})", "no_engine")
-    adapt(engine := factory(setting, argument), Engine)
+    engine = factory(setting, argument)
+    adapt(engine, Engine)
     return engine

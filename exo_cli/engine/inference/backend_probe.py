@@ -33,10 +33,12 @@ def probe_capabilities() -> dict[str, object]:
     memory: dict[str, int] = {"total_bytes": total, "available_bytes": available}
     if "mlx_metal" in backend_names:
         memory["working_set_bytes"] = working_set_bytes()
-        backend_names += [JACCL_BACKEND] if has_jaccl() else []
+        if has_jaccl():
+            backend_names.append(JACCL_BACKEND)
     if backend_names:
         memory["bytes_per_second"] = measure_memory_bandwidth()
     result: dict[str, object] = {"backends": backend_names, "engines": engines, "memory": memory}
-    if sys.platform == "linux" and backend_names[:1] == ["mlx_cpu"] and (fault := find_kernel_fault()):
+    uses_linux_cpu = sys.platform == "linux" and backend_names[:1] == ["mlx_cpu"]
+    if uses_linux_cpu and (fault := find_kernel_fault()):
         result["kernel_fault"] = fault
     return result

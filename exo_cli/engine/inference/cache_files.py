@@ -111,6 +111,7 @@ class CacheFiles:
             self._jobs.get()()
 
     def _write_queued(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
+        """Write one queued file. After an error, report a fallback and drop all writes for `_RETRY_SECONDS`."""
         try:
             if time.monotonic() >= self._retry_at:
                 self._write_file(name, [memoryview(_checksum(name, parts)), *parts], used_at_ns)
@@ -126,6 +127,7 @@ class CacheFiles:
                 self._progress.notify_all()
 
     def _write_file(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
+        """Write a file atomically, unless eviction cannot make room for it."""
         for directory in (self._directory.parent, self._directory):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         size = sum(part.nbytes for part in parts)
@@ -146,7 +148,7 @@ class CacheFiles:
         spare_disk_bytes = disk.free - min(_MIN_FREE_DISK_BYTES, disk.total // _MIN_FREE_DISK_DIVISOR)
         room = min(self.limit_bytes - sum(file_size for _, file_size, _ in files), spare_disk_bytes)
         # A time in the future comes from a clock that has since been set back.
-        older = [each for each in files if not used_at_ns <= each[0] <= time.time_ns()]
+        older = [(mtime, length, file) for mtime, length, file in files if not used_at_ns <= mtime <= time.time_ns()]
         evictable_bytes = sum(file_size for _, file_size, _ in older)
         if size > spare_disk_bytes + evictable_bytes:
             raise OSError("the disk is almost full")
@@ -173,6 +175,7 @@ def _list_files(folder: Path) -> list[tuple[int, int, Path]]:
     files = []
     for file in folder.glob("*/*"):
         with suppress(FileNotFoundError):
-            if stat.S_ISREG((status := file.stat()).st_mode):
+            status = file.stat()
+            if stat.S_ISREG(status.st_mode):
                 files.append((status.st_mtime_ns, status.st_size, file))
     return sorted(files)

@@ -15,7 +15,8 @@ def report_fallback(kind: FallbackKind, cause: str, remedy: str = "") -> None:
     `remedy` replaces the command that `FALLBACK_TYPES` suggests.
     """
     cause = " ".join(cause.encode(errors="replace").decode().split())
-    remedy = remedy if len(remedy) <= MAX_REMEDY_CHARS and remedy.isprintable() else ""
+    if len(remedy) > MAX_REMEDY_CHARS or not remedy.isprintable():
+        remedy = ""
     with _lock:
         if kind not in _fallbacks:
             _fallbacks[kind] = Fallback(kind=kind, cause=cause[:MAX_CAUSE_CHARS], remedy=remedy)

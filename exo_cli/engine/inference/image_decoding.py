@@ -37,7 +37,9 @@ def decode_image(data: str, max_pixels: int = MAX_INPUT_IMAGE_PIXELS) -> Image.I
     except Exception as error:  # Decoders raise many types.
         raise EngineError(f"the image is damaged: {error}", "bad_request") from error
     scale = (max_pixels / (rgb.width * rgb.height)) ** 0.5
-    return rgb if scale >= 1 else rgb.resize((max(1, int(rgb.width * scale)), max(1, int(rgb.height * scale))))
+    if scale >= 1:
+        return rgb
+    return rgb.resize((max(1, int(rgb.width * scale)), max(1, int(rgb.height * scale))))
 
 
 def _to_rgb(image: Image.Image) -> Image.Image:

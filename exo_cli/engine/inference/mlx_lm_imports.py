@@ -52,6 +52,7 @@ def build_model(config: Mapping[str, Any], *, checks_settings: bool = True) -> A
 
 
 def _build_with_mlx_lm(config: Config) -> Any:
+    """Build a model with mlx-lm's classes, and apply our fixes. Only an unlisted architecture imports all of mlx-lm."""
     from exo_cli.engine.inference.mlx_lm_fixes import apply_fixes
 
     fields = config

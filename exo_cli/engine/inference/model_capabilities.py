@@ -38,9 +38,12 @@ def detect_capabilities(path: Path) -> list[str]:
 
 
 def _create_token_lookup(folder: Path) -> Callable[[str], bool]:
-    """Search the files as text, which is faster than parsing a large vocabulary."""
+    """Return a test for whether a model has a token. It searches the files as text, which is faster than parsing."""
     files = (folder / "tokenizer_config.json", folder / "tokenizer.json")
     content = b"".join(file.read_bytes() for file in files if file.is_file())
-    return lambda token: any(
-        spelling.encode() in content for spelling in {json.dumps(token), json.dumps(token, ensure_ascii=False)}
-    )
+
+    def has_token(token: str) -> bool:
+        spellings = {json.dumps(token), json.dumps(token, ensure_ascii=False)}
+        return any(spelling.encode() in content for spelling in spellings)
+
+    return has_token

@@ -34,6 +34,7 @@ def replace_function(owner: object, name: str, replacement: object) -> None:
 
 @lru_cache(maxsize=1)
 def _list_model_modules(_n_modules: int, _last_import: str) -> list[ModuleType]:
+    """List the imported modules of mlx-lm and mlx-vlm. The arguments are only the cache key, which imports change."""
     return [module for name, module in list(sys.modules.items()) if name.startswith(_MODEL_PACKAGES)]
 
 
@@ -78,6 +79,8 @@ def override_method(instance: object, name: str, override: Override, *, innermos
 
 @cache
 def _create_subclass(base: type, name: str, override: Override) -> type:
+    """Return a subclass of `base`, with the same name, whose method `name` calls `override`."""
+
     @wraps(getattr(base, name))  # `inspect.signature` still shows the library's parameters.
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         inner = getattr(super(subclass, self), name)
@@ -120,7 +123,8 @@ def defer_package_init(name: str) -> bool:
 def run_package_init(package: ModuleType) -> None:
     """Run a package's `__init__` if it is still deferred."""
     spec = package.__spec__
-    if spec and spec.loader and getattr(vars(package).get("__getattr__"), "__module__", None) == __name__:
+    is_deferred = getattr(vars(package).get("__getattr__"), "__module__", None) == __name__
+    if spec and spec.loader and is_deferred:
         del vars(package)["__getattr__"]
         spec.loader.exec_module(package)
 

@@ -40,9 +40,8 @@ class PrefixEntry:
         length = common_prefix_length(self.tokens, old.tokens)
         needed = max(old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS, SUPERSEDED_FRACTION * len(old.tokens))
         needed = max((needed, *old.checkpoints))  # A sibling's prompt may differ only in its last words.
-        return (
-            (self.is_trimmable or bool(self.checkpoints)) and length >= needed and len(self.tokens) >= len(old.tokens)
-        )
+        can_rewind = self.is_trimmable or bool(self.checkpoints)
+        return can_rewind and length >= needed and len(self.tokens) >= len(old.tokens)
 
 
 def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Callable[[range], bool]) -> Sequence[int]:
@@ -50,11 +49,13 @@ def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Call
 
     A subagent with other tools leaves its parent's prompt somewhere in there. `boundaries` are the turn boundaries.
     """
-    end = boundaries[0] if len(boundaries) > 1 else 0
+    system_end = boundaries[0] if len(boundaries) > 1 else 0
     interval = _MIN_INTERVAL_TOKENS
-    while (positions := range(start + interval, end - interval // 2, interval)) and not is_affordable(positions):
+    while True:
+        positions = range(start + interval, system_end - interval // 2, interval)
+        if not positions or is_affordable(positions):
+            return positions
         interval *= 2
-    return positions
 
 
 def common_prefix_length(left: Sequence[int], right: Sequence[int]) -> int:

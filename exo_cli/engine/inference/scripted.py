@@ -73,23 +73,30 @@ _RENDEZVOUS_TIMEOUT_SECONDS = 30.0
 _POLL_SECONDS = 0.005
 
 
+def _dial_rank(peer: tuple[str, int], deadline: float) -> None:
+    """Connect to a rank once, retrying until the monotonic `deadline`. Raises EngineError after that."""
+    while True:
+        try:
+            socket.create_connection(peer, timeout=1.0).close()
+            break
+        except OSError as error:
+            if time.monotonic() > deadline:
+                raise EngineError(f"cannot reach the rank at {peer[0]}:{peer[1]}: {error}", "no_group") from None
+            time.sleep(_POLL_SECONDS)
+
+
 def rendezvous(ring: Sequence[str], rank: int) -> None:
     """Block until every rank has connected to all others. Raises EngineError on timeout."""
-    addresses = [(host.strip("[]"), int(port)) for host, _, port in (endpoint.rpartition(":") for endpoint in ring)]
+    addresses = []
+    for endpoint in ring:
+        host, _, port = endpoint.rpartition(":")
+        addresses.append((host.strip("[]"), int(port)))
     deadline = time.monotonic() + _RENDEZVOUS_TIMEOUT_SECONDS
     family = socket.AF_INET6 if ":" in addresses[rank][0] else socket.AF_INET
     with socket.create_server(addresses[rank], family=family, backlog=len(ring)) as server:
-        for peer in (address for index, address in enumerate(addresses) if index != rank):
-            while True:
-                try:
-                    socket.create_connection(peer, timeout=1.0).close()
-                    break
-                except OSError as error:
-                    if time.monotonic() > deadline:
-                        raise EngineError(
-                            f"cannot reach the rank at {peer[0]}:{peer[1]}: {error}", "no_group"
-                        ) from None
-                    time.sleep(_POLL_SECONDS)
+        for peer_rank, peer in enumerate(addresses):
+            if peer_rank != rank:
+                _dial_rank(peer, deadline)
         for _ in ring[1:]:
             server.settimeout(max(0.001, deadline - time.monotonic()))
             try:
@@ -125,6 +132,7 @@ class Script:
     phases: dict[str, list[Directive]] = field(default_factory=dict[str, list[Directive]])
 
     def request_directives(self, number: int, params: ChatParams | ImageParams | None = None) -> list[Directive]:
+        """Return a request's section: by its number, else by its latest cue, else by its turn, else the default."""
         if number in self.requests:
             return self.requests[number]
         default = self.requests.get(0, [])
@@ -133,7 +141,8 @@ class Script:
         text = "\n".join(message.content for message in params.messages)
         if cues := [cue for cue in self.cues if cue in text]:
             return self.cues[max(cues, key=text.rfind)]
-        return self.turns.get(1 + sum(message.role == "tool" for message in params.messages), default)
+        n_tool_results = sum(message.role == "tool" for message in params.messages)
+        return self.turns.get(1 + n_tool_results, default)
 
 
 def parse_script(lines: Iterable[str], rank: int) -> Script:
@@ -148,16 +157,16 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
         try:
             if section := re.fullmatch(r"(request|turn|rank|always)(?:\s+(\d+))?\s*:", line):
                 request, applies_to_rank = _parse_section(section[1], section[2], rank)
-                directives = (script.turns if section[1] == "turn" else script.requests).setdefault(request, [])
+                sections = script.turns if section[1] == "turn" else script.requests
+                directives = sections.setdefault(request, [])
             elif section := re.fullmatch(r"after\s+(.+):", line):
                 directives = script.cues.setdefault(section[1], [])
                 applies_to_rank = True
             elif line.startswith("record "):
                 script.recording = Path(line.removeprefix("record ").strip())
             elif line.startswith("seats "):
-                script.max_concurrent_requests = max(
-                    1, int(_parse_number("seats", line.removeprefix("seats ").strip()))
-                )
+                seats = _parse_number("seats", line.removeprefix("seats ").strip())
+                script.max_concurrent_requests = max(1, int(seats))
             elif line.startswith("on "):
                 phase, _, rest = line.removeprefix("on ").strip().partition(" ")
                 if phase not in PHASES:
@@ -175,7 +184,10 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
 
 
 def _parse_section(kind: str, number: str | None, rank: int) -> tuple[int, bool]:
-    if (number is None) != (kind == "always"):
+    """Return a section's request or turn number (0 for the default), and whether the section applies to `rank`."""
+    needs_number = kind != "always"
+    has_number = number is not None
+    if has_number != needs_number:
         raise ValueError("expected `request N:`, `turn N:`, `rank N:` or `always:`")
     if kind == "rank":
         return 0, int(number or 0) == rank
@@ -252,19 +264,19 @@ class RoundRobinScheduler:
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Advance every task once, sleeping briefly if none produced output."""
-        waits = [_MAX_SLEEP_SECONDS]
+        delays = [_MAX_SLEEP_SECONDS]
         has_output = False
         for task_id, generator in list(self._generators.items()):
             output = _next_output(generator)
             if isinstance(output, float):
-                waits.append(output)
+                delays.append(output)
                 continue
             has_output = True
             if isinstance(output, GenerationResult | Exception):
                 del self._generators[task_id]
             yield task_id, output
         if not has_output:
-            time.sleep(max(0.0, min(waits)))
+            time.sleep(max(0.0, min(delays)))
 
 
 def _next_output(generator: TaskGenerator) -> EngineOutput | float:
@@ -354,6 +366,7 @@ class ScriptedEngine:
     def _generate(
         self, task_id: str, params: ChatParams | ImageParams, cancelled: Cancelled, body: Sequence[Directive]
     ) -> TaskGenerator:
+        """Run a request's directives, and yield its parsed output, the delays in between, and finally its result."""
         interpreter = _Interpreter(_build_script_request(params), cancelled, None)
         checkpoint = params.checkpoint if isinstance(params, ChatParams) else None
         parser = _create_parser(checkpoint.request_id if checkpoint else task_id, params)
@@ -368,7 +381,9 @@ class ScriptedEngine:
                     yield from merge_replayed(parser.feed(output))
                 else:
                     parsed = parser.feed_token(output)
-                    yield from attach_tokens(parsed, GeneratedToken(0)) if checkpoint else parsed
+                    if checkpoint:
+                        parsed = attach_tokens(parsed, GeneratedToken(0))
+                    yield from parsed
                 interpreter.record_output(output)
                 if parser.is_finished:
                     break
@@ -425,7 +440,14 @@ class _ScriptRequest:
 
 def _build_script_request(params: ChatParams | ImageParams) -> _ScriptRequest:
     if isinstance(params, ImageParams):
-        return _ScriptRequest(params.prompt, (), params.image, params.n, "stop", ("token",), seed=params.seed)
+        return _ScriptRequest(
+            prompt=params.prompt,
+            image=params.image,
+            limit=params.n,
+            limit_reason="stop",
+            ignored_verbs=("token",),
+            seed=params.seed,
+        )
     user_messages = [message.content for message in params.messages if message.role == "user"]
     words = user_messages[-1].split() if user_messages else []
     return _ScriptRequest(
@@ -463,9 +485,12 @@ class _Interpreter:
 
     def record_output(self, output: ScriptOutput) -> None:
         """Count an output, and raise _FinishedError at the request's limit."""
-        self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._start_time
-        self._tokens += isinstance(output, str)
-        self._images += isinstance(output, Image) and not output.partial
+        if not self._first_token_seconds:
+            self._first_token_seconds = time.perf_counter() - self._start_time
+        if isinstance(output, str):
+            self._tokens += 1
+        elif isinstance(output, Image) and not output.partial:
+            self._images += 1
         if self.request.limit is not None and self._tokens + self._images >= self.request.limit:
             raise _FinishedError(self.request.limit_reason)
 
@@ -478,6 +503,7 @@ class _Interpreter:
         )
 
     def _execute(self, directive: Directive) -> Iterator[ScriptOutput]:
+        """Run one directive and yield its output, unless the request ignores it or a replay skips it."""
         match directive.verb:
             case verb if verb in self.request.ignored_verbs or (self.is_replaying and verb not in _REPLAYED_VERBS):
                 return
@@ -496,7 +522,8 @@ class _Interpreter:
                 # Align to a common clock so that requests with equal rates emit in the same step, like a batch.
                 self._next_emit_time = time.perf_counter() // (1 / self._rate) / self._rate if self._rate else 0.0
             case "repeat" if directive.inner:
-                for _ in repeat(None) if directive.count is None else range(directive.count):
+                repetitions = repeat(None) if directive.count is None else range(directive.count)
+                for _ in repetitions:
                     self._check_cancelled()
                     yield from self._execute(directive.inner)
             case "once" if directive.inner:

@@ -81,8 +81,10 @@ def _parse_config(package: Any, config: Config) -> Any:
     config.setdefault("audio_config", {})
     args = package.ModelConfig.from_dict(config)
     for part in _PARTS:
-        if isinstance(values := getattr(args, f"{part}_config", None), dict):
-            setattr(args, f"{part}_config", getattr(package, f"{part.title()}Config").from_dict(values))
+        values = getattr(args, f"{part}_config", None)
+        if isinstance(values, dict):
+            config_class = getattr(package, f"{part.title()}Config")
+            setattr(args, f"{part}_config", config_class.from_dict(values))
     return args
 
 
