@@ -77,7 +77,8 @@ def _compact_windows(cache: PromptCache) -> None:
             keys, values, offset, keep, window, _ = leaf.state
             if not keep and keys.shape[2] > window:
                 keys, values = (mx.contiguous(array[:, :, -window:]) for array in (keys, values))
-                leaf.state = keys, values, offset, keep, window, window
+                write_index = window
+                leaf.state = keys, values, offset, keep, window, write_index
 
 
 @dataclass(slots=True)
@@ -150,7 +151,8 @@ class KVCacheStore:
     def get(self, cache_id: int) -> PromptCache:
         """Return a detached cache, first merging any pending forks into it."""
         if cache_id in self._pending_forks:
-            self._detached[cache_id] = _merge_caches(*zip(*self._pending_forks.pop(cache_id), strict=True))
+            rows, left_padding = zip(*self._pending_forks.pop(cache_id), strict=True)
+            self._detached[cache_id] = _merge_caches(rows, left_padding)
         return self._detached[cache_id]
 
     def batch_cache(self, batch: int) -> PromptCache:
@@ -171,7 +173,8 @@ class KVCacheStore:
             target.cache = _to_batch_cache(target.cache, target.count)
             for layer_cache, new in zip(target.cache, _to_batch_cache(incoming, count), strict=True):
                 layer_cache.extend(new)
-        target.count, target.log = target.count + count, SnapshotLog()
+        target.count += count
+        target.log = SnapshotLog()
 
     def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         """Remove a row from a batch and store it under `cache_id`, or discard it if that is 0."""
@@ -182,12 +185,18 @@ class KVCacheStore:
         if len(remaining) > 1:
             for layer_cache in source.cache:
                 layer_cache.filter(remaining)
+        elif remaining:
+            source.cache = _extract_row(source.cache, remaining[0])
         else:
-            source.cache = _extract_row(source.cache, remaining[0]) if remaining else []
-        source.count, source.log = len(remaining), SnapshotLog()
+            source.cache = []
+        source.count = len(remaining)
+        source.log = SnapshotLog()
 
     def prepare_decode(self, batch: int, length: int, n_tentative: int) -> None:
-        """Precede a pass of `length` positions, after which `trim` may discard the last `n_tentative` of a lone row."""
+        """Take the snapshots that a rollback needs, before a pass of `length` positions.
+
+        After the pass, `trim` may discard the last `n_tentative` positions of a lone row.
+        """
         target = self._batches[batch]
         if n_tentative or target.log.snapshots:
             target.log.record(select_checkpointed(target.cache), length, n_tentative)

@@ -84,15 +84,17 @@ class KVCacheManager:
         if self._disk is None or request.is_benchmark:
             return
         tokens = request.reusable_tokens
-        _, in_memory = self._prefixes.find_longest(tokens)
-        min_length = in_memory + max(MIN_PREFIX_TOKENS, in_memory // RESTORE_SPEEDUP)
+        _, cached_length = self._prefixes.find_longest(tokens)
+        min_length = cached_length + max(MIN_PREFIX_TOKENS, cached_length // RESTORE_SPEEDUP)
         if min_length >= len(tokens):
             return
         for _ in range(_MAX_RESTORE_ATTEMPTS):
-            if not (length := self._disk.find_longest(tokens[:-1], min_length)):
+            length = self._disk.find_longest(tokens[:-1], min_length)
+            if not length:
                 return
             self.evict_prefixes([*self._running_lengths(), length])
-            if self._disk.load(cache_id := self.next_cache_id(), tokens[:length]):
+            cache_id = self.next_cache_id()
+            if self._disk.load(cache_id, tokens[:length]):
                 self._cache_prefix(cache_id, tokens[:length], {}, length)
                 return
 
@@ -111,17 +113,21 @@ class KVCacheManager:
         """
         cache_id = self.next_cache_id()
         matches = [self._prefixes.find_longest(request.reusable_tokens) for request in requests]
-        longest = max(
+        prefill_length = max(
             len(request.tokens) - prefix_length for request, (_, prefix_length) in zip(requests, matches, strict=True)
         )
         for request, (source, _) in zip(requests, matches, strict=True):
             length = len(request.tokens)
-            request.cache_id, request.num_computed_tokens = cache_id, max(0, length - longest)
+            request.cache_id = cache_id
+            request.num_computed_tokens = max(0, length - prefill_length)
             request.cached_tokens = min(request.num_computed_tokens, len(request.prompt))
-            self._model_runner.fork(
-                cache_id, source if request.num_computed_tokens else 0, request.num_computed_tokens or longest - length
-            )
-            self._running[request] = self._inherit_checkpoints(request, source) if request.num_computed_tokens else {}
+            if request.num_computed_tokens:
+                self._model_runner.fork(cache_id, source, request.num_computed_tokens)
+                self._running[request] = self._inherit_checkpoints(request, source)
+            else:
+                left_padding = prefill_length - length
+                self._model_runner.fork(cache_id, 0, left_padding)
+                self._running[request] = {}
             self._plan_checkpoints(request)
         self.evict_prefixes(self._running_lengths())
 
@@ -143,15 +149,16 @@ class KVCacheManager:
         if request not in self.checkpoint_positions:
             return
         candidates = list(self.checkpoint_positions[request])
-        positions = list[int]()
         self._interval_positions[request] = space_checkpoints(
             request.num_computed_tokens, candidates, lambda spaced: self._has_room_for(2 * len(spaced))
         )
         branch = self._prefixes.find_branch(request.tokens)
         if request.num_computed_tokens < branch < len(request.tokens):
             candidates.append(branch)
+        positions = list[int]()
         for position in candidates:
-            if position > 0 and all(abs(position - other) >= MIN_PREFIX_TOKENS for other in (0, *positions)):
+            is_far_from_others = all(abs(position - other) >= MIN_PREFIX_TOKENS for other in (0, *positions))
+            if position > 0 and is_far_from_others:
                 positions.append(position)
         self.checkpoint_positions[request] = positions[:MAX_CHECKPOINTS]
 
@@ -169,16 +176,13 @@ class KVCacheManager:
         if position not in self.list_stops(request) or position in checkpoints:
             return
         is_interval = position not in self.checkpoint_positions[request]
-        reserved = {each for each, checkpoint in checkpoints.items() if checkpoint not in self._interval_ids}
+        reserved = {saved_at for saved_at, checkpoint in checkpoints.items() if checkpoint not in self._interval_ids}
         if is_interval and not self._has_room_for(1):
             return
         if not is_interval and len(reserved) == MAX_CHECKPOINTS:
-            limits = [
-                each + BOUNDARY_TOLERANCE_TOKENS for each in self.checkpoint_positions[request] if each < position
-            ]
-            needed = {max((each for each in reserved if each <= limit), default=0) for limit in limits}
-            del checkpoints[min(reserved - needed)]
-        checkpoint = checkpoints[position] = self.next_cache_id()
+            del checkpoints[self._select_replaced_checkpoint(request, reserved)]
+        checkpoint = self.next_cache_id()
+        checkpoints[position] = checkpoint
         self.evict_prefixes(self._running_lengths())
         self._model_runner.save_checkpoint(checkpoint, request.cache_id)
         self._checkpoint_ids.add(checkpoint)
@@ -186,6 +190,15 @@ class KVCacheManager:
             self._interval_ids.add(checkpoint)
         elif self._disk is not None and not request.is_benchmark:
             self._disk.save(request.cache_id, request.tokens[:position])
+
+    def _select_replaced_checkpoint(self, request: Request, saved_positions: set[int]) -> int:
+        """Return the earliest saved position that serves none of the planned positions that prefill has passed."""
+        needed = set[int]()
+        for planned in self.checkpoint_positions[request]:
+            if planned < request.num_computed_tokens:
+                limit = planned + BOUNDARY_TOLERANCE_TOKENS
+                needed.add(max((saved for saved in saved_positions if saved <= limit), default=0))
+        return min(saved_positions - needed)
 
     def release(self, request: Request) -> None:
         """Move the request's KV cache, if it still has one, into the prefix cache."""
@@ -203,11 +216,10 @@ class KVCacheManager:
     def count_reusable_tokens(self, request: Request, prefilling: Request) -> int:
         """Count the prefill tokens that `request` saves by waiting for `prefilling` to finish its prompt."""
         prefix_length = common_prefix_length(request.reusable_tokens, prefilling.tokens)
-        return (
-            prefix_length + self.count_uncached_tokens(request) - len(request.tokens)
-            if prefix_length >= MIN_PREFIX_TOKENS
-            else 0
-        )
+        if prefix_length < MIN_PREFIX_TOKENS:
+            return 0
+        cached_length = len(request.tokens) - self.count_uncached_tokens(request)
+        return prefix_length - cached_length
 
     def snapshot_prompt(self, request: Request, waiting: Iterable[Request]) -> None:
         """Cache the prompt now if its KV cache cannot be rewound later or a waiting request shares a prefix."""
@@ -237,7 +249,7 @@ class KVCacheManager:
 
         The reservation covers one draft, so prefixes give way to the first. Further ones are not worth a prefix.
         """
-        n_snapshots = n_windows - (not self._model_runner.kv_caches.recomputes_on_rollback)
+        n_snapshots = n_windows if self._model_runner.kv_caches.recomputes_on_rollback else n_windows - 1
         if n_windows > 1:
             return not self._count_excess_bytes([length], self._spare_bytes, n_snapshots)
         self.evict_prefixes([length], n_snapshots)
@@ -252,7 +264,8 @@ class KVCacheManager:
     def import_prefixes(self, prefixes: Iterable[tuple[list[int], PromptCache]]) -> None:
         """Add (tokens, cache) pairs of an unsplit model to the memory tier."""
         for tokens, cache in prefixes:
-            self._model_runner.kv_caches.put(cache_id := self.next_cache_id(), cache)
+            cache_id = self.next_cache_id()
+            self._model_runner.kv_caches.put(cache_id, cache)
             self._cache_prefix(cache_id, tokens, {}, len(tokens))
 
     def clear(self) -> None:
@@ -276,7 +289,8 @@ class KVCacheManager:
         trims: list[Trim] = []
         while True:
             excess_bytes = self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots)
-            if len(self._prefixes.entries) <= (0 if excess_bytes else _MAX_PREFIXES):
+            max_entries = 0 if excess_bytes else _MAX_PREFIXES
+            if len(self._prefixes.entries) <= max_entries:
                 break
             trims.append(self._prefixes.shrink())
         if trims:
@@ -286,8 +300,9 @@ class KVCacheManager:
 
     def _drop_interval_checkpoints(self) -> None:
         for checkpoints in self._list_checkpoint_owners():
-            for position in [each for each, checkpoint in checkpoints.items() if checkpoint in self._interval_ids]:
-                del checkpoints[position]
+            for position, checkpoint in list(checkpoints.items()):
+                if checkpoint in self._interval_ids:
+                    del checkpoints[position]
 
     def _count_excess_bytes(self, running_lengths: list[int], spare_bytes: Sequence[int], n_snapshots: int = 0) -> int:
         lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]

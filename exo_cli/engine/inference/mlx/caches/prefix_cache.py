@@ -34,19 +34,22 @@ class PrefixIndex:
 
         At least one token is left to prefill, because sampling needs its logits.
         """
-        best = 0
+        best_id = 0
         longest = MIN_PREFIX_TOKENS - 1
         for cache_id, entry in self.entries.items():
             if entry.tokens[longest : longest + 1] != tokens[longest : longest + 1]:
                 continue  # One token rules out most of the entries that share an instruction.
-            length = entry.usable_length(min(common_prefix_length(entry.tokens, tokens), len(tokens) - 1))
+            shared_length = min(common_prefix_length(entry.tokens, tokens), len(tokens) - 1)
+            length = entry.usable_length(shared_length)
             if length > longest:
-                best = cache_id
+                best_id = cache_id
                 longest = length
-        if best == 0:
+        if best_id == 0:
             return 0, 0
-        self.entries[best] = replace(self.entries.pop(best), is_demoted=False)
-        return best, longest
+        # Reinserting the entry makes it the last to be evicted.
+        hit = self.entries.pop(best_id)
+        self.entries[best_id] = replace(hit, is_demoted=False)
+        return best_id, longest
 
     def find_branch(self, tokens: list[int]) -> int:
         """Return the longest prefix in common with any entry, usable or not."""
@@ -75,15 +78,17 @@ class PrefixIndex:
             return Trim(cache_id)
         checkpoints = {position: saved for position, saved in entry.checkpoints.items() if position <= length}
         self.entries[cache_id] = replace(entry, tokens=entry.tokens[:length], checkpoints=checkpoints)
-        return Trim(cache_id, length, 0 if entry.is_trimmable else checkpoints[length])
+        checkpoint_id = 0 if entry.is_trimmable else checkpoints[length]
+        return Trim(cache_id, length, checkpoint_id)
 
     def plan_eviction(self) -> Iterator[list[Trim]]:
         """Yield what each successive `shrink` would do, followed by freeing the checkpoints that it leaves unused."""
         index = PrefixIndex(self.entries.items())
         references = Counter(saved for entry in self.entries.values() for saved in entry.checkpoints.values())
         while index.entries:
-            checkpoints = next(iter(index.entries.values())).checkpoints
+            oldest = next(iter(index.entries.values()))
             trim = index.shrink()
-            released = [saved for position, saved in checkpoints.items() if position > trim.length]
+            released = [saved for position, saved in oldest.checkpoints.items() if position > trim.length]
             references.subtract(released)
-            yield [trim, *(Trim(saved) for saved in released if not references[saved])]
+            checkpoint_trims = [Trim(saved) for saved in released if not references[saved]]
+            yield [trim, *checkpoint_trims]

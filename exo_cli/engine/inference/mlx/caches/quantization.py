@@ -76,10 +76,11 @@ def _hadamard_matrix(size: int) -> mx.array:
 def quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
     """Rotate keys or values [..., D], and return their words and scales."""
     groups = rotate(x).reshape(-1, KV_GROUP_SIZE)
-    zero = 1 << bits - 1
+    zero = 1 << (bits - 1)
     lowest = groups.min(axis=-1, keepdims=True)
     highest = groups.max(axis=-1, keepdims=True)
     extremes = mx.where(highest < -lowest, lowest, highest)
+    # Try one scale for each of the extreme levels, and keep the one with the least squared error.
     candidates = mx.clip(extremes / mx.array(EXTREME_LEVELS[bits]), -MAX_FLOAT16, MAX_FLOAT16).astype(mx.float16)
     steps = candidates[..., None]
     errors = mx.square(groups[:, None] - steps * _round_to_levels(groups[:, None], steps, zero)).sum(axis=-1)

@@ -73,10 +73,13 @@ def _attend_packed(
 
     scores = multiply(queries, keys, transpose=True)
     length, kv_len = scores.shape[2:]
-    if isinstance(mask, str):
+    if isinstance(mask, str):  # "causal"
         mask = mx.arange(kv_len - length, kv_len)[:, None] >= mx.arange(kv_len)
-    if mask is not None:
-        scores = mx.where(mask, scores, mx.finfo(mx.float32).min) if mask.dtype == mx.bool_ else scores + mask
+    if mask is not None and mask.dtype == mx.bool_:
+        scores = mx.where(mask, scores, mx.finfo(mx.float32).min)
+    elif mask is not None:
+        scores = scores + mask
     if sinks is not None:
+        # A sink takes part in the softmax as one more key, but has no value.
         scores = mx.concatenate([scores, mx.broadcast_to(sinks[:, None, None], (*scores.shape[:-1], 1))], axis=-1)
     return multiply(mx.softmax(scores, axis=-1)[..., :kv_len], values, transpose=False)

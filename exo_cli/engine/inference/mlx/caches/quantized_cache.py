@@ -16,9 +16,13 @@ def quantize_kv_cache(model: Any, bits: int) -> None:
     install_quantized_attention()
     caches = import_model_module("cache")
     make_cache = getattr(model, "make_cache", lambda: [caches.KVCache() for _ in model.layers])
-    model.make_cache = lambda: [
-        QuantizedCache(bits, each, caches.KVCache()) if type(each) is caches.KVCache else each for each in make_cache()
-    ]
+
+    def quantize_layer(layer_cache: Any) -> Any:
+        if type(layer_cache) is caches.KVCache:
+            return QuantizedCache(bits, layer_cache, caches.KVCache())
+        return layer_cache
+
+    model.make_cache = lambda: [quantize_layer(layer_cache) for layer_cache in make_cache()]
 
 
 def _quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
@@ -98,8 +102,8 @@ class QuantizedCache:
             part.trim(count)
 
     def merge(self, caches: Sequence["QuantizedCache"]) -> "QuantizedCache":
-        columns = zip(*(each.parts for each in caches), strict=True)
-        return QuantizedCache(self.level_bits, *(parts[0].merge(parts) for parts in columns))
+        words, scales = zip(*(cache.parts for cache in caches), strict=True)
+        return QuantizedCache(self.level_bits, words[0].merge(words), scales[0].merge(scales))
 
     def extend(self, other: "QuantizedCache") -> None:
         for part, new in zip(self.parts, other.parts, strict=True):

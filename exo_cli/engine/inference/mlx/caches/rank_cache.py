@@ -71,7 +71,9 @@ class RankCache:
             self._release_memory()
 
     def set_eviction_plan(self, plan: Sequence[Trims], reserved_bytes: Sequence[int]) -> None:
-        self._plan, self._n_evictions, self._reserved_bytes = deque(plan), 0, reserved_bytes[self._rank]
+        self._plan = deque(plan)
+        self._n_evictions = 0
+        self._reserved_bytes = reserved_bytes[self._rank]
 
     def shrink(self, spare_bytes: Sequence[int]) -> None:
         """Follow the plan until the caches exceed the reservation by at most this rank's `spare_bytes`."""
@@ -93,7 +95,10 @@ class RankCache:
 
     def follow_eviction_plan(self, n_evictions: int) -> None:
         """Catch up with the first `n_evictions` steps of the plan, and discard the rest."""
-        self.trim([trim for _ in range(n_evictions - self._n_evictions) for trim in self._plan.popleft()])
+        trims: list[Sequence[int]] = []
+        for _ in range(n_evictions - self._n_evictions):
+            trims += self._plan.popleft()
+        self.trim(trims)
         self._plan = deque()
         self._n_evictions = 0
 
@@ -111,7 +116,9 @@ class RankCache:
     def _compact(self, trims: Trims) -> None:
         """Copy the caches that are now slices of larger buffers."""
         lengths = {cache_id: length for cache_id, length, _ in trims}
-        for cache_id in filter(lengths.get, lengths):
+        for cache_id, length in lengths.items():
+            if not length:  # The cache has been freed.
+                continue
             for leaf in filter(keeps_all_positions, iter_leaf_caches(self._store.get(cache_id))):
                 if not leaf.empty():
                     leaf.keys, leaf.values = tree_map(mx.contiguous, (leaf.keys, leaf.values))
@@ -191,5 +198,6 @@ def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> No
             cache.offset += positions  # The buffer has room, and its contents are never read.
         else:
             dummy_kv = mx.zeros((rows, 1, positions, 1), mx.uint8)
-            getattr(cache, "maybe_trim_front", lambda: None)()  # A captured Llama 4 does not trim its chunked caches.
+            if hasattr(cache, "maybe_trim_front"):  # A captured Llama 4 does not trim its chunked caches.
+                cache.maybe_trim_front()
             cache.update_and_fetch(dummy_kv, dummy_kv)

@@ -36,12 +36,14 @@ class SnapshotLog:
     def record(self, leaves: Sequence[Any], length: int, n_tentative: int) -> None:
         """Prepare for a pass of `length` positions, after which the last `n_tentative` may be discarded."""
         start = self._position
-        self._position = self._position + length
-        oldest = self._position - n_tentative
+        self._position += length
+        oldest_needed = self._position - n_tentative
         if not are_windows(leaves):
-            oldest = max((position for position in (*self.snapshots, start) if position <= oldest), default=oldest)
-        self.snapshots = {position: saved for position, saved in self.snapshots.items() if position >= oldest}
-        if leaves and n_tentative and start >= oldest:
+            # A recurrent state cannot be trimmed, so a rollback returns to the start of a pass.
+            earlier_starts = [position for position in (*self.snapshots, start) if position <= oldest_needed]
+            oldest_needed = max(earlier_starts, default=oldest_needed)
+        self.snapshots = {position: saved for position, saved in self.snapshots.items() if position >= oldest_needed}
+        if leaves and n_tentative and start >= oldest_needed:
             self.snapshots[start] = copy.deepcopy(list(leaves))
 
     def rewind(self, leaves: Sequence[Any], count: int) -> int:
@@ -50,9 +52,12 @@ class SnapshotLog:
         snapshots = self.snapshots
         self.snapshots = {}
         if are_windows(leaves):
+            # Restore the nearest snapshot at or after the target, if there is one, and trim the rest.
             position = min((position for position in snapshots if position >= target), default=self._position)
         else:
-            position = target = max(position for position in snapshots if position <= target)
+            # A recurrent state cannot be trimmed, so the target moves back to a snapshot.
+            target = max(position for position in snapshots if position <= target)
+            position = target
         if position in snapshots:
             restore_snapshot(leaves, snapshots[position])
         if position > target:

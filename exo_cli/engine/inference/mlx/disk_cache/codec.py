@@ -44,7 +44,8 @@ def decode_tree(data: memoryview) -> Any:
         nonlocal offset
         if fields.keys() != {"dtype", "shape"}:
             return fields
-        bits = np.frombuffer(data, f"u{getattr(mx, fields['dtype']).size}", math.prod(fields["shape"]), offset)
+        unsigned_dtype = f"u{getattr(mx, fields['dtype']).size}"
+        bits = np.frombuffer(data, unsigned_dtype, count=math.prod(fields["shape"]), offset=offset)
         offset += bits.nbytes
         return HostArray(bits.reshape(fields["shape"]), fields["dtype"])
 

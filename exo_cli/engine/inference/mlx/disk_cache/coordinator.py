@@ -17,9 +17,11 @@ class DiskCoordinator:
 
     def save_chunk(self, cache_id: int, tokens: list[int], start: int, end: int) -> None:
         """Save the blocks that a prefill chunk has completed, so that little is left to write during decode."""
-        if self._has_state and start // _STATE_INTERVAL_TOKENS < end // _STATE_INTERVAL_TOKENS:
+        has_crossed_interval = start // _STATE_INTERVAL_TOKENS < end // _STATE_INTERVAL_TOKENS
+        has_completed_block = start // BLOCK_TOKENS < end // BLOCK_TOKENS
+        if self._has_state and has_crossed_interval:
             self.save(cache_id, tokens[:end])
-        elif start // BLOCK_TOKENS < end // BLOCK_TOKENS:
+        elif has_completed_block:
             keys = self._keys(tokens[:end]).blocks(end - end % BLOCK_TOKENS)
             self._model_runner.broadcast("save", cache_id, keys, start // BLOCK_TOKENS)
 
@@ -36,20 +38,23 @@ class DiskCoordinator:
     def find_longest(self, tokens: list[int], min_length: int) -> int:
         """Return the length of the longest prefix of at least `min_length` tokens that all ranks hold, or 0."""
         keys = self._keys(tokens)
-        held = set(self._model_runner.rank_cache.find())
-        ends = {key_positions(key).stop for key in held}
-        lengths = [end for end in ends if min_length <= end <= len(tokens) and keys.last(end) in held]
+        available = set(self._model_runner.rank_cache.find())
+        ends = {key_positions(key).stop for key in available}
+        lengths = [end for end in ends if min_length <= end <= len(tokens) and keys.last(end) in available]
         if not lengths:
             return 0
-        needed = {length: keys.prefix(length) for length in lengths}
-        for found in self._model_runner.gather("find", sorted({key for each in needed.values() for key in each})):
-            held.intersection_update(found or ())
-        return max((length for length in lengths if held.issuperset(needed[length])), default=0)
+        # Rank 0's files give the candidates. Ask all ranks which of the candidates' keys they hold.
+        keys_by_length = {length: keys.prefix(length) for length in lengths}
+        needed_keys = {key for prefix_keys in keys_by_length.values() for key in prefix_keys}
+        for rank_keys in self._model_runner.gather("find", sorted(needed_keys)):
+            available.intersection_update(rank_keys or ())
+        return max((length for length in lengths if available.issuperset(keys_by_length[length])), default=0)
 
     def load(self, cache_id: int, tokens: list[int]) -> bool:
         """Load a prefix on all ranks at once. Return False, with its damaged files deleted, if any rank fails."""
         self._model_runner.broadcast("load", cache_id, self._keys(tokens).prefix(len(tokens)), len(tokens))
-        if not (is_loaded := all(self._model_runner.gather("holds", cache_id))):
+        is_loaded = all(self._model_runner.gather("holds", cache_id))
+        if not is_loaded:
             self._model_runner.drop(cache_id)
         return is_loaded
 

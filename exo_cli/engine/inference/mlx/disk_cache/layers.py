@@ -36,7 +36,8 @@ def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved:
     names = [f"{key}.{_mask(layers):x}" for key in keys]
     deadline = time.monotonic() + _MAX_WAIT_SECONDS
     remaining_bytes = files.limit_bytes
-    for key, name, used_at_ns in list(zip(keys, names, files.touch(names), strict=True))[n_saved:]:
+    entries = list(zip(keys, names, files.touch(names), strict=True))
+    for key, name, used_at_ns in entries[n_saved:]:
         if files.contains(name):
             continue
         if remaining_bytes <= 0 or not files.wait_for_room(deadline):
@@ -49,7 +50,8 @@ def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved:
 
 def find_files(files: CacheFiles, layers: Layers) -> dict[str, list[str]]:
     """Map each key whose files cover all of `layers` to the names of those files."""
-    own_mask, masks_by_key = _mask(layers), defaultdict[str, list[int]](list)
+    own_mask = _mask(layers)
+    masks_by_key = defaultdict[str, list[int]](list)
     for name in files.list_names():
         key, _, suffix = name.partition(".")
         with suppress(ValueError, IndexError):  # Not a file of ours.
@@ -59,6 +61,7 @@ def find_files(files: CacheFiles, layers: Layers) -> dict[str, list[str]]:
     for key, masks in masks_by_key.items():
         missing = own_mask
         names = []
+        # Prefer the files whose layers differ least from this rank's.
         for mask in sorted(masks, key=lambda mask: (mask ^ own_mask).bit_count()):
             if mask & missing:
                 missing &= ~mask
@@ -78,17 +81,21 @@ def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
     files.touch([name for _, name in wanted])
     for key, name in wanted:
         # Read on after a failure, so that the next save replaces every damaged file.
-        if (data := files.read(name)) is None or not is_intact:
+        data = files.read(name)
+        if data is None or not is_intact:
             is_intact = False
             continue
         for index, saved in decode_tree(data):
-            if index in layers and is_block(key):
+            if index not in layers:
+                continue
+            if is_block(key):
                 tree = _upgrade_block(saved, layers[index])
                 if index not in arrays:
                     arrays[index] = tree_map(partial(_allocate, length), tree)
                 tree_map(partial(_copy_block, key_positions(key)), arrays[index], tree)
-            elif index in layers:
+            else:
                 layers[index].state = to_device(saved)
+    # Move the assembled keys and values to the device, freeing the host's copy layer by layer.
     while is_intact and arrays:
         index, tree = arrays.popitem()
         layers[index].keys, layers[index].values = to_device(tree)
@@ -102,6 +109,7 @@ def _mask(layers: Layers) -> int:
 
 
 def _select_block(layers: Layers, positions: slice) -> list[tuple[int, Any]]:
+    """Return (layer index, keys and values at `positions`) for each full-attention layer that has any."""
     return [
         (index, tree_map(lambda array: array[..., positions, :], (leaf.keys, leaf.values)))
         for index, leaf in layers.items()

@@ -26,8 +26,9 @@ def read_legacy_prefixes(
     files: list[Path] = []
     for mode in (compute_mode, compute_mode.replace(FAST_KERNELS_MODE, "")):
         with suppress(OSError):
-            found = (folder / fingerprint_model(model, mode, adapter, identify_legacy_files)).glob("*.safetensors")
-            files = files or sorted(found, key=lambda file: file.stat().st_mtime_ns)
+            directory = folder / fingerprint_model(model, mode, adapter, identify_legacy_files)
+            if not files:
+                files = sorted(directory.glob("*.safetensors"), key=lambda file: file.stat().st_mtime_ns)
     for file in files:
         try:
             cache, metadata = import_model_module("cache").load_prompt_cache(str(file), return_metadata=True)
