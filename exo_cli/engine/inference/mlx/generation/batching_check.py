@@ -25,7 +25,9 @@ def can_batch(runner: ModelRunner, is_supported: bool | None) -> bool:
         return False
     if is_supported is False:
         report_fallback(FallbackKind.BATCHING, "mlx-lm computes batches of this architecture wrongly")
-    return decodes_batches_correctly(runner) if is_supported is None else is_supported
+    if is_supported is None:
+        return decodes_batches_correctly(runner)
+    return is_supported
 
 
 def decodes_batches_correctly(runner: ModelRunner) -> bool:
@@ -48,12 +50,14 @@ def decodes_batches_correctly(runner: ModelRunner) -> bool:
 
 def _decode_step(runner: ModelRunner, lengths: tuple[int, ...]) -> mx.array:
     """Prefill one prompt of each length, decode them together and take the batch apart. Return logits [B, V]."""
+    cache_id = 1
+    batch = 0
     for length in lengths:
-        runner.fork(1, 0, 0)
-        runner.prefill(1, mx.arange(length, 2 * length)[None], False)
-        runner.add_to_batch(1, 1, 0)
-    logits = runner.decode(mx.array(lengths)[:, None], 0)()
+        runner.fork(cache_id, 0, 0)  # An empty cache.
+        runner.prefill(cache_id, mx.arange(length, 2 * length)[None], False)
+        runner.add_to_batch(cache_id, 1, batch)
+    logits = runner.decode(mx.array(lengths)[:, None], batch)()
     mx.eval(logits)
     for _ in lengths:
-        runner.remove_from_batch(0, 0, 0)
+        runner.remove_from_batch(0, 0, batch)  # Discard the first row.
     return logits

@@ -27,7 +27,9 @@ def sample_batch(requests: list[Request], logits: Array) -> SampledTokens:
         sampled = requests[0].sampler.sample(logits, 0)
     else:
         rows = localize(logits)
-        sampled = concat_samples(*(_sample_request(row, rows[index : index + 1]) for index, row in enumerate(requests)))
+        sampled = concat_samples(
+            *(_sample_request(request, rows[index : index + 1]) for index, request in enumerate(requests))
+        )
     if device.on_gpu():
         mx.async_eval(*sampled)  # type: ignore[no-untyped-call]  # its stub has no types
     return sampled
@@ -132,7 +134,8 @@ class DecodeBatch:
         tokens = [request.output_tokens[-1], *draft] if is_first else draft
         self._start_forward(mx.array([tokens]), len(draft))
         self.unverified += draft
-        request.num_computed_tokens += is_first
+        if is_first:
+            request.num_computed_tokens += 1
         request.draft_tokens += len(draft)
 
     def verify_window(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -145,11 +148,14 @@ class DecodeBatch:
         # A CPU samples only the positions that it reaches. A GPU would be waited for at each one.
         samples = _sample_window(request, logits, self.unverified) if device.on_gpu() else []
         for index in range(len(logits)):
-            is_sampled = samples and not request.has_grammar
-            self._sampled = samples[index] if is_sampled else sample_batch(self.requests, logits[index : index + 1])
+            if samples and not request.has_grammar:
+                self._sampled = samples[index]
+            else:
+                self._sampled = sample_batch(self.requests, logits[index : index + 1])
             self._num_emitted = 0
             is_accepted = self._sampled[0].tolist() == self.unverified[:1]
-            request.accepted_draft_tokens += is_accepted
+            if is_accepted:
+                request.accepted_draft_tokens += 1
             yield from self.emit_tokens()
             if not is_accepted or not self.requests:
                 self._discard_unverified()
@@ -215,7 +221,8 @@ class DecodeBatch:
         request = self.requests.pop(index)
         request.cache_id = self._cache_manager.next_cache_id() if request.num_computed_tokens else 0
         self._batch_runner.remove(index, request.cache_id)
-        self._num_emitted -= index < self._num_emitted
+        if index < self._num_emitted:
+            self._num_emitted -= 1
         if self.requests and self._sampled is not None:
             self._sampled = self._sampled[0][remaining_rows], self._sampled[1][remaining_rows]
             self._in_flight = deque(_select_rows(future, remaining_rows) for future in self._in_flight)
@@ -242,8 +249,10 @@ class DecodeBatch:
             request.num_computed_tokens += 1
 
     def _start_forward(self, tokens: mx.array, n_drafted: int = 0) -> None:
+        """Start a forward pass on `tokens` [B, L], of which the last `n_drafted` are draft tokens."""
         positions = None
         n_unverified = len(self.unverified)
+        # After an image, a row's RoPE position may differ from its cache offset.
         if any(request.rope_position != request.num_computed_tokens for request in self.requests):
             positions = mx.array([[[request.rope_position + n_unverified]] for request in self.requests], mx.float32)
         self._in_flight.append(self._batch_runner.decode(tokens, n_unverified + n_drafted, positions))

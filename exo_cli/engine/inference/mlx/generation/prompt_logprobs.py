@@ -56,21 +56,24 @@ class PromptScorer:
         return [TextDelta("", 0, "prompt_logprobs", ready)] if ready else []
 
     def _score(self, logits: mx.array, targets: Sequence[int]) -> list[SampledTokenLogprob]:
+        """Return the logprob of each target token under its row of `logits` [L, V], with the top candidates."""
         rows = localize(logits.astype(mx.float32))
         xp = namespace(rows)
         normalizers = logsumexp(rows)
         if not xp.isfinite(normalizers).all():
             raise EngineError(NON_FINITE_LOGITS)
-        token_ids = xp.array(list(targets), xp.uint32)[:, None]
-        if (num_top := min(self._num_top, rows.shape[-1])) == 1:
+        token_ids = xp.array(list(targets), xp.uint32)[:, None]  # Each row's target, followed by its candidates.
+        num_top = min(self._num_top, rows.shape[-1])
+        if num_top == 1:
             token_ids = xp.concatenate([token_ids, rows.argmax(axis=-1, keepdims=True)], axis=-1)
         elif num_top:
             token_ids = xp.concatenate([token_ids, xp.argpartition(rows, -num_top, axis=-1)[:, -num_top:]], axis=-1)
         logprobs = xp.maximum(xp.take_along_axis(rows, token_ids, axis=-1) - normalizers, MIN_LOGPROB)
-        return [
-            self._build_entry(token, logprob, sorted(zip(top_ids, top_logprobs, strict=True), key=lambda top: -top[1]))
-            for (token, *top_ids), (logprob, *top_logprobs) in zip(token_ids.tolist(), logprobs.tolist(), strict=True)
-        ]
+        entries = []
+        for (token, *top_ids), (logprob, *top_logprobs) in zip(token_ids.tolist(), logprobs.tolist(), strict=True):
+            top = sorted(zip(top_ids, top_logprobs, strict=True), key=lambda pair: -pair[1])
+            entries.append(self._build_entry(token, logprob, top))
+        return entries
 
     def _build_entry(self, token: int, logprob: float, top: Sequence[tuple[int, float]]) -> SampledTokenLogprob:
         candidates = []

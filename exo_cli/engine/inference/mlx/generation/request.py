@@ -62,11 +62,10 @@ class Request:
         self.cancelled = cancelled
         _precheck_length(params, tokenizer, context_tokens)
         prompt, self._parser = prepare_prompt(task_id, params, tokenizer)
-        self.prompt = (
-            tokenizer.encode(prompt.content, add_special_tokens=bool(params.raw))
-            if isinstance(prompt.content, str)
-            else list(prompt.content)
-        )
+        if isinstance(prompt.content, str):
+            self.prompt = tokenizer.encode(prompt.content, add_special_tokens=bool(params.raw))
+        else:
+            self.prompt = list(prompt.content)
         self._checksums = checksum_prompt(str(prompt.content))
         self.images = images
         self._keyed_prompt = self.prompt if images is None else images.locate(str(prompt.content), self.prompt)
@@ -155,11 +154,13 @@ class Request:
         if self.finish_reason is not None:  # The checkpoint held the whole response, or none is wanted.
             self.output_tokens.append(token)
             return outputs
-        logprob = (
-            None if self._logprobs is None else self._add_bytes(self._logprobs.read(token, len(self.output_tokens)))
-        )
+        logprob = None
+        if self._logprobs is not None:
+            logprob = self._add_bytes(self._logprobs.read(token, len(self.output_tokens)))
         parsed = self._process_token(token, logprob)
-        return outputs + (attach_tokens(parsed, GeneratedToken(token, logprob)) if self._reports_tokens else parsed)
+        if self._reports_tokens:
+            return outputs + attach_tokens(parsed, GeneratedToken(token, logprob))
+        return outputs + parsed
 
     def _add_bytes(self, logprob: _Logprob) -> _Logprob:
         """Add the bytes of the sampled and candidate tokens that are only part of a character."""
@@ -184,6 +185,7 @@ class Request:
         return merge_replayed(outputs)
 
     def _process_token(self, token: int, logprob: SampledTokenLogprob | None) -> list[ParsedOutput]:
+        """Detokenize and parse one output token, check the stop conditions, and return the output that is ready."""
         self.output_tokens.append(token)
         if token in self._eos_token_ids:
             self.finish_reason = "stop"
@@ -192,8 +194,8 @@ class Request:
         text = self._detokenizer.add_token(token)
         outputs = self._parser.feed_token(text)
         self._update_grammar()
-        is_whole_answer = self._grammar is not None and not isinstance(self._constraint, Step)
-        if self._parser.is_finished or (is_whole_answer and self._grammar and self._grammar.is_finished):
+        constrains_whole_answer = self._grammar is not None and not isinstance(self._constraint, Step)
+        if self._parser.is_finished or (constrains_whole_answer and self._grammar and self._grammar.is_finished):
             self.finish_reason = "stop"
         elif self._num_generated == self._max_tokens:
             self.finish_reason = "length"
@@ -203,10 +205,14 @@ class Request:
         return annotate_last_delta(outputs, logprobs=self._logprobs.pop_ready(self._parser.buffered_characters))
 
     def finish(self, reason: FinishReason) -> Iterator[ParsedOutput | GenerationResult]:
+        """Yield the output that is still buffered, and then the result with its usage."""
         yield from self._replayed
         outputs = [*self._parser.feed(self._detokenizer.flush()), *self._parser.close(is_complete=reason == "stop")]
         logprobs = () if self._logprobs is None else self._logprobs.flush()
-        yield from annotate_last_delta(outputs, logprobs=logprobs) if logprobs else outputs
+        if logprobs:
+            yield from annotate_last_delta(outputs, logprobs=logprobs)
+        else:
+            yield from outputs
         usage = Usage(
             prompt_tokens=len(self.prompt),
             cached_tokens=self.cached_tokens,
@@ -220,7 +226,9 @@ class Request:
             seconds=time.perf_counter() - self._start_time,
         )
         reason = "stop" if self._parser.is_finished else reason
-        queue_seconds = (self.scheduled_at or self._start_time + usage.seconds) - self._queued_at
+        # A request that was never scheduled has waited until now.
+        queue_left_at = self.scheduled_at or (self._start_time + usage.seconds)
+        queue_seconds = queue_left_at - self._queued_at
         yield GenerationResult(
             reason,
             usage,
@@ -231,12 +239,16 @@ class Request:
         )
 
     def _update_grammar(self) -> None:
-        if (constraint := self._parser.constraint) is not self._constraint:
-            self._constraint = constraint
-            try:
-                self._set_grammar(None if constraint is None else self._create_grammar(constraint, self.output_tokens))
-            except (EngineError, ImportError) as error:
-                self._drop_grammar(error)
+        """Replace the grammar if the parser's constraint has changed."""
+        constraint = self._parser.constraint
+        if constraint is self._constraint:
+            return
+        self._constraint = constraint
+        try:
+            grammar = None if constraint is None else self._create_grammar(constraint, self.output_tokens)
+            self._set_grammar(grammar)
+        except (EngineError, ImportError) as error:
+            self._drop_grammar(error)
 
     def _set_grammar(self, grammar: "Grammar | None") -> None:
         """Keep the mask among the sampler's processors only while it applies, so that greedy rows are batched."""
@@ -299,7 +311,9 @@ def _describe_token(tokenizer: ModelTokenizer, token: int) -> tuple[str, tuple[i
     text = tokenizer.decode_token(token)
     vocabulary = tokenizer.grammar_compiler
     is_partial = "\N{REPLACEMENT CHARACTER}" in text
-    return text, tuple(vocabulary.get_token_bytes(token)) if is_partial and vocabulary else ()
+    if is_partial and vocabulary:
+        return text, tuple(vocabulary.get_token_bytes(token))
+    return text, ()
 
 
 def _max_output_tokens(prompt_tokens: int, context_tokens: int, max_tokens: int | None) -> int:

@@ -33,15 +33,18 @@ def make_logits_processors(
     processors = list[LogitsProcessor]()
     if logit_bias:
         processors.append(lambda logits: _apply_logit_bias(logits, dict(logit_bias)))
-    presence, frequency = resolved.presence_penalty or 0.0, resolved.frequency_penalty or 0.0
+    presence = resolved.presence_penalty or 0.0
+    frequency = resolved.frequency_penalty or 0.0
+
+    def penalize_output_tokens(logits: Array) -> Array:
+        biases = {token: -presence - frequency * count for token, count in Counter(output_tokens).items()}
+        return _add_to_logits(logits, biases)
+
     if presence or frequency:
-        processors.append(
-            lambda logits: _add_to_logits(
-                logits, {token: -presence - frequency * count for token, count in Counter(output_tokens).items()}
-            )
-        )
+        processors.append(penalize_output_tokens)
     # Applied last to match llama.cpp.
-    if (penalty := max(resolved.repetition_penalty or 1.0, MIN_SAMPLING_VALUE)) != 1:
+    penalty = max(resolved.repetition_penalty or 1.0, MIN_SAMPLING_VALUE)
+    if penalty != 1:
         context = resolved.repetition_context or 1
         processors.append(
             lambda logits: _apply_repetition_penalty(logits, penalty, _recent_token_ids(context, prompt, output_tokens))
@@ -50,8 +53,10 @@ def make_logits_processors(
 
 
 def _recent_token_ids(count: int, prompt: Sequence[int], output_tokens: Sequence[int]) -> list[int]:
-    prompt_count = max(0, count - len(output_tokens))
-    return sorted({*output_tokens[-count:], *prompt[len(prompt) - min(prompt_count, len(prompt)) :]})
+    """Return the distinct tokens among the last `count` of the prompt and output."""
+    n_from_prompt = max(0, count - len(output_tokens))
+    prompt_start = max(0, len(prompt) - n_from_prompt)
+    return sorted({*output_tokens[-count:], *prompt[prompt_start:]})
 
 
 def _apply_logit_bias(logits: Array, biases: dict[int, float]) -> Array:
@@ -98,7 +103,9 @@ class LogprobCollector(LogprobBuffer):
         mx.async_eval(*gathered)  # type: ignore[no-untyped-call]  # its stub has no types
 
     def read(self, token: int, position: int = 0) -> SampledTokenLogprob:
-        [sampled_logprob], *top_columns = (cast("list[Any]", part.tolist())[0] for part in self._gathered.pop(position))
+        """Return the logprobs that `gather` collected at `position`, with the most likely alternative first."""
+        columns = [cast("list[Any]", part.tolist())[0] for part in self._gathered.pop(position)]
+        [sampled_logprob], *top_columns = columns  # The alternatives' token IDs and logprobs, if there are any.
         top = sorted(zip(*top_columns, strict=True), key=lambda pair: -pair[1]) if top_columns else []
         top_logprobs = tuple(
             TokenLogprob(token=token_id, text=self._decode_token(token_id), logprob=max(value, MIN_LOGPROB))
@@ -204,8 +211,9 @@ def _apply_top_p(logprobs: Array, top_p: float) -> Array:
     probs = xp.exp(sorted_logprobs)
     mass_above = sampling_ops.sum_after(probs)
     total = mass_above[..., :1] + probs[..., :1]
-    dropped = xp.minimum((mass_above >= top_p * total).sum(axis=-1, keepdims=True), logprobs.shape[-1] - 1)
-    return _mask_below(logprobs, xp.take_along_axis(sorted_logprobs, dropped, axis=-1))
+    # The order is ascending, so the number of dropped tokens is the index of the least likely one that stays.
+    n_dropped = xp.minimum((mass_above >= top_p * total).sum(axis=-1, keepdims=True), logprobs.shape[-1] - 1)
+    return _mask_below(logprobs, xp.take_along_axis(sorted_logprobs, n_dropped, axis=-1))
 
 
 def _apply_min_p(logprobs: Array, min_p: float) -> Array:

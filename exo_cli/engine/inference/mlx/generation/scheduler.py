@@ -90,14 +90,14 @@ def select_prefill_batch(
     turns.update([request.client_id for request in prefill_queue])
     n_seats = Counter(other.client_id for other in (*prefill_queue, *decoding))
     for request in sorted(prefill_queue, key=lambda request: turns.rank(request.client_id)):
+        # Move the request to the back, so that its client's other requests come first next time.
         prefill_queue.remove(request)
         prefill_queue.append(request)
         if request.cache_id:
             return [request]
-        if n_running[request.client_id] > max_running or any(
-            len(other.tokens) - other.num_computed_tokens <= 2 * cache_manager.count_reusable_tokens(request, other)
-            for other in prefilling
-        ):
+        if n_running[request.client_id] > max_running:
+            continue
+        if any(_should_wait_for_prefix(request, other, cache_manager) for other in prefilling):
             continue
         if cache_manager.can_admit(request, running):
             cache_manager.restore_from_disk(request)
@@ -107,8 +107,14 @@ def select_prefill_batch(
                 if n_running[other.client_id] <= max_running and n_seats[other.client_id] <= n_seats[request.client_id]
             ]
             return _extend_prefill_batch(request, others, running, cache_manager, chunk_tokens)
-        max_running = n_running[request.client_id]
+        max_running = n_running[request.client_id]  # Clients with more running requests must not take the memory.
     return []
+
+
+def _should_wait_for_prefix(request: Request, prefilling: Request, cache_manager: KVCacheManager) -> bool:
+    """Return whether `prefilling` finishes sooner than `request` could compute their prefix in every other turn."""
+    remaining_tokens = len(prefilling.tokens) - prefilling.num_computed_tokens
+    return remaining_tokens <= 2 * cache_manager.count_reusable_tokens(request, prefilling)
 
 
 def _extend_prefill_batch(
@@ -123,13 +129,9 @@ def _extend_prefill_batch(
         return [request]
     candidates = [request]
     for other in prefill_queue:
-        if (
-            other is request
-            or other.cache_id
-            or other.images
-            or other.is_scoring
-            or cache_manager.count_reusable_tokens(other, request) > _MAX_WASTED_TOKENS
-        ):
+        if other is request or other.cache_id or other.images or other.is_scoring:
+            continue
+        if cache_manager.count_reusable_tokens(other, request) > _MAX_WASTED_TOKENS:
             continue
         if cache_manager.can_admit(other, running + candidates):
             candidates.append(other)
@@ -190,7 +192,8 @@ class Scheduler:
         )
         self._uses_checkpoints = model_runner.kv_caches.needs_checkpoints()
         self.import_prefixes = self._cache_manager.import_prefixes
-        self.set_spare_bytes, self.prepare_idle = self._cache_manager.set_spare_bytes, self._cache_manager.prepare_idle
+        self.set_spare_bytes = self._cache_manager.set_spare_bytes
+        self.prepare_idle = self._cache_manager.prepare_idle
         self._prefill_queue: deque[Request] = deque()
         self._count_queue: deque[Request] = deque()
         self._reset_decode_batches()
@@ -217,7 +220,10 @@ class Scheduler:
         if self._uses_checkpoints and not params.count_only:
             boundaries = find_turn_boundaries(params, tokenizer, tokenizer.encode, len(request.prompt))
             self._cache_manager.checkpoint_positions[request] = boundaries
-        (self._count_queue if params.count_only and not request.scorer else self._prefill_queue).append(request)
+        if params.count_only and not request.scorer:
+            self._count_queue.append(request)
+        else:
+            self._prefill_queue.append(request)
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Run one prefill or decode step and yield (task ID, output) pairs.
@@ -233,7 +239,8 @@ class Scheduler:
             self._cache_manager.prepare_step()
             yield from self._finish_cancelled()
             start_time = self._config.clock()
-            if not (prefill_batch := self._schedule_prefill()):
+            prefill_batch = self._schedule_prefill()
+            if not prefill_batch:
                 yield from self._decode()
                 self._slicer.record_decode(self._config.clock() - start_time)
                 return
@@ -241,7 +248,8 @@ class Scheduler:
             delays_others = any(request.client_id != first.client_id for request in self._decoding)
             n_tokens, sampled = self._prefill(prefill_batch)
             for request in prefill_batch:
-                yield from ((request.task_id, output) for output in request.pop_prompt_logprobs())
+                for output in request.pop_prompt_logprobs():
+                    yield request.task_id, output
             if sampled is None:
                 yield first.task_id, TextDelta("", 0, prefill=_describe_progress(first))
             else:
@@ -275,13 +283,15 @@ class Scheduler:
         """Return the next tokens to prefill: as many as fit in the workspace, up to the next checkpoint."""
         start = request.num_computed_tokens
         tokens = request.tokens
-        chunk_tokens = min(chunk_tokens, MAX_SCORED_CHUNK_TOKENS) if request.is_scoring else chunk_tokens
+        if request.is_scoring:
+            chunk_tokens = min(chunk_tokens, MAX_SCORED_CHUNK_TOKENS)
         checkpoints = self._cache_manager.list_stops(request)
         end = min(position for position in (*checkpoints, len(tokens)) if position > start)
         end = start + self._config.budget.fit_chunk(min(chunk_tokens, end - start), start)
         if request.images is None:
             return tokens[start:end]
-        return [max(0, token) for token in tokens[start : request.images.align_chunk(start, end)]]
+        end = request.images.align_chunk(start, end)
+        return [max(0, token) for token in tokens[start:end]]  # The tokens of an image are negative cache keys.
 
     def _reset_decode_batches(self) -> None:
         draft_model = self._config.speculation.draft_model if self._config.speculation else None
@@ -292,7 +302,8 @@ class Scheduler:
         ]
 
     def _finish_cancelled(self) -> Iterator[tuple[str, EngineOutput]]:
-        for request in [queued for queued in self._prefill_queue if queued.cancelled()]:
+        cancelled = [request for request in self._prefill_queue if request.cancelled()]
+        for request in cancelled:
             self._prefill_queue.remove(request)
             self._cache_manager.release(request)
             yield from finish_request(request, "cancelled")
@@ -330,7 +341,7 @@ class Scheduler:
         chunks = [self._next_chunk(request, chunk_tokens) for request in prefill_batch]
         longest = max(map(len, chunks))
         is_last = first.num_computed_tokens + len(chunks[0]) == len(first.tokens)
-        input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])
+        input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])  # Left-padded.
         if first.images is not None:
             start = first.num_computed_tokens
             self._model_runner.set_image_inputs(first.images.prefill_inputs(start, start + longest))
@@ -344,9 +355,8 @@ class Scheduler:
         if len(prefill_batch) == 1:
             self._cache_manager.save_chunk(first, first.num_computed_tokens - longest)
         if sampled is not None and len(prefill_batch) == 1:
-            self._cache_manager.snapshot_prompt(
-                first, [request for request in self._prefill_queue if not request.cache_id]
-            )
+            waiting = [request for request in self._prefill_queue if not request.cache_id]
+            self._cache_manager.snapshot_prompt(first, waiting)
         return input_ids.size, sampled
 
     def _start_decoding(
@@ -369,8 +379,10 @@ class Scheduler:
         if len(busy) > 1:
             for decode_batch in busy:
                 yield from decode_batch.decode()
+        elif busy and drafter is not None:
+            yield from self._speculate(busy[0], drafter)
         elif busy:
-            yield from self._decode_alone(busy[0]) if drafter is None else self._speculate(busy[0], drafter)
+            yield from self._decode_alone(busy[0])
         self._steps += 1
         if self._steps % _CLEAR_EVERY_STEPS == 0:
             mx.clear_cache()
@@ -401,13 +413,17 @@ class Scheduler:
             return
         else:
             yield from decode_batch.synchronize()
-            if not (draft := drafter.propose() if decode_batch else []):
-                yield from self._decode_alone(decode_batch) if decode_batch else ()
+            if not decode_batch:  # The request has finished.
                 return
-        # The cache grows faster than `_preempt_if_needed` assumes.
-        while draft and self._cache_manager.reserve_draft(
-            request.num_computed_tokens + len(decode_batch.unverified) + len(draft), decode_batch.n_in_flight + 1
-        ):
+            draft = drafter.propose()
+            if not draft:
+                yield from self._decode_alone(decode_batch)
+                return
+        while draft:
+            # The cache grows faster than `_preempt_if_needed` assumes.
+            length = request.num_computed_tokens + len(decode_batch.unverified) + len(draft)
+            if not self._cache_manager.reserve_draft(length, decode_batch.n_in_flight + 1):
+                break
             decode_batch.start_window(draft)
             draft = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
         n_accepted = request.accepted_draft_tokens
@@ -460,7 +476,8 @@ class Scheduler:
                 self._cache_manager.drop(failed_request)
                 yield failed_request.task_id, error
             return
-        for request in [*self._decoding, *(request for request in self._prefill_queue if request.cache_id)]:
+        prefilling = [request for request in self._prefill_queue if request.cache_id]
+        for request in [*self._decoding, *prefilling]:
             yield request.task_id, error
         self._reset_decode_batches()
         self._prefill_queue = deque(request for request in self._prefill_queue if not request.cache_id)

@@ -32,8 +32,8 @@ class TimeSlicer:
             return True
         if not self._slice_tokens:
             return self._owed_seconds <= 0 and not self._n_draining_steps
-        is_filling = 0 < self._n_pipelined_chunks < _CHUNKS_PER_BUBBLE * (self._n_stages - 1)
-        return self._slice_tokens < chunk_tokens or is_filling
+        is_filling_pipeline = 0 < self._n_pipelined_chunks < _CHUNKS_PER_BUBBLE * (self._n_stages - 1)
+        return self._slice_tokens < chunk_tokens or is_filling_pipeline
 
     def record_prefill(self, n_tokens: int, seconds: float, *, delays_others: bool, is_last: bool) -> None:
         """Record a prefill pass. Unless it `is_last` of its prompt, the later stages of a pipeline still run it."""
@@ -73,5 +73,7 @@ class PrefillTurns:
             self._n_tokens = 0
 
     def record(self, client: ClientId, n_tokens: int) -> None:
-        self._n_tokens = n_tokens + (self._n_tokens if client == self._client else 0)
+        if client != self._client:
+            self._n_tokens = 0
+        self._n_tokens += n_tokens
         self._client = client

@@ -54,16 +54,20 @@ class DraftModel:
 
         A long prompt is prefilled one chunk per call, without a draft, so that it does not stall the response.
         """
-        cached, self._cached_tokens = self._cached_tokens, []  # An error below leaves the cache unusable.
-        start = self._rewind(len(cached), min(common_prefix_length(cached, tokens), len(tokens) - 1))
+        cached_tokens = self._cached_tokens
+        self._cached_tokens = []  # An error below leaves the cache unusable.
+        reusable_length = min(common_prefix_length(cached_tokens, tokens), len(tokens) - 1)
+        start = self._rewind(len(cached_tokens), reusable_length)
+        # The chunk stops at the end of the prompt's last turn, so that a snapshot can be taken there.
         turn_end = prompt_length - MAX_GENERATION_SUFFIX_TOKENS if self._needs_snapshots else 0
         end = turn_end if start < turn_end else len(tokens)
         end = start + self._memory.fit_chunk(min(_CHUNK_TOKENS, end - start), start)
         logits = self._forward(tokens[start:end])
-        draft = list[int]()
         if self._needs_snapshots and end in (turn_end, len(tokens)):
+            # Keep the latest snapshot up to the turn's end, and add one at this position.
             older = [(position, saved) for position, saved in self._snapshots.items() if position <= turn_end]
             self._snapshots = dict([*older[-1:], (end, copy.deepcopy(select_checkpointed(self._cache)))])
+        draft = list[int]()
         if end == len(tokens):
             draft.append(sample(logits, 0))
             for offset in range(1, length):
@@ -77,7 +81,9 @@ class DraftModel:
     def _rewind(self, length: int, limit: int) -> int:
         """Shorten the cache from `length` positions to at most `limit`, and return how many are left."""
         self._snapshots = {position: saved for position, saved in self._snapshots.items() if position <= limit}
-        start = max(self._snapshots, default=0) if self._needs_snapshots and limit < length else limit
+        start = limit
+        if self._needs_snapshots and limit < length:
+            start = max(self._snapshots, default=0)
         if not start:
             self._cache = self._model.new_cache()
         elif start < length:
@@ -89,6 +95,7 @@ class DraftModel:
         """Return the last position's logits over the target's vocabulary, which may be padded differently."""
         inputs = mx.array([[min(token, self._vocab_size - 1) for token in tokens]])
         logits = self._model.compute_logits(self._model.forward_tokens(inputs, self._cache))
-        if (padding := self._target_vocab_size - logits.shape[1]) > 0:
+        padding = self._target_vocab_size - logits.shape[1]
+        if padding > 0:
             return mx.pad(logits, [(0, 0), (0, padding)], constant_values=-float("inf"))
         return logits[:, : self._target_vocab_size]

@@ -9,7 +9,11 @@ _MAX_POSITIONS = 256
 
 
 class HiddenStateLog:
-    """The latest consecutive positions of one row. Each is its pass's result, empty until it arrives, and an index."""
+    """Records the hidden states of the latest consecutive positions of one row.
+
+    Each position is stored as (result, index). `result` is a list that receives the hidden states of its forward pass
+    when they arrive, and `index` selects the position within them.
+    """
 
     def __init__(self) -> None:
         self._positions: list[tuple[list[mx.array], int]] = []
@@ -29,9 +33,10 @@ class HiddenStateLog:
 
     def track(self, logits_future: Callable[[], mx.array], tokens: mx.array, batch: int) -> Callable[[], mx.array]:
         """Add the positions of a decode step with tokens [B, L]. Return the future to call in place of its own."""
-        if batch != self._batch or len(tokens) > 1 or len(self._positions) >= _MAX_POSITIONS:
+        has_several_rows = len(tokens) > 1
+        if batch != self._batch or has_several_rows or len(self._positions) >= _MAX_POSITIONS:
             self.clear()
-        if len(tokens) > 1:
+        if has_several_rows:
             return logits_future
         result: list[mx.array] = []
         self._batch = batch
@@ -57,7 +62,10 @@ class HiddenStateLog:
 
         Return None for the states if there are none, or a step is still in flight.
         """
-        if not self._positions or not self._positions[-1][0]:
+        if not self._positions:
+            return None, False
+        latest_result, _ = self._positions[-1]
+        if not latest_result:
             return None, False
         hidden = mx.concatenate([result[0][index] for result, index in self._positions])[None]
         is_continuation = self._is_continuation

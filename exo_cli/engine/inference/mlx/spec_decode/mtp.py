@@ -36,9 +36,10 @@ def open_mtp_head(folder: ModelDirectory) -> Any:
     splitter = import_mlx_vlm("speculative.drafters.mtp_split").get_mtp_splitter(
         "glm_moe_dsa" if is_layer else None, source_config=folder.config
     )
-    files = splitter and [
-        file for file, _ in splitter.iter_selected(folder.path, splitter.read_text_config(folder.config))
-    ]
+    files = []
+    if splitter:
+        text_config = splitter.read_text_config(folder.config)
+        files = [file for file, _ in splitter.iter_selected(folder.path, text_config)]
     if not files:
         reason = f"{name} has no MTP weights, which most conversions drop; place it without --draft"
         raise EngineError(f"--draft mtp: {reason}", "bad_model")
@@ -86,12 +87,15 @@ class MtpDrafter:
             return []
         hidden = self._norm(hidden)
         offsets = itertools.count()
-        n_new, n_cached, self._n_cached = hidden.shape[1], self._n_cached, 0  # An error leaves the cache unusable.
+        n_new = hidden.shape[1]
+        n_cached = self._n_cached
+        self._n_cached = 0  # An error below leaves the cache unusable.
 
         def sampler(logits: mx.array) -> mx.array:
             return mx.array([[sample(logits[0], next(offsets))]])
 
-        if is_continuation and 0 < n_cached <= MTP_CONTEXT_TOKENS - n_new - length:
+        can_extend_cache = is_continuation and 0 < n_cached <= MTP_CONTEXT_TOKENS - n_new - length
+        if can_extend_cache:
             self._extend(tokens[-n_new:], hidden, sampler)
         else:
             n_cached = 0
@@ -99,13 +103,15 @@ class MtpDrafter:
             self._head.prefill_from_target_hidden(mx.array([tokens[-n_new - 1 : -1]]), hidden, tokens[-1], sampler)
         draft = self._head.draft_block(tokens[-1], hidden[:, -1:], None, length + 1, sampler)
         mx.eval(self._head.draft_eval_state())
-        self._last_draft, self._n_cached = cast("list[int]", draft[0].tolist()), n_cached + n_new
+        self._last_draft = cast("list[int]", draft[0].tolist())
+        self._n_cached = n_cached + n_new
         return list(self._last_draft)
 
     def _extend(self, tokens: list[int], hidden: mx.array, sampler: Callable[[mx.array], mx.array]) -> None:
         """Report the outcome of the last draft, then any later tokens. `hidden[:, i]` produced `tokens[i]`."""
         n_verified = 1 + common_prefix_length(self._last_draft, tokens[:-1])
-        for start, end in itertools.pairwise(sorted({0, n_verified, len(tokens)})):
+        boundaries = sorted({0, n_verified, len(tokens)})
+        for start, end in itertools.pairwise(boundaries):
             part = tokens[start:end]
             is_last = end == len(tokens)
             self._head.accept_verified_tokens(

@@ -32,11 +32,15 @@ class MtpLayerHead(_DraftLoop):  # type: ignore[misc]  # the base class is untyp
 
     def __init__(self, config: dict[str, Any]) -> None:
         super().__init__(None)
-        self.decoder = decoder = build_model(config | _ONE_MOE_LAYER)
+        decoder = build_model(config | _ONE_MOE_LAYER)
+        self.decoder = decoder
+        # The target supplies the LM head and the embedding.
         del decoder.lm_head
         decoder.model.embed_tokens = nn.Identity()
-        [layer], size, eps = decoder.layers, decoder.args.hidden_size, decoder.args.rms_norm_eps
-        layer.enorm, layer.hnorm = nn.RMSNorm(size, eps), nn.RMSNorm(size, eps)
+        [layer] = decoder.layers
+        size = decoder.args.hidden_size
+        layer.enorm = nn.RMSNorm(size, decoder.args.rms_norm_eps)
+        layer.hnorm = nn.RMSNorm(size, decoder.args.rms_norm_eps)
         layer.eh_proj = nn.Linear(2 * size, size, bias=False)
 
     def make_cache(self) -> Any:

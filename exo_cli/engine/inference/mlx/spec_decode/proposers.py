@@ -51,10 +51,12 @@ class PromptLookup:
         self.tokens.append(token)
         self._text += chr(token % sys.maxunicode)
         if is_correct:
-            self._match_length, self._match_end = self._match_length + 1, self._match_end + 1
+            self._match_length += 1
+            self._match_end += 1
         else:
             if self._match_length >= _EDIT_TOKENS:
-                self._resume_start, self._resume_deadline = self._match_end, len(self.tokens) + _EDIT_TOKENS
+                self._resume_start = self._match_end
+                self._resume_deadline = len(self.tokens) + _EDIT_TOKENS
             self._find_match()
         self._resume_match()
 
@@ -70,18 +72,25 @@ class PromptLookup:
         return min(self._match_length + offset, len(self._rates) - 1)
 
     def _find_match(self) -> None:
-        self._match_length, self._match_end = 0, len(self._text) - 1
+        """Find the longest suffix that also occurs earlier, and the end of its latest such occurrence."""
+        self._match_length = 0
+        self._match_end = len(self._text) - 1
         for length in range(1, _MAX_NGRAM_TOKENS + 1):
-            if (start := self._text.rfind(self._text[-length:], 0, self._match_end)) < 0:
+            start = self._text.rfind(self._text[-length:], 0, self._match_end)
+            if start < 0:
                 break
-            self._match_length, self._match_end = length, start + length
+            self._match_length = length
+            self._match_end = start + length
 
     def _resume_match(self) -> None:
         """Prefer the place where the last long match ended, if the latest token occurs there."""
         if len(self.tokens) < self._resume_deadline and self._match_length < _RESUMED_MATCH_TOKENS:
             end = min(self._resume_start + _EDIT_TOKENS, len(self._text) - 1)
-            if (index := self._text.find(self._text[-1], self._resume_start, end)) >= 0:
-                self._match_length, self._match_end, self._resume_deadline = _RESUMED_MATCH_TOKENS, index + 1, 0
+            index = self._text.find(self._text[-1], self._resume_start, end)
+            if index >= 0:
+                self._match_length = _RESUMED_MATCH_TOKENS
+                self._match_end = index + 1
+                self._resume_deadline = 0
 
 
 class ModelProposer:

@@ -42,17 +42,20 @@ class BatchRunner:
         """
         if self.n_lost + tokens.shape[1] > _MAX_MERGED_POSITIONS:
             self._recompute()
-        if n_lost := self.n_lost:
+        n_lost = self.n_lost
+        if n_lost:
             tokens = mx.concatenate([mx.array([self._lost_tokens], tokens.dtype), tokens], axis=1)
             rope_positions = self._next_rope_positions
             self._lost_tokens = []
-        if n_tentative < tokens.shape[1]:
+        if n_tentative < tokens.shape[1]:  # No position of an earlier step is tentative any more.
             self._recent_tokens = []
         if n_tentative:
             self._recent_tokens += cast("list[list[int]]", tokens.tolist())[0]
             self._next_rope_positions = None if rope_positions is None else rope_positions + tokens.shape[1]
         future = self._forward(tokens, rope_positions, n_tentative, n_lost)
-        return self._hidden_states.track(future, tokens[:, n_lost:], self._batch) if self._hidden_states else future
+        if self._hidden_states:
+            return self._hidden_states.track(future, tokens[:, n_lost:], self._batch)
+        return future
 
     def discard(self, count: int) -> None:
         """Remove the last `count` positions, which must be tentative. All others become final."""

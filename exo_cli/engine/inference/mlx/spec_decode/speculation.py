@@ -128,7 +128,9 @@ class Drafter:
         """Return the draft length, and the model to draft with or None for prompt lookup."""
         self._update()
         has_budget = self._budget.allows_draft(self._lookup.n_correct)
-        speedup, length = self._select_length(self._lookup.acceptance_rates(), 0.0) if has_budget else (0.0, 0)
+        speedup, length = 0.0, 0
+        if has_budget:
+            speedup, length = self._select_length(self._lookup.acceptance_rates(), 0.0)
         model = self._model
         # Every request tries the model once, since a debt may come from other text or from prompt lookup.
         if model is not None and (has_budget or not model.has_drafted) and model.can_continue(self._lookup.tokens):
@@ -162,8 +164,10 @@ class Drafter:
         options = [(0.0, 0)]
         for length, (latency, _) in self._windows.items():
             cost = latency + length * token_cost
-            if self._recomputes:  # The positions that yield a token, except when the whole draft is accepted.
-                cost += (expected_tokens[length] - (length + 1) * prod(rates[:length])) * (latency - 1) / length
+            if self._recomputes:
+                # The positions that yield a token run again, except when the whole draft is accepted.
+                n_recomputed = expected_tokens[length] - (length + 1) * prod(rates[:length])
+                cost += n_recomputed * (latency - 1) / length
             if length < self.request.remaining_tokens:
                 options.append((expected_tokens[length] / cost, length))
         return max(options)
