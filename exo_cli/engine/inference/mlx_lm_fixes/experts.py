@@ -53,11 +53,15 @@ def stack_experts(weights: Weights, modules: dict[str, Any]) -> None:
         parse_layer_index(path): path for path, module in modules.items() if type(module).__name__ == "SwitchGLU"
     }
     separate = defaultdict[str, dict[int, mx.array]](dict)
-    for match in filter(None, map(_EXPERT_TENSOR.fullmatch, list(weights))):
-        if (target := targets.get(parse_layer_index(match[0]))) is None:
+    for name in list(weights):
+        match = _EXPERT_TENSOR.fullmatch(name)
+        if match is None:
             continue
-        value = weights.pop(match[0])
-        (_, expert, parameter, fused) = match.groups()
+        target = targets.get(parse_layer_index(name))
+        if target is None:
+            continue
+        value = weights.pop(name)
+        _, expert, parameter, fused = match.groups()
         n_experts = modules[target].down_proj.weight.shape[0]
         if fused == "gate_up_proj":
             half = value.shape[1] // 2
@@ -67,4 +71,5 @@ def stack_experts(weights: Weights, modules: dict[str, Any]) -> None:
             weights[f"{target}.down_proj.weight"] = value
         elif int(expert) < n_experts:  # LongCat also stores tensors for its identity experts.
             separate[f"{target}.{parameter}"][int(expert)] = value
-    weights.update({name: mx.stack([rows[index] for index in sorted(rows)]) for name, rows in separate.items()})
+    for name, by_expert in separate.items():
+        weights[name] = mx.stack([by_expert[index] for index in sorted(by_expert)])

@@ -19,13 +19,13 @@ def fix_rope(model: Any, fields: Config, quirks: RopeQuirks) -> None:
     """Replace the RoPE modules of the decoder layers."""
     for path, module in model.named_modules():
         built = module.get("rope")
-        kind = type(built).__name__
-        if kind not in _REPLACEABLE:
+        class_name = type(built).__name__
+        if class_name not in _REPLACEABLE:
             continue
-        if kind == "RoPE" and quirks.scales_only_full_attention and not has_rope_per_layer_type(fields):
+        if class_name == "RoPE" and quirks.scales_only_full_attention and not has_rope_per_layer_type(fields):
             continue
         parameters = _read_parameters(fields, path, built)
-        if kind == "SuScaledRoPE" and parameters["rope_type"] in ("longrope", "su"):
+        if class_name == "SuScaledRoPE" and parameters["rope_type"] in ("longrope", "su"):
             built._scale = parameters.get("attention_factor") or built._scale
         # Dynamic NTK scaling starts beyond max_position_embeddings.
         elif parameters["rope_theta"] and parameters["rope_type"] != "dynamic":
@@ -66,10 +66,13 @@ def _compute_yarn(dims: int, base: float, parameters: Config) -> tuple[mx.array,
     """Return YaRN's periods and input scale (arXiv:2309.00071). mlx-lm lacks `truncate` and `attention_factor`."""
     factor = parameters["factor"]
     context = parameters["original_max_position_embeddings"]
-    low, high = (
-        dims / 2 * math.log(context / (2 * math.pi * turns), base)
-        for turns in (parameters.get("beta_fast") or 32, parameters.get("beta_slow") or 1)
-    )
+
+    def find_frequency_index(n_turns: float) -> float:
+        """Return the index of the frequency that makes `n_turns` rotations within the original context."""
+        return dims / 2 * math.log(context / (2 * math.pi * n_turns), base)
+
+    low = find_frequency_index(parameters.get("beta_fast") or 32)
+    high = find_frequency_index(parameters.get("beta_slow") or 1)
     if parameters.get("truncate", True):
         low = math.floor(low)
         high = math.ceil(high)
@@ -77,6 +80,10 @@ def _compute_yarn(dims: int, base: float, parameters: Config) -> tuple[mx.array,
     high = min(high, dims - 1)
     interpolated = mx.clip((mx.arange(dims // 2) - low) / (high - low or 0.001), 0, 1)
     periods = base ** (mx.arange(0, dims, 2) / dims) / (1 - interpolated + interpolated / factor)
-    weights = parameters.get("mscale") or 0, parameters.get("mscale_all_dim") or 0
-    own, shared = (1 + 0.1 * weight * math.log(max(factor, 1)) for weight in (weights if all(weights) else (1, 0)))
-    return periods, parameters.get("attention_factor") or own / shared
+    mscale = parameters.get("mscale")
+    mscale_all_dim = parameters.get("mscale_all_dim")
+    if not (mscale and mscale_all_dim):
+        mscale, mscale_all_dim = 1, 0
+    log_factor = math.log(max(factor, 1))
+    default_scale = (1 + 0.1 * mscale * log_factor) / (1 + 0.1 * mscale_all_dim * log_factor)
+    return periods, parameters.get("attention_factor") or default_scale

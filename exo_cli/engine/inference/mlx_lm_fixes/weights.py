@@ -41,7 +41,8 @@ def rename_text_half(model: Any, stored: Weights) -> Weights:
     paths = [path for path, _ in model.named_modules()]
     backbone = min((path.partition(".layers.")[0] for path in paths if ".layers." in path), key=len)
     renames: dict[str, str | None] = {r"^model\.(?!language_model\.)": f"{backbone}."}
-    if (head := f"{backbone.rpartition('.')[0]}.lm_head") in paths:
+    head = f"{backbone.rpartition('.')[0]}.lm_head"
+    if head in paths:
         renames[r"^lm_head\."] = f"{head}."
     return rename_weights(stored, renames)
 

@@ -22,7 +22,12 @@ def _attend_in_window(self: Any, inner: patches.Method, x: mx.array, *args: Any,
     *others, mask, layer_cache = (*args, *kwargs.values())
     # A batch has an offset per row, and graph capture hides the size.
     offset = getattr(layer_cache, "offset", 0)
-    length = offset if isinstance(offset, int) else getattr(layer_cache, "size", lambda: self.mask_window)()
+    if isinstance(offset, int):
+        length = offset
+    elif hasattr(layer_cache, "size"):
+        length = layer_cache.size()
+    else:
+        length = self.mask_window
     if length + x.shape[1] > self.mask_window:
         mask = import_module("mlx_lm.models.base").create_attention_mask(x, layer_cache, self.mask_window, True)
     return inner(x, *others, mask, layer_cache)

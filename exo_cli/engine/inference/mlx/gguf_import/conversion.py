@@ -46,6 +46,7 @@ def convert_gguf_cached(
 
 
 def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | None) -> Path:
+    """Create the conversion's directory, delete those of older formats, and write the files that `layers` lack."""
     *outdated, complete, native = (cache_folder / name for name in cache_names(list(converter.headers)))
     folder = native if converter.is_native else complete
 
@@ -60,7 +61,8 @@ def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | N
     needed = {file for name, file in weight_map.items() if layers is None or is_needed_by(name, layers)}
     if layers is None or 0 in layers:
         create_once(folder / _TOKENIZER, converter.write_tokenizer)
-    if missing := sorted(file for file in needed if not (folder / file).exists()):
+    missing = sorted(file for file in needed if not (folder / file).exists())
+    if missing:
         files = _group_by_file(converter.weights)
         converter.total_bytes = sum(weight.size_bytes for file in missing for weight in files[file])
         for file in missing:
@@ -129,8 +131,10 @@ class _Converter:
             config |= self._read_rope_factors()
         documents = {CONFIG: config, "tokenizer_config.json": self._vocabulary.build_tokenizer_config()}
         if has_index:
-            files = _group_by_file(self.weights)
-            weight_map = {part.name: file for file in files for weight in files[file] for part in weight.parameters}
+            weight_map = {}
+            for file, weights in _group_by_file(self.weights).items():
+                for weight in weights:
+                    weight_map.update({parameter.name: file for parameter in weight.parameters})
             documents[INDEX] = {"weight_map": weight_map}
         folder.mkdir()
         for name, document in documents.items():

@@ -43,10 +43,12 @@ class NativeWeights:
         self._reader = TensorReader(headers, min(_MAX_THREADS, usable_cpu_count()))
         self._loaded: dict[str, mx.array | GgmlMatrix] = {}
         # NumPy asks for huge pages only in large arrays, and they fill several times faster than small pages.
-        quantized = (weight for weight in weights if weight.tensor.type.name not in _FLOAT_TYPES)
-        self._arena = aligned_zeros(
-            sum((weight.size_bytes + PANEL_ROWS * _count_row_bytes(weight)) // 4 + _LINE_FLOATS for weight in quantized)
-        )
+        arena_floats = 0
+        for weight in weights:
+            if weight.tensor.type.name not in _FLOAT_TYPES:
+                padded_bytes = weight.size_bytes + PANEL_ROWS * _count_row_bytes(weight)
+                arena_floats += padded_bytes // 4 + _LINE_FLOATS
+        self._arena = aligned_zeros(arena_floats)
 
     def check_unchanged(self, sanitized: Mapping[str, mx.array]) -> None:
         """Raise ValueError if the model's `sanitize` has computed something from a placeholder."""
@@ -60,19 +62,22 @@ class NativeWeights:
             EngineError: The file is unreadable, or the model holds a placeholder other than as a `weight`.
         """
         for module in root.modules():
-            if (weight := self._weights.get(id(module.get("weight")))) is None:
+            weight = self._weights.get(id(module.get("weight")))
+            if weight is None:
                 continue
             if weight.name not in self._loaded:  # A head may be tied to the embedding.
                 is_float = weight.tensor.type.name in _FLOAT_TYPES
                 self._loaded[weight.name] = self._read_floats(weight) if is_float else self._read_blocks(weight)
-            if isinstance(loaded := self._loaded[weight.name], mx.array):
+            loaded = self._loaded[weight.name]
+            if isinstance(loaded, mx.array):
                 module.weight = loaded
                 continue
             module.ggml_matrix = loaded
             del module["weight"]
             # This takes no memory, but counts the blocks among the parameters' bytes.
             module.ggml_bytes = mx.broadcast_to(mx.array(0, mx.uint8), (*weight.shape[:-1], loaded.row_bytes))
-            if 1 not in weight.swapped_columns:
+            has_permuted_columns = 1 not in weight.swapped_columns
+            if has_permuted_columns:
                 vars(module)["swapped_columns"] = weight.swapped_columns
         parameters: Any = tree_flatten(root.parameters())
         if unread := [name for name, value in parameters if id(value) in self._weights]:
@@ -92,6 +97,7 @@ class NativeWeights:
         return array
 
     def _read_floats(self, weight: Weight) -> mx.array:
+        """Read an unquantized weight straight into the buffer of a new MLX array, restoring its column order."""
         array = mx.zeros(weight.shape, _FLOAT_TYPES[weight.tensor.type.name])
         mx.eval(array)
         target = np.asarray(array.view(mx.uint8)).reshape(-1, weight.shape[-1] * array.itemsize)

@@ -43,8 +43,9 @@ class TensorReader:
         """
         tensor = weight.tensor
         row_bytes = tensor.size_bytes // math.prod(tensor.shape[: weight.row_axis + 1])
-        starts = np.arange(0, tensor.size_bytes // row_bytes, tensor.shape[weight.row_axis])
-        order = (starts[:, None] + np.concatenate(list(map(_list_rows, weight.rows)))).ravel()
+        expert_starts = np.arange(0, tensor.size_bytes // row_bytes, tensor.shape[weight.row_axis])
+        rows_in_expert = np.concatenate([_list_rows(rows) for rows in weight.rows])
+        order = (expert_starts[:, None] + rows_in_expert).ravel()
 
         def visit_chunk(first_row: int) -> None:
             visit(first_row, self._read(tensor, order[first_row : first_row + n_rows], row_bytes))
@@ -52,12 +53,16 @@ class TensorReader:
         list(self._executor.map(visit_chunk, range(0, len(order), n_rows)))
 
     def _read(self, tensor: Tensor, indexes: Array, row_bytes: int) -> Array:
-        (file, offset), rows = self._locations[tensor.name], np.empty((len(indexes), row_bytes), np.uint8)
-        bounds = np.flatnonzero(np.diff(indexes) != 1) + 1
+        """Read a tensor's rows at `indexes`, with one system call for each run of consecutive rows."""
+        file, offset = self._locations[tensor.name]
+        rows = np.empty((len(indexes), row_bytes), np.uint8)
+        run_starts = np.flatnonzero(np.diff(indexes) != 1) + 1
+        first_indexes = indexes[np.append(0, run_starts)].tolist()
         try:
             with file.open("rb", buffering=0) as stream:
-                for first, run in zip(indexes[np.append(0, bounds)].tolist(), np.split(rows, bounds), strict=True):
-                    if os.preadv(stream.fileno(), [run.data], offset + first * row_bytes) < run.nbytes:
+                for first, run in zip(first_indexes, np.split(rows, run_starts), strict=True):
+                    n_read = os.preadv(stream.fileno(), [run.data], offset + first * row_bytes)
+                    if n_read < run.nbytes:
                         raise EngineError(f"{file} is truncated", "bad_model")
         except OSError as error:
             raise EngineError(f"{file} cannot be read: {error.strerror}", "bad_model") from error

@@ -50,6 +50,7 @@ def _fit_llama3_scaling(divisors: Array, theta: float) -> Config:
     rotations = _LLAMA3_ORIGINAL_CONTEXT / (2 * np.pi * theta ** (np.arange(len(divisors)) / len(divisors)))
     ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)
     if len(np.unique(divisors[ramp])) > 1:
+        # Solve for s on the ramp, and fit the line `rotations = low + width * s`.
         width, low = map(float, np.polyfit((factor / divisors[ramp] - 1) / (factor - 1), rotations[ramp], 1))
         high = low + width
     smooth = np.clip((rotations - low) / (high - low), 0, 1)

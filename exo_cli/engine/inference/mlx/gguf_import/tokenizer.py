@@ -42,9 +42,10 @@ class Vocabulary:
         by_text = (index for index, token in enumerate(self._tokens) if token in stop_tokens)
         stop_ids = [token_id for token_id in dict.fromkeys((*declared, *by_text)) if token_id is not None]
         config = {"eos_token_id": stop_ids, "bos_token_id": self._get("bos_token_id")}
-        if isinstance(suppressed := self._get("suppress_tokens"), list):
+        suppressed = self._get("suppress_tokens")
+        if isinstance(suppressed, list):
             config["suppress_tokens"] = [
-                each for each in suppressed if type(each) is int and 0 <= each < len(self._tokens)
+                token_id for token_id in suppressed if type(token_id) is int and 0 <= token_id < len(self._tokens)
             ]
         return config
 
@@ -54,7 +55,8 @@ class Vocabulary:
         for key, name in (("bos", "bos"), ("eos", "eos"), ("pad", "eos"), ("unk", "unknown")):
             if (token_id := self._get(f"{name}_token_id")) is not None:
                 config[f"{key}_token"] = self._tokens[token_id]
-        default, tool_use = (self._metadata.get(f"tokenizer.chat_template{suffix}") for suffix in ("", ".tool_use"))
+        default = self._metadata.get("tokenizer.chat_template")
+        tool_use = self._metadata.get("tokenizer.chat_template.tool_use")
         if tool_use:
             templates = {"default": default or tool_use, "tool_use": tool_use}
             config["chat_template"] = [{"name": name, "template": source} for name, source in templates.items()]
@@ -70,8 +72,9 @@ class Vocabulary:
         tokenizer = self._build_byte_level() if model == BYTE_LEVEL else self._build_sentencepiece()
         tokenizer.add_tokens(self._list_added_tokens())
         adds_bos = self._get("add_bos_token", model != BYTE_LEVEL or get_pre_tokenizer(self._metadata).adds_bos)
-        # As in llama.cpp: the first files of this kind wrongly declined the token.
-        if (adds_bos or model == CHARACTER_LEVEL) and (bos := self._get("bos_token_id")) is not None:
+        bos = self._get("bos_token_id")
+        # As in llama.cpp: the first character-level files wrongly declined the BOS token.
+        if (adds_bos or model == CHARACTER_LEVEL) and bos is not None:
             special_tokens = [{"id": "bos", "ids": [bos], "tokens": [self._tokens[bos]]}]
             tokenizer.post_processor = processors.TemplateProcessing("bos $A", special_tokens=special_tokens)
         return tokenizer
@@ -80,10 +83,10 @@ class Vocabulary:
         from tokenizers import AddedToken
 
         added = []
-        for token, kind in zip(self._tokens, self._get("token_type", ()), strict=False):
-            if kind in (UNKNOWN, CONTROL, USER_DEFINED):
+        for token, token_type in zip(self._tokens, self._get("token_type", ()), strict=False):
+            if token_type in (UNKNOWN, CONTROL, USER_DEFINED):
                 strips = absorbs_whitespace(self._metadata, token)
-                added.append(AddedToken(token, special=kind != USER_DEFINED, normalized=False, rstrip=strips))
+                added.append(AddedToken(token, special=token_type != USER_DEFINED, normalized=False, rstrip=strips))
         return added
 
     def _index_tokens(self) -> dict[str, int]:
@@ -104,15 +107,18 @@ class Vocabulary:
         return tokenizer
 
     def _rank_merges(self) -> list[tuple[str, str]]:
-        """SentencePiece BPE joins the two neighbors that form the token with the best score, which ranks the merges."""
-        ids, scores, kinds = self._index_tokens(), self._get("scores"), dict(enumerate(self._get("token_type", ())))
-        pieces = (token for token, token_id in ids.items() if kinds.get(token_id, NORMAL) == NORMAL)
-        return [
-            (piece[:cut], piece[cut:])
-            for piece in sorted(pieces, key=lambda piece: -scores[ids[piece]])
-            for cut in range(len(piece) - 1, 0, -1)
-            if piece[:cut] in ids and piece[cut:] in ids
-        ]
+        """Derive BPE merges from scores. SentencePiece first joins the neighbors that form the best-scoring token."""
+        ids = self._index_tokens()
+        scores = self._get("scores")
+        token_types = dict(enumerate(self._get("token_type", ())))
+        pieces = (token for token, token_id in ids.items() if token_types.get(token_id, NORMAL) == NORMAL)
+        merges = []
+        for piece in sorted(pieces, key=lambda piece: -scores[ids[piece]]):
+            for cut in range(len(piece) - 1, 0, -1):
+                left, right = piece[:cut], piece[cut:]
+                if left in ids and right in ids:
+                    merges.append((left, right))
+        return merges
 
     def _build_sentencepiece(self) -> Any:
         from tokenizers import Tokenizer, decoders, models, normalizers
@@ -120,10 +126,11 @@ class Vocabulary:
         has_scores = self._get("model") == SENTENCEPIECE
         merges = self._rank_merges() if has_scores else self._read_merges()
         tokenizer = Tokenizer(models.BPE(self._index_tokens(), merges, byte_fallback=True))
-        has_prefix = has_scores and bool(self._get("add_space_prefix", True))
-        tokenizer.normalizer = normalizers.Sequence(
-            [*[normalizers.Prepend(_SPACE)] * has_prefix, normalizers.Replace(" ", _SPACE)]
-        )
-        steps = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
-        tokenizer.decoder = decoders.Sequence([*steps, *[decoders.Strip(" ", 1, 0)] * has_prefix])
+        normalizer_steps: list[Any] = [normalizers.Replace(" ", _SPACE)]
+        decoder_steps = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
+        if has_scores and self._get("add_space_prefix", True):
+            normalizer_steps.insert(0, normalizers.Prepend(_SPACE))
+            decoder_steps.append(decoders.Strip(" ", 1, 0))
+        tokenizer.normalizer = normalizers.Sequence(normalizer_steps)
+        tokenizer.decoder = decoders.Sequence(decoder_steps)
         return tokenizer

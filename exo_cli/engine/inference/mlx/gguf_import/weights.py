@@ -37,16 +37,18 @@ def write_safetensors(
     index: dict[str, Any] = {"__metadata__": {"format": "mlx"}}
     offsets = dict[str, int]()
     end = 0
-    for parameter in (parameter for weight in weights for parameter in weight.parameters):
+    parameters = [parameter for weight in weights for parameter in weight.parameters]
+    for parameter in parameters:
         start = end
-        end = end + parameter.size_bytes
+        end += parameter.size_bytes
         offsets[parameter.name] = start
         index[parameter.name] = {"dtype": parameter.dtype, "shape": parameter.shape, "data_offsets": (start, end)}
     encoded = json.dumps(index).encode()
-    encoded += b" " * (-len(encoded) % 8)
+    encoded += b" " * (-len(encoded) % 8)  # Align the data to 8 bytes.
     # The safetensors library can only write tensors that are all in memory at once.
     with target.open("wb") as out:
-        data_start, lock = out.write(struct.pack("<Q", len(encoded)) + encoded), threading.Lock()
+        data_start = out.write(struct.pack("<Q", len(encoded)) + encoded)
+        lock = threading.Lock()
 
         def write_rows(weight: Weight, first_row: int, rows: Array) -> None:
             for parameter, array in zip(weight.parameters, _convert_rows(rows, weight), strict=True):
@@ -68,25 +70,26 @@ def _decode(blocks: Array, kind: TensorType) -> Array:
 
 def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
     """Return the values of each of a weight's parameters, in row-major order but in any shape."""
-    kind = weight.tensor.type
+    ggml_type = weight.tensor.type
     target = weight.format
-    blocks = rows.reshape(-1, kind.block_bytes)
+    blocks = rows.reshape(-1, ggml_type.block_bytes)
     if weight.function:
-        return (_FUNCTIONS[weight.function](_decode(blocks, kind)),)
+        return (_FUNCTIONS[weight.function](_decode(blocks, ggml_type)),)
     if target is None:
-        return (blocks if kind.block_size == 1 else _decode(blocks, kind).astype(np.float16),)
+        is_float = ggml_type.block_size == 1
+        return (blocks if is_float else _decode(blocks, ggml_type).astype(np.float16),)
     if target.mode == "mxfp4":
-        return _reorder_nibbles(blocks, kind), blocks[:, 0]
+        return _reorder_nibbles(blocks, ggml_type), blocks[:, 0]  # A block starts with its scale.
     if not target.is_exact:
-        groups = _decode(blocks, kind).reshape(-1, target.group_size)
-        fitted = np.array(fit_scales_and_biases(groups, target.bits), np.float16).astype(np.float32)
-        return _quantize_and_pack(groups, fitted[0], fitted[1], target.bits)
-    scales, biases = _scales_and_biases(blocks, kind)
+        groups = _decode(blocks, ggml_type).reshape(-1, target.group_size)
+        scales, biases = np.array(fit_scales_and_biases(groups, target.bits), np.float16).astype(np.float32)
+        return _quantize_and_pack(groups, scales, biases, target.bits)
+    scales, biases = _scales_and_biases(blocks, ggml_type)
     if biases is None:  # From the rounded scale, so that the middle code stays zero.
         biases = scales.astype(np.float16).astype(np.float32) * -(1 << (target.bits - 1))
     if target.bits == 4:  # The bulk of most models, so it is not decoded.
-        return _reorder_nibbles(blocks, kind), scales.astype(np.float16), biases.astype(np.float16)
-    return _quantize_and_pack(_decode(blocks, kind).reshape(-1, GROUP_SIZE), scales, biases, target.bits)
+        return _reorder_nibbles(blocks, ggml_type), scales.astype(np.float16), biases.astype(np.float16)
+    return _quantize_and_pack(_decode(blocks, ggml_type).reshape(-1, GROUP_SIZE), scales, biases, target.bits)
 
 
 def _reorder_nibbles(blocks: Array, kind: TensorType) -> Array:

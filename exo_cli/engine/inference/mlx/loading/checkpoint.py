@@ -39,8 +39,9 @@ class Checkpoint:
         """
         weights = self._create_stand_ins() | self.tensors
         for old, new in get_model_parts(model).architecture.text_prefixes:
-            weights = {new + name[len(old) :] if name.startswith(old) else name: weights[name] for name in weights}
-        weights = model.sanitize(weights) if hasattr(model, "sanitize") else weights
+            weights = {_replace_prefix(name, old, new): value for name, value in weights.items()}
+        if hasattr(model, "sanitize"):
+            weights = model.sanitize(weights)
         return {name: value for name, value in weights.items() if parse_layer_index(name) in self.layers}
 
     def tensors_by_layer(self) -> dict[int, list[mx.array]]:
@@ -57,13 +58,19 @@ class Checkpoint:
         for name, value in sorted(self.tensors.items()):
             path, _, parameter = name.rpartition(".")
             modules[f"{path}."][parameter] = value
+        # A template is a module's parameters, under its path with a wildcard for the layer index.
         templates = {LAYER_PATTERN.sub(".*.", prefix): parameters for prefix, parameters in modules.items()}
-        stand_ins, dummy = Weights(), mx.zeros((1, 2, 1))  # Fused projections are halved along axis 1.
+        stand_ins = Weights()
+        dummy = mx.zeros((1, 2, 1))  # Fused projections are halved along axis 1.
         for name in self.remote_names:
             path, _, parameter = name.rpartition(".")
             template = templates.get(LAYER_PATTERN.sub(".*.", f"{path}."), {parameter: dummy})
             stand_ins.update((f"{path}.{key}", value) for key, value in template.items())
         return stand_ins
+
+
+def _replace_prefix(name: str, old: str, new: str) -> str:
+    return new + name.removeprefix(old) if name.startswith(old) else name
 
 
 def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
@@ -78,7 +85,8 @@ def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
         raise EngineError(f"{folder}: {error}", "bad_model") from error
     # The index may be stale, so it is used only for a partial download.
     is_complete = all(file.is_file() for file in files)
-    if weight_map := None if is_complete else load_optional_model_json(folder, INDEX).get("weight_map"):
+    weight_map = None if is_complete else load_optional_model_json(folder, INDEX).get("weight_map")
+    if weight_map:
         files = sorted({folder / file for name, file in weight_map.items() if is_needed_by(name, layers)})
     if missing := [file.name for file in files if not file.is_file()]:
         raise EngineError(f"{folder} is missing {', '.join(missing)}", "bad_model")
@@ -96,7 +104,8 @@ def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
         for name in weight_map or stored
         if LAYER_PATTERN.search(name) and not is_unused_weight(name) and parse_layer_index(name) in remote_layers
     ]
-    return Checkpoint(layers, {name: stored[name] for name in stored if is_needed_by(name, layers)}, remote_names)
+    tensors = {name: tensor for name, tensor in stored.items() if is_needed_by(name, layers)}
+    return Checkpoint(layers, tensors, remote_names)
 
 
 def open_vision_weights(folder: Path) -> Weights:

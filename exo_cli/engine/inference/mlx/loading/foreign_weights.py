@@ -20,10 +20,12 @@ def prepare_foreign_weights(model: Any, quantization: ForeignQuantization) -> No
     """Make a model's `sanitize` decode FP8 first. Raises EngineError for a scheme that mlx-lm would misread."""
     if quantization.settings.get("format") == "pack-quantized":
         for scheme in weight_schemes(quantization.settings):
-            if (bits := scheme.get("num_bits") or 4) != 4:
+            bits = scheme.get("num_bits") or 4
+            if bits != 4:
                 raise EngineError(f"{bits!a}-bit compressed-tensors quantization is not supported", "unsupported_model")
     if quantization.method == "fp8" and quantization.bits is None:
-        sanitize, block = getattr(model, "sanitize", dict), quantization.settings.get("weight_block_size")
+        sanitize = getattr(model, "sanitize", dict)
+        block = quantization.settings.get("weight_block_size")
         model.sanitize = lambda weights: sanitize(_decode_fp8(weights, block or (128, 128)))
 
 
@@ -31,18 +33,20 @@ def _decode_fp8(weights: Weights, block: Any) -> Weights:
     """Lazily expand E4M3 weights to bfloat16. A scale covers a `block` of (rows, columns), unless it broadcasts."""
     decoded = {name: value for name, value in weights.items() if not name.endswith(_ACTIVATION_SCALES)}
     for name, scale in weights.items():
-        if name.endswith(_SCALE_SUFFIXES):
-            target = name.rpartition("_scale")[0]
-            weight = mx.from_fp8(weights[target], mx.bfloat16)
-            # Scales that are stored as bytes are E8M0 exponents.
-            factors = 2.0 ** (scale.astype(mx.float32) - 127) if scale.dtype == mx.uint8 else scale
-            for axis, size in zip((-2, -1), block, strict=True):
-                if scale.ndim > 1 and 1 < scale.shape[axis] < weight.shape[axis]:
-                    if scale.shape[axis] * size < weight.shape[axis]:
-                        raise ValueError(f"{name} does not match weight_block_size")
-                    factors = mx.take(factors, mx.arange(weight.shape[axis]) // size, axis)
-            decoded[target] = (weight * factors).astype(mx.bfloat16)
-            del decoded[name]
+        if not name.endswith(_SCALE_SUFFIXES):
+            continue
+        weight_name = name.rpartition("_scale")[0]
+        weight = mx.from_fp8(weights[weight_name], mx.bfloat16)
+        # Scales that are stored as bytes are E8M0 exponents.
+        factors = 2.0 ** (scale.astype(mx.float32) - 127) if scale.dtype == mx.uint8 else scale
+        for axis, size in zip((-2, -1), block, strict=True):
+            has_scale_per_block = scale.ndim > 1 and 1 < scale.shape[axis] < weight.shape[axis]
+            if has_scale_per_block:
+                if scale.shape[axis] * size < weight.shape[axis]:
+                    raise ValueError(f"{name} does not match weight_block_size")
+                factors = mx.take(factors, mx.arange(weight.shape[axis]) // size, axis)
+        decoded[weight_name] = (weight * factors).astype(mx.bfloat16)
+        del decoded[name]
     return decoded
 
 

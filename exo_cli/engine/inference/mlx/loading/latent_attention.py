@@ -19,7 +19,8 @@ def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
     """Use the absorbed form in every latent attention module: always with the CPU kernels, else where it is cheaper."""
     for module in model.modules():
         # A variant with other members, such as an output gate, keeps its own code.
-        if _MEMBERS <= set(module) <= _MEMBERS | _OPTIONAL_MEMBERS and hasattr(module, "q_head_dim"):
+        has_standard_members = _MEMBERS <= set(module) <= _MEMBERS | _OPTIONAL_MEMBERS
+        if has_standard_members and hasattr(module, "q_head_dim"):
             # Families order the arguments after the input differently.
             argument_names = list(inspect.signature(module.__call__).parameters)[1:]
             vars(module).update(argument_names=argument_names, has_kernels=has_kernels)
@@ -31,6 +32,7 @@ def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
 
 
 def _select_form(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kwargs: Any) -> Any:
+    """Run the absorbed form if the CPU kernels apply or it is cheaper, and otherwise mlx-lm's own `inner`."""
     arguments = dict(zip(self.argument_names, args, strict=False)) | kwargs
     # For one position, mlx-lm's sparse attention reads only the selected keys.
     uses_kernels = self.has_kernels and (x.shape[1] > 1 or not hasattr(self, "indexer"))
@@ -53,10 +55,13 @@ def _is_absorbed_cheaper(module: Any, length: int, layer_cache: Any) -> bool:
     kv_len = length + (0 if layer_cache is None else layer_cache.size())
     rank = module.kv_lora_rank
     expanded = module.qk_nope_head_dim + module.v_head_dim
-    return length > 1 and length * rank * (expanded + 2 * kv_len) < kv_len * expanded * (rank + length)
+    absorbed_cost = length * rank * (expanded + 2 * kv_len)
+    expanded_cost = kv_len * expanded * (rank + length)
+    return length > 1 and absorbed_cost < expanded_cost
 
 
 def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = None, attn_scale: Any = None) -> Any:
+    """Attend in the latent space, with the sparse CPU kernels, the dense ones, or MLX's fused attention."""
     batch_size, length, _ = x.shape
     compressed_queries = module.q_a_layernorm(module.q_a_proj(x)) if "q_a_proj" in module else None
     queries = module.q_proj(x) if compressed_queries is None else module.q_b_proj(compressed_queries)
@@ -65,6 +70,7 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
         queries = queries * attn_scale
     queries, rope_queries = mx.split(queries, [module.qk_nope_head_dim], axis=-1)
     latents, rope_keys = mx.split(module.kv_a_proj_with_mqa(x)[:, None], [module.kv_lora_rank], axis=-1)
+    # A layer with a sparse attention indexer has two caches: that of the latents, and the indexer's.
     caches = cache
     is_sparse = _uses_sparse_kernels(module, cache)
     if is_sparse:

@@ -68,11 +68,12 @@ class Precision:
 def select_precision(requested: Literal["auto", "stored", "float32"]) -> Precision:
     """Resolve the requested weight precision for this device."""
     if requested != "auto":
-        return Precision(
-            requested == "float32", f"weights {'in float32' if requested == 'float32' else 'as stored'}: requested"
-        )
+        is_float32 = requested == "float32"
+        note = "weights in float32: requested" if is_float32 else "weights as stored: requested"
+        return Precision(is_float32, note)
     if on_gpu():
-        return Precision(False, f"weights as stored: on {'an emulated' if emulates_gpu() else 'a'} GPU")
+        gpu = "an emulated GPU" if emulates_gpu() else "a GPU"
+        return Precision(False, f"weights as stored: on {gpu}")
     if has_cpu_kernels():
         return Precision(False, "weights as stored, computed by the CPU kernels", fast_kernels=True)
     return Precision(False, "weights as stored, computed by mlx without the CPU kernels")
@@ -89,9 +90,12 @@ def has_gguf_kernels(precision: Precision) -> bool:
 
 def to_float32(module: Any) -> None:
     """Lazily dequantize and upcast a module's weights in place."""
-    replacements = [
-        (path, dense) for path, leaf in module.named_modules() if path and (dense := _dequantize_module(leaf))
-    ]
+    replacements = []
+    for path, submodule in module.named_modules():
+        if not path:  # The module itself.
+            continue
+        if dense := _dequantize_module(submodule):
+            replacements.append((path, dense))
     if replacements:
         module.update_modules(tree_unflatten(replacements))
     module.update(tree_map(_upcast, module.parameters()))
@@ -123,8 +127,10 @@ def compute_in_weight_dtype(model: Any) -> None:
     can_cast = getattr(model, "cast_predicate", lambda _: True)
     while parameters:  # One at a time, so that the model is never in memory twice.
         name, value = parameters.popitem()
-        if value.dtype != dtype and (value.dtype == mx.float16 or (value.dtype == mx.float32 and can_cast(name))):
-            mx.eval(value := value.astype(dtype))
+        is_castable = value.dtype == mx.float16 or (value.dtype == mx.float32 and can_cast(name))
+        if is_castable and value.dtype != dtype:
+            value = value.astype(dtype)
+            mx.eval(value)
             model.load_weights([(name, value)], strict=False)
     mx.clear_cache()
 
@@ -168,7 +174,8 @@ def _dequantize_module(module: Any) -> Any:
         scales = module.scales.astype(mx.float32)
         biases = module.biases.astype(mx.float32)
         weight = mx.dequantize(module.weight, scales, biases, module.group_size, module.bits)
-    dense = dense_types[type(module)].__new__(dense_types[type(module)])
+    dense_type = dense_types[type(module)]
+    dense = dense_type.__new__(dense_type)  # Its constructor would create random weights.
     nn.Module.__init__(dense)
     dense.weight = _upcast(weight)
     if hasattr(module, "group"):
@@ -233,13 +240,11 @@ def open_model_directory(
         model_files.check_remote_code(path, config["model_file"], trusts_code=trusts_code)
     generation_config = load_optional_model_json(path, "generation_config.json")
     eos_token_ids = generation_config.get("eos_token_id")
-    return ModelDirectory(
-        path,
-        config if eos_token_ids is None else {**config, "eos_token_id": eos_token_ids},
-        gguf_sampling or parse_generation_config(generation_config),
-        gguf_weights,
-        tuple(config.get("suppress_tokens", ())) if headers else (),
-    )
+    if eos_token_ids is not None:
+        config = {**config, "eos_token_id": eos_token_ids}
+    sampling = gguf_sampling or parse_generation_config(generation_config)
+    suppressed_tokens = tuple(config.get("suppress_tokens", ())) if headers else ()
+    return ModelDirectory(path, config, sampling, gguf_weights, suppressed_tokens)
 
 
 def load_model(
@@ -349,6 +354,7 @@ def load_with_mlx_lm(folder: ModelDirectory) -> tuple[Any, dict[str, Any]]:
         model = _build_model(folder)
         if foreign:
             prepare_foreign_weights(model, foreign)
+        # Make mlx-lm load the weights into this model instead of building its own.
         options = {"get_model_classes": lambda config: (lambda _: model, SimpleNamespace(from_dict=dict))}
     try:
         model, config = import_mlx_lm_full("utils").load_model(folder.path, lazy=True, **options)

@@ -73,6 +73,7 @@ def _estimate_sensitivities(paths: Iterable[str]) -> dict[str, float]:
     n_layers = max(indexes.values(), default=0) + 1
     sensitivities = {}
     for path, index in indexes.items():
+        # Count from the nearer end of the model.
         is_outer = min(index, n_layers - 1 - index) < n_layers / 8
         factor = _OUTER_LAYER_SENSITIVITY if is_outer else 1
         sensitivities[path] = factor * _SENSITIVITY.get(path.rpartition(".")[2], 1)

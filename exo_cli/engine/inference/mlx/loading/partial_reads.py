@@ -70,7 +70,9 @@ def read_slices(layer: Any, stored: Sequence[mx.array]) -> list[mx.array]:
 
 
 def _read_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.array:
-    tensor, (*outer, length), inner = _stored[id(array)], array.shape[: axis + 1], array.shape[axis + 1 :]
+    """Read `ranges` of one axis of a stored array from its file, without evaluating the array."""
+    tensor = _stored[id(array)]
+    outer, length, inner = array.shape[:axis], array.shape[axis], array.shape[axis + 1 :]
     out = np.empty((*outer, sum(map(len, ranges)), *inner), f"u{array.itemsize}")
     rows = out.view(np.uint8).reshape(math.prod(outer), -1)
     item_bytes = math.prod(inner) * array.itemsize
@@ -96,6 +98,7 @@ def _read_strided(file: BinaryIO, offset: int, stride_bytes: int, target: NDArra
         block = target[first : first + n_rows]
         size_bytes = (len(block) - 1) * stride_bytes + block.shape[1]
         file.seek(offset + first * stride_bytes)
-        if len(data := file.read(size_bytes)) < size_bytes:
+        data = file.read(size_bytes)
+        if len(data) < size_bytes:
             raise ValueError("the file is truncated")
         block[:] = np.ndarray(block.shape, np.uint8, data, strides=(stride_bytes, 1))

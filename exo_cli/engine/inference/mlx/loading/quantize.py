@@ -54,7 +54,7 @@ def _write_quantized(source: Path, temp_dir: Path, bits: int | None, on_progress
         if bits is None:
             config, quantizers = _prepare_mixed_precision(model, config)
         else:
-            config = mlx_lm.quantize_model(model, config, None, bits)[1]
+            _, config = mlx_lm.quantize_model(model, config, None, bits)
             quantizers = {}
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         raise EngineError(f"mlx-lm cannot quantize {source}: {error}", "unsupported_model") from error
@@ -79,7 +79,7 @@ def _prepare_mixed_precision(model: Any, config: dict[str, Any]) -> tuple[dict[s
         and can_quantize(path, module)
     }
     formats = choose_formats(modules)
-    settings = {path: {"group_size": each.group_size, "bits": each.bits} for path, each in formats.items()}
+    settings = {path: {"group_size": target.group_size, "bits": target.bits} for path, target in formats.items()}
     _, config = import_mlx_lm_full("utils").quantize_model(
         model, config, BASE_FORMAT.group_size, BASE_FORMAT.bits, quant_predicate=lambda path, _: settings.get(path)
     )
@@ -91,7 +91,8 @@ def _quantize_matrix(weight: mx.array, target: Format) -> dict[str, mx.array]:
     # NumPy has no bfloat16, which is the upper half of a float32.
     is_bfloat16 = weight.dtype == mx.bfloat16
     stored = np.asarray(weight.view(mx.uint16) if is_bfloat16 else weight).reshape(-1, target.group_size)
-    chunks = np.array_split(stored, -(-stored.size // CHUNK_WEIGHTS))
+    n_chunks = -(-stored.size // CHUNK_WEIGHTS)  # Rounded up.
+    chunks = np.array_split(stored, n_chunks)
 
     def widen(chunk: Array) -> Array:
         return (chunk.astype(np.uint32) << 16).view(np.float32) if is_bfloat16 else chunk.astype(np.float32)
@@ -124,11 +125,13 @@ def _save_weights(model: Any, quantizers: _Quantizers, folder: Path, on_progress
     for number, shard in enumerate(shards, 1):
         file = "model.safetensors" if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
         for name in shard:
-            if (path := name.rpartition(".")[0]) in quantizers:
+            path = name.rpartition(".")[0]
+            if path in quantizers:  # One call computes the module's weight, scales and biases.
                 computed |= {f"{path}.{key}": array for key, array in quantizers.pop(path)().items()}
             shard[name] = computed.pop(name, shard[name])
             mx.eval(shard[name])
-            files[name], done_bytes = file, done_bytes + shard[name].nbytes
+            files[name] = file
+            done_bytes += shard[name].nbytes
             on_progress(done_bytes, total_bytes)
         mx.save_safetensors(str(folder / file), shard, metadata={"format": "mlx"})
         shard.clear()

@@ -100,13 +100,13 @@ class ShardLoader:
     def _open(self, on_progress: Progress) -> None:
         """Read and check everything but the weights, so that a broken model fails quickly."""
         config = self._config
-        shard = self._config.shard
+        shard = config.shard
 
         def report_conversion(done_bytes: int, total_bytes: int) -> None:
             # Converting takes far longer than loading, so it stands for all layers but the last.
             on_progress((len(shard.layers) - 1) * done_bytes // total_bytes, len(shard.layers))
 
-        self._folder = folder = loader.open_model_directory(
+        folder = loader.open_model_directory(
             self._path,
             config.cache_folder,
             trusts_code=config.trusts_code,
@@ -114,6 +114,7 @@ class ShardLoader:
             layers=shard.layers,
             native_gguf=self._native_gguf,
         )
+        self._folder = folder
         _check_layer_count(folder, shard.n_layers)
         self._supports_batching = folder.supports_batching
         if self._ring is not None:
@@ -139,7 +140,8 @@ class ShardLoader:
 
     def _negotiate(self) -> None:
         """Agree with the other ranks on precision, devices and the disk tier. All ranks must ask in the same order."""
-        self.precision = negotiate_precision(self._config, self._ring if self._is_tensor_parallel else None)
+        tensor_ring = self._ring if self._is_tensor_parallel else None
+        self.precision = negotiate_precision(self._config, tensor_ring)
         headers = list(read_gguf_headers(self._path).values()) if self._is_gguf else None
         if headers and (types := list_requantized_types(headers, native=self._native_gguf)):
             self._add_note(f"requantized from the GGUF file: {', '.join(types)}")
@@ -233,7 +235,8 @@ class ShardLoader:
             if self._ring is None:
                 runner = LocalModelRunner(stage, eager=self._is_eager)
             else:
-                runner = leader = self._strategy.Leader(stage, self._ring)
+                leader = self._strategy.Leader(stage, self._ring)
+                runner = leader
                 profiler = RankProfiler(leader)
         runner.rank_cache.files = self._open_cache_files()
         legacy_prefixes: Iterable[tuple[list[int], PromptCache]] = ()
@@ -268,22 +271,27 @@ class ShardLoader:
         )
 
     def _open_cache_files(self) -> CacheFiles | None:
+        """Open the disk tier's directory for this model, compute mode and tensor slice, if the tier is enabled."""
         config = self._config
-        mode = f"{self._compute_mode}, in blocks"
         if config.prefixes_folder is None or not self._uses_disk:
             return None
-        if shares := config.instance.shares:
+        mode = f"{self._compute_mode}, in blocks"
+        shares = config.instance.shares
+        if shares:
             mode += f", slice {config.shard.rank} of {len(shares)}"
-        if len({*shares}) > 1:
+        has_unequal_shares = len(set(shares)) > 1
+        if has_unequal_shares:
             mode += f" in the ratio {shares}"
         identify = identify_conversion if self._is_gguf else identify_files
         name = fingerprint_model(self._folder.path, mode, config.resources.adapter_path, identify)
         return CacheFiles(config.prefixes_folder / name, config.prefixes_bytes)
 
     def _load_draft_model(self, cancelled: Cancelled) -> DraftModel | None:
+        """Load the instance's draft model, if it has one. Raises EngineError if its vocabulary is not the target's."""
         draft = self._config.instance.draft_instance
         target = self._config.instance.model_card
-        if draft is None or (path := self._config.resources.draft_path) is None:
+        path = self._config.resources.draft_path
+        if draft is None or path is None:
             return None
         card = draft.model_card
         folder = loader.open_model_directory(path, self._config.cache_folder, native_gguf=self._native_gguf)
@@ -355,7 +363,10 @@ class ShardLoader:
         eager = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
         if adapter is not None:
             adapter.attach(model)
-        return eager, f"{compute_mode}, by kernels{FAST_KERNELS_MODE if precision.fast_kernels else ''}"
+        compute_mode += ", by kernels"
+        if precision.fast_kernels:
+            compute_mode += FAST_KERNELS_MODE
+        return eager, compute_mode
 
     def _kernel_thread_count(self) -> int:
         """Return the matmul thread count, sharing cores with ranks that other nodes run on this machine."""
@@ -374,7 +385,8 @@ def negotiate_precision(config: EngineConfig, tensor_ring: "Ring | None") -> loa
     precision = loader.select_precision(requested)
     float32_activations = not device.on_gpu()
     if tensor_ring is not None:
-        if not tensor_ring.all_agree(precision.float32) and precision.float32:
+        all_use_float32 = tensor_ring.all_agree(precision.float32)
+        if precision.float32 and not all_use_float32:
             precision = loader.Precision(False, "weights as stored: to match another rank")
         float32_activations = tensor_ring.all_agree(device.has_cpu_kernels())
         if device.has_cpu_kernels() and not float32_activations:

@@ -83,10 +83,12 @@ class Adapter:
         embedding = getattr(parts.backbone, parts.architecture.embedding_name)
         while self._updates:
             path, update = self._updates.popitem()
-            attach_update(modules[path], update := _materialize(update))
+            update = _materialize(update)
+            attach_update(modules[path], update)
             self.size_bytes += update.a.nbytes + update.b.nbytes
         head = parts.backbone.get(_UNTIED_HEAD, embedding)
-        if head_updates := [_materialize(update) for update in self._tied_head_updates]:
+        head_updates = [_materialize(update) for update in self._tied_head_updates]
+        if head_updates:
             self._tied_head_updates.clear()
             attach_head_updates(head, head_updates)
             self.size_bytes += sum(update.a.nbytes + update.b.nbytes for update in head_updates)
@@ -95,6 +97,7 @@ class Adapter:
         mx.clear_cache()
 
     def _match_tensors(self, model: Any) -> None:
+        """Read this rank's tensors from the adapter, and assign each update to the module that it adapts."""
         config = parse_adapter_config(load_model_json(self._folder, ADAPTER_CONFIG))
         file = self._folder / select_adapter_weights([path.name for path in self._folder.iterdir()])
         tensors = cast("dict[str, mx.array]", mx.load(str(file)))
@@ -103,26 +106,31 @@ class Adapter:
             raise ValueError(f"{file.name} has no tensors")
         if config.is_peft and _has_permuted_heads(parts.language_model.args):
             raise ValueError("the model's queries and keys are permuted (rope_traditional), as in a GGUF file")
-        layers, embedding_name = parts.backbone.layers, parts.architecture.embedding_name
+        layers = parts.backbone.layers
+        embedding_name = parts.architecture.embedding_name
         is_first_rank = isinstance(getattr(parts.backbone, embedding_name), nn.Module)
 
         def layer_index(name: str) -> int | None:
             match = None if is_unused_weight(name) else LAYER_PATTERN.search(name)
-            return int(match[1]) if match and int(match[1]) < len(layers) else None
+            if match and int(match[1]) < len(layers):
+                return int(match[1])
+            return None
 
-        # The first rank also takes, and so rejects, the tensors that belong to no rank.
-        local = {
-            name.removeprefix("base_model.model."): tensor
-            for name, tensor in tensors.items()
-            if (is_first_rank if (index := layer_index(name)) is None else isinstance(layers[index], nn.Module))
-        }
+        def is_local(name: str) -> bool:
+            index = layer_index(name)
+            if index is None:  # The first rank also takes, and so rejects, the tensors that belong to no rank.
+                return is_first_rank
+            return isinstance(layers[index], nn.Module)
+
+        local = {name.removeprefix("base_model.model."): tensor for name, tensor in tensors.items() if is_local(name)}
         mx.eval(local)  # Metal aborts a command buffer that waits for the disk.
         updates, others = pair_factors(local, config, embedding_name)
         _replace_embeddings(model, others)
         by_layer = defaultdict[int | None, dict[str, StoredUpdate]](dict)
         for stored in updates:
             index = layer_index(stored.name)
-            by_layer[index][stored.name if index is None else LAYER_PATTERN.split(stored.name, 1)[2]] = stored
+            path_in_layer = stored.name if index is None else LAYER_PATTERN.split(stored.name, 1)[2]
+            by_layer[index][path_in_layer] = stored
         paths = {id(module): path for path, module in model.named_modules()}
         interleaved = find_model_fixes(model).interleaves_gate_up
         for index, by_path in by_layer.items():
@@ -130,12 +138,18 @@ class Adapter:
                 for stored in by_path.values():
                     self._add_outer_update(model, stored, paths)
             else:
-                for name, module, update in convert_layer(layers[index], by_path, interleaved=interleaved):
-                    _check_update(name, module, update)
-                    if is_adaptable(module):
-                        self._add_update(name, paths[id(module)], update)
-                    else:  # A router that uses its weight directly. PEFT also merges this update.
-                        module.weight = (module.weight + update.b @ update.a).astype(module.weight.dtype)
+                self._add_layer_updates(layers[index], by_path, paths, interleaved=interleaved)
+
+    def _add_layer_updates(
+        self, layer: Any, by_path: Mapping[str, StoredUpdate], paths: Mapping[int, str], *, interleaved: bool
+    ) -> None:
+        """Add the updates of one decoder layer. `paths` gives the path of each module by its ID."""
+        for name, module, update in convert_layer(layer, by_path, interleaved=interleaved):
+            _check_update(name, module, update)
+            if is_adaptable(module):
+                self._add_update(name, paths[id(module)], update)
+            else:  # A router that uses its weight directly. PEFT also merges this update.
+                module.weight = (module.weight + update.b @ update.a).astype(module.weight.dtype)
 
     def _add_update(self, name: str, path: str, update: LowRankUpdate) -> None:
         if self._updates.setdefault(path, update) is not update:
@@ -148,11 +162,13 @@ class Adapter:
         update = stored.scaled()
         embedding = parts.backbone[parts.architecture.embedding_name]
         head = parts.language_model.get(_HEAD)
-        module = {parts.architecture.embedding_name: embedding, _HEAD: head or embedding}.get(leaf)
+        modules_by_name = {parts.architecture.embedding_name: embedding, _HEAD: head or embedding}
+        module = modules_by_name.get(leaf)
         if module is None and isinstance(parts.backbone.get(leaf), nn.Linear | nn.QuantizedLinear):
             module = parts.backbone[leaf]
         _check_update(stored.name, module, update)
-        if leaf != _HEAD or head is not None:
+        targets_tied_head = leaf == _HEAD and head is None
+        if not targets_tied_head:
             self._add_update(stored.name, paths[id(module)], update)
         # mlx-lm adapts both uses of a tied embedding, and PEFT only the named one.
         if head is None and module is embedding and (leaf == _HEAD or not stored.config.is_peft):
@@ -164,12 +180,13 @@ def _leaf_name(path: str) -> str:
 
 
 def _check_update(name: str, module: Any, update: LowRankUpdate) -> None:
+    """Raise ValueError unless the module can take an update, and the update has the shape of its weight."""
     is_router = type(module).__name__ == "MoEGate" and "weight" in module and "scales" not in module
     if not is_adaptable(module) and not is_router:
         raise ValueError(f"{name} is not a linear layer of the language model")
-    outer = [factor.shape[:-2] for factor in (update.a, update.b) if factor.ndim > 2]
-    shape = *max(outer, default=()), update.b.shape[-2], update.a.shape[-1]
-    if shape != weight_shape(module) or len(set(outer)) > 1:
+    expert_shapes = [factor.shape[:-2] for factor in (update.a, update.b) if factor.ndim > 2]
+    shape = *max(expert_shapes, default=()), update.b.shape[-2], update.a.shape[-1]
+    if shape != weight_shape(module) or len(set(expert_shapes)) > 1:
         raise ValueError(f"{name} has shape {shape}, but the model's has {weight_shape(module)}")
 
 
@@ -180,7 +197,8 @@ def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
     embedding_name = parts.architecture.embedding_name
     is_tied = _HEAD not in parts.language_model
     # `base_layer` is the weight under an update, which stays tied. A module of `modules_to_save` is an untied copy.
-    for name in sorted(tensors, key=lambda name: ".base_layer." not in name):
+    base_layers_first = sorted(tensors, key=lambda name: ".base_layer." not in name)
+    for name in base_layers_first:
         leaf = _leaf_name(name.removesuffix(".weight").removesuffix(".base_layer"))
         if leaf not in {embedding_name, _HEAD} or not name.endswith(".weight"):
             raise ValueError(f"unsupported tensor {name}")
@@ -189,12 +207,18 @@ def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
         elif is_tied:
             leaf = embedding_name
         is_linear = leaf == _HEAD and not is_tied
-        parent, key = (parts.language_model, leaf) if is_linear else (backbone, _UNTIED_HEAD if leaf == _HEAD else leaf)
+        if is_linear:
+            parent, key = parts.language_model, _HEAD
+        elif leaf == _HEAD:
+            parent, key = backbone, _UNTIED_HEAD
+        else:
+            parent, key = backbone, leaf
         old = parent[key]
         if tensors[name].shape != weight_shape(old):
             raise ValueError(f"{name} has shape {tensors[name].shape}, but the model's has {weight_shape(old)}")
         dtype = old.get("scales", old.weight).dtype
-        parent[key] = new = nn.Linear(1, 1, bias=False) if is_linear else nn.Embedding(1, 1)
+        new = nn.Linear(1, 1, bias=False) if is_linear else nn.Embedding(1, 1)
+        parent[key] = new
         new.weight = tensors[name].astype(dtype if mx.issubdtype(dtype, mx.floating) else mx.bfloat16)
         if "bias" in old:
             new.bias = old.bias
@@ -202,18 +226,21 @@ def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
 
 def _slice_update(update: LowRankUpdate, cut: Cut) -> LowRankUpdate:
     """Cut A's inputs, B's outputs, or the heads of each factor that has them."""
-    a, b = (
-        take_ranges(factor, cut.axis, cut.ranges)
-        if cut.axis == axis or (cut.axis == 0 and factor.ndim == 3)
-        else factor
-        for factor, axis in ((update.a, -1), (update.b, -2))
-    )
-    return LowRankUpdate(a, b)
+
+    def slice_factor(factor: mx.array, feature_axis: int) -> mx.array:
+        cuts_heads = cut.axis == 0 and factor.ndim == 3
+        if cut.axis == feature_axis or cuts_heads:
+            return take_ranges(factor, cut.axis, cut.ranges)
+        return factor
+
+    return LowRankUpdate(slice_factor(update.a, -1), slice_factor(update.b, -2))
 
 
 def _materialize(update: LowRankUpdate) -> LowRankUpdate:
+    """Evaluate the factors as contiguous arrays. Where their axes match, pad the rank to `RANK_MULTIPLE`."""
     if update.a.ndim == update.b.ndim:
-        update = pad_rank(update, update.a.shape[-2] + -update.a.shape[-2] % RANK_MULTIPLE)
+        rank = update.a.shape[-2]
+        update = pad_rank(update, rank + -rank % RANK_MULTIPLE)
     update = LowRankUpdate(mx.contiguous(update.a), mx.contiguous(update.b))
     mx.eval(update.a, update.b)
     return update

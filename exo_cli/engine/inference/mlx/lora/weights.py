@@ -43,13 +43,20 @@ def pair_factors(
     factors = defaultdict[str, dict[str, mx.array]](dict)
     others = dict[str, mx.array]()
     for name, tensor in tensors.items():
-        if (match := _FACTOR.fullmatch(name)) and bool(match[4]) != config.is_peft:
-            factors[match[1]][(match[2] or match[3] or match[4]).lower()] = tensor
+        match = _FACTOR.fullmatch(name)
+        if match is None:
+            others[name] = tensor
+            continue
+        module_name, peft_factor, peft_embedding_factor, mlx_factor = match.groups()
+        factor = (peft_factor or peft_embedding_factor) if config.is_peft else mlx_factor
+        if factor:
+            factors[module_name][factor.lower()] = tensor
         else:
             others[name] = tensor
+    valid_ndims = {(2, 2)} if config.is_peft else {(2, 2), (3, 3)}  # mlx-lm stacks the factors of experts.
     updates = []
     for name, pair in factors.items():
-        if len(pair) < 2 or (pair["a"].ndim, pair["b"].ndim) not in {(2, 2), (2, 2) if config.is_peft else (3, 3)}:
+        if len(pair) < 2 or (pair["a"].ndim, pair["b"].ndim) not in valid_ndims:
             raise ValueError(f"{name} needs two matrices, A and B")
         a = pair["a"]
         b = pair["b"]
@@ -67,7 +74,9 @@ def pair_factors(
 def weight_shape(module: Any) -> tuple[int, ...]:
     """Return the shape of a module's weight before any quantization."""
     *outer, columns = module.weight.shape
-    return *outer, columns * 32 // module.bits if "scales" in module else columns
+    if "scales" in module:
+        columns = columns * 32 // module.bits
+    return *outer, columns
 
 
 def convert_layer(
@@ -78,14 +87,15 @@ def convert_layer(
     This does for low-rank factors what the architectures' `sanitize` does for weights. `interleaved` is whether the
     rows of a fused `gate_up_proj` alternate.
     """
-    experts = next((each for each in layer.modules() if type(each).__name__ in {"SwitchGLU", "SwitchMLP"}), None)
+    experts = next((module for module in layer.modules() if type(module).__name__ in {"SwitchGLU", "SwitchMLP"}), None)
     by_projection = defaultdict[str, dict[int, StoredUpdate]](dict)
     fused = list[StoredUpdate]()
     for path, stored in updates.items():
         parent, _, leaf = path.rpartition(".")
         attention = _find_module(layer, parent)
         if experts is not None and (match := _EXPERT.fullmatch(path)):
-            by_projection[match[2]][int(match[1])] = stored
+            expert_index, projection = match.groups()
+            by_projection[projection][int(expert_index)] = stored
         elif experts is not None and "down_proj" in experts and _FUSED_EXPERTS.fullmatch(path):
             fused.append(stored)
         elif leaf == "kv_b_proj" and attention is not None and "embed_q" in attention:
@@ -94,7 +104,8 @@ def convert_layer(
             yield stored.name, _find_module(layer, path), stored.scaled()
     for projection, by_expert in by_projection.items():
         module = _find_module(experts, projection)
-        yield next(iter(by_expert.values())).name, module, _stack_experts(module, by_expert)
+        first_name = next(iter(by_expert.values())).name
+        yield first_name, module, _stack_experts(module, by_expert)
     for stored in fused:
         yield from _split_fused_experts(experts, stored, is_alone=len(fused) == 1, interleaved=interleaved)
 
@@ -137,9 +148,8 @@ def _split_fused_experts(
     n_experts, hidden_size, inner_size = weight_shape(experts.down_proj)
     rows = stored.b.shape[0]
     columns = stored.a.shape[1]
-    parameter = {(2 * inner_size, hidden_size): "gate_up_proj", (hidden_size, inner_size): "down_proj"}.get(
-        (rows, columns)
-    )
+    parameters_by_shape = {(2 * inner_size, hidden_size): "gate_up_proj", (hidden_size, inner_size): "down_proj"}
+    parameter = parameters_by_shape.get((rows, columns))
     if parameter is None or stored.a.shape[0] % n_experts or (is_alone and rows == columns):
         raise ValueError(f"{stored.name} has an unknown layout of experts; save it with a current version of PEFT")
     a = stored.a.reshape(n_experts, -1, columns)

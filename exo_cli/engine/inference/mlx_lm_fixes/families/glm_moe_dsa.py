@@ -28,8 +28,8 @@ def _share_indexers(model: Any, fields: Config) -> None:
     if "shared" not in indexer_types:
         return
     selection = _SharedSelection()
-    for layer, kind in zip(model.layers, indexer_types, strict=False):
-        if kind == "shared":
+    for layer, indexer_type in zip(model.layers, indexer_types, strict=False):
+        if indexer_type == "shared":
             layer.self_attn.indexer = selection
         else:
             override_forward(layer.self_attn.indexer, _select_and_share, selection=selection)

@@ -16,6 +16,7 @@ def _share_rope_with_indexers(model: Any, fields: Config) -> None:
 
 
 def _restore_published_names(model: Any, _config: Config, weights: Weights) -> None:
+    """Rename the tensors of MoE layers from `mlp` to `block_sparse_moe`, and split a dense MLP's fused projection."""
     modules = dict(model.named_modules())
     for name in list(weights):
         layer, separator, rest = name.partition(".mlp.")
@@ -26,7 +27,8 @@ def _restore_published_names(model: Any, _config: Config, weights: Weights) -> N
             weights[f"{layer}.block_sparse_moe.{rest}"] = weights.pop(name)
         elif rest == "gate_up_proj.weight" and f"{layer}.mlp" in modules:
             gate, up = mx.split(weights.pop(name), 2)
-            weights[f"{layer}.mlp.gate_proj.weight"], weights[f"{layer}.mlp.up_proj.weight"] = gate, up
+            weights[f"{layer}.mlp.gate_proj.weight"] = gate
+            weights[f"{layer}.mlp.up_proj.weight"] = up
 
 
 FIXES = FamilyFixes(
