@@ -20,12 +20,14 @@ def authenticate_group(group: mx.distributed.Group, key: Secret) -> None:
         nonces = _all_gather(group, nonce)
         nonces[rank] = nonce  # Neighbors must not be able to replay the nonces of an earlier group.
         challenge = b"".join(nonces)
-        expected = [hmac.digest(key.key, b"exo rank %d " % each + challenge, "sha256") for each in range(group.size())]
+        expected = [
+            hmac.digest(key.key, b"exo rank %d " % prover + challenge, "sha256") for prover in range(group.size())
+        ]
         proofs = _all_gather(group, expected[rank])
     except RuntimeError as error:
         raise EngineError(f"rank {rank} lost its group during authentication: {error}", "no_ring") from error
-    for other, pair in enumerate(zip(proofs, expected, strict=True)):
-        if not hmac.compare_digest(*pair):
+    for other, (proof, expected_proof) in enumerate(zip(proofs, expected, strict=True)):
+        if not hmac.compare_digest(proof, expected_proof):
             raise EngineError(f"rank {other} did not prove that it holds the cluster secret", "no_ring")
 
 

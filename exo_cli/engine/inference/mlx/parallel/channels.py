@@ -45,7 +45,8 @@ class MlxChannel(Channel):
     def __init__(self, group: mx.distributed.Group) -> None:
         self.group = group
         self._size = group.size()
-        self._next, self._previous = (group.rank() + 1) % self._size, (group.rank() - 1) % self._size
+        self._next = (group.rank() + 1) % self._size
+        self._previous = (group.rank() - 1) % self._size
         self._async_stream = mx.new_stream(mx.cpu)
 
     def send(self, arrays: Sequence[mx.array], *, blocking: bool) -> None:
@@ -81,7 +82,8 @@ class TlsChannel(Channel):
         self._spin_seconds = 0.0 if device.on_gpu() else _CPU_SPIN_SECONDS
         # Rank 0 queues replies, so that the last rank never blocks. Other ranks apply backpressure to prefill.
         buffer = 0 if rank else _MAX_REPLIES_PER_RANK * self._size
-        own, following = (split_ring_address(addresses[index % self._size]) for index in (rank, rank + 1))
+        own = split_ring_address(addresses[rank % self._size])
+        following = split_ring_address(addresses[(rank + 1) % self._size])
         keys = derive_hop_keys(key, addresses, rank)
         try:
             self._link = RingLink(own, following, keys, buffer, is_interrupted)
@@ -134,7 +136,8 @@ def init_tcp_group(addresses: Sequence[str], rank: int) -> mx.distributed.Group:
         with tempfile.TemporaryFile("w+") as file:
             json.dump([[address] for address in addresses], file)
             file.seek(0)
-            os.environ["MLX_HOSTFILE"], os.environ["MLX_RANK"] = f"/dev/fd/{file.fileno()}", str(rank)
+            os.environ["MLX_HOSTFILE"] = f"/dev/fd/{file.fileno()}"
+            os.environ["MLX_RANK"] = str(rank)
             group = mx.distributed.init(backend="ring", strict=True)
     except (RuntimeError, ValueError) as error:
         raise join_error(addresses, rank, error) from error

@@ -68,11 +68,12 @@ class Leader(LeaderRank):
         """Receive the final hidden states [B, 1, D], or the error, of the oldest in-flight forward pass."""
         reply = self._ring.receive()
         self.stage_seconds = reply.stage_microseconds / 1e6
-        self._pending_results.popleft().append(
-            self._ring.receive_hidden(reply, self._stage.hidden_size)
-            if reply.op is Op.COMPUTE
-            else EngineError(f"rank {reply.target} failed to run its layers (see its log for the cause)", "rank_failed")
-        )
+        result_slot = self._pending_results.popleft()
+        if reply.op is Op.COMPUTE:
+            result_slot.append(self._ring.receive_hidden(reply, self._stage.hidden_size))
+        else:
+            message = f"rank {reply.target} failed to run its layers (see its log for the cause)"
+            result_slot.append(EngineError(message, "rank_failed"))
 
 
 class Follower(FollowerRank):
@@ -95,10 +96,10 @@ class Follower(FollowerRank):
         if not self._is_last_rank:
             self._ring.send(reply, hidden)
         elif header.needs_logits:
+            if hidden is not None:
+                reply = replace(reply, rows=len(hidden), positions=1)
             # Rank 0 may also be sending, so a blocking send could deadlock.
-            self._ring.send(
-                reply if hidden is None else replace(reply, rows=len(hidden), positions=1), hidden, blocking=False
-            )
+            self._ring.send(reply, hidden, blocking=False)
 
     def _run_layers(self, incoming: mx.array, header: FrameHeader) -> mx.array:
         """Run this rank's layers and return the hidden states. The last rank returns only those that need logits."""
@@ -106,5 +107,6 @@ class Follower(FollowerRank):
         hidden = self._stage.forward_hidden(incoming, cache)
         if self._is_last_rank:
             hidden = header.select_outputs(hidden)
-        mx.eval(hidden if header.needs_logits or not self._is_last_rank else [], cache_state(cache))
+        is_sent = header.needs_logits or not self._is_last_rank
+        mx.eval(hidden if is_sent else [], cache_state(cache))
         return hidden

@@ -32,6 +32,7 @@ class RankProfiler:
                 yield task_id, output
 
     def _finish_request(self, task_id: str, result: GenerationResult | Exception) -> EngineOutput:
+        """Return a request's result. If it is the last one running, stop the timers and add the ranks' times."""
         self.task_ids.remove(task_id)
         if self.task_ids:
             return result

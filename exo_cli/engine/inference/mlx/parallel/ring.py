@@ -138,7 +138,8 @@ class Ring:
         self._tcp_addresses = None if channel else addresses
         self.channel = channel or MlxChannel(init_tcp_group(addresses, rank))
         self.group = self.channel.group
-        self._next, self._previous = (rank + 1) % self.size, (rank - 1) % self.size
+        self._next = (rank + 1) % self.size
+        self._previous = (rank - 1) % self.size
         hosts = [address.rpartition(":")[0] for address in addresses]
         self.local_ranks = hosts.count(hosts[rank])
         self._is_oversubscribed = self.group is not None and self.local_ranks > usable_cpu_count()
@@ -226,7 +227,8 @@ class Ring:
         """Arm the watchdog and raise errors as GroupLostError while communicating with one rank or all."""
         self._waiting_since = time.monotonic()
         try:
-            with rank_timer.collective_pass() if peer_rank is None else rank_timer.waiting():
+            timer = rank_timer.collective_pass() if peer_rank is None else rank_timer.waiting()
+            with timer:
                 yield
         except (RuntimeError, OSError) as error:
             peer = "its group" if peer_rank is None else f"rank {peer_rank}"
@@ -286,8 +288,10 @@ class LeaderRank(ABC):
 
     def gather(self, method: RankMethod, *args: Any) -> list[Any]:
         self._drain_results()
-        self._ring.send_json(Op.GATHER, [method, args, [self.rank_cache.call(method, *args)]])
-        return list(self._ring.receive_json(self._ring.receive())[-1])
+        own_result = self.rank_cache.call(method, *args)
+        self._ring.send_json(Op.GATHER, [method, args, [own_result]])
+        _, _, results = self._ring.receive_json(self._ring.receive())
+        return list(results)
 
     def _drain_results(self) -> None:  # noqa: B027  # Only a pipeline has any.
         """Receive the results of all forward passes in flight, so that the next frame is the reply to a query."""
@@ -320,8 +324,12 @@ class LeaderRank(ABC):
         followers = range(1, self._ring.size)
         for rank in followers:
             self._ring.send(FrameHeader(Op.STOP_TIMER, rank))
-        replies = [self._ring.receive() for _ in followers]
-        return [own_seconds, *(None if reply.source < 0 else reply.source + reply.positions / 1e6 for reply in replies)]
+        compute_seconds = [own_seconds]
+        for _ in followers:
+            reply = self._ring.receive()
+            seconds, microseconds = reply.source, reply.positions
+            compute_seconds.append(None if seconds < 0 else seconds + microseconds / 1e6)
+        return compute_seconds
 
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         self._broadcast_cache_op(FrameHeader(Op.JOIN, cache_id, rows=count, batch=batch))
@@ -345,7 +353,8 @@ class LeaderRank(ABC):
     def set_image_inputs(self, inputs: ImageInputs | None) -> None:
         self._stage.image_inputs = inputs
         for index, name in enumerate(SHARED_FIELDS):
-            if (value := getattr(inputs, name, None)) is not None:
+            value = getattr(inputs, name, None)
+            if value is not None:
                 rows, positions, width = value.shape
                 self._ring.send(FrameHeader(Op.IMAGE_INPUT, index, width, positions, rows), value)
 
@@ -421,42 +430,47 @@ class FollowerRank(ABC):
         failure: Exception | None = None
         while (header := self._receive_frame()).op is not Op.END:
             if header.op is Op.COMPUTE or header.op is Op.FAILED:
-                if header.op is Op.COMPUTE and not header.target and self._failure is None:
+                is_decode = header.op is Op.COMPUTE and not header.target
+                if is_decode and self._failure is None:
                     with self._keeping_in_sync():
                         self.rows.prepare_decode(header.batch, header.positions, header.tentative)
                 self._handle_compute(header)
                 self._release_buffers(header)
                 failure = failure or self._failure
                 self._has_missed_pass |= header.op is Op.FAILED or self._failure is not None
-                continue
-            if header.op is Op.BROADCAST or header.op is Op.GATHER:
+            elif header.op is Op.BROADCAST or header.op is Op.GATHER:
                 self._handle_call(header)
-                continue
-            if header.op is Op.HEADROOM:
-                self._ring.send(replace(header, positions=min(header.positions, device.available_bytes() >> 20)))
-                continue
-            if header.op is Op.START_TIMER or header.op is Op.STOP_TIMER:
+            elif header.op is Op.HEADROOM:
+                least_free_mib = min(header.positions, device.available_bytes() >> 20)
+                self._ring.send(replace(header, positions=least_free_mib))
+            elif header.op is Op.START_TIMER or header.op is Op.STOP_TIMER:
                 self._handle_timer(header)
-                continue
-            if header.op is Op.CLEAR:
-                self._failure = None
-                self._has_missed_pass = False
-                self.rank_cache.clear()
-            elif self._failure is None and not (header.op is Op.TRIM and self._has_missed_pass):
-                with self._keeping_in_sync():
-                    apply_cache_op(self.rows, header)
-            if not self._is_last_rank:
-                self._ring.send(header)
+            else:
+                self._handle_cache_op(header)
         if not self._is_last_rank:
             self._ring.send(header)
         mx.clear_cache()
         return header.target, failure
 
+    def _handle_cache_op(self, header: FrameHeader) -> None:
+        """Apply a cache operation and pass it on. A rank that has failed applies none until CLEAR."""
+        trims_missed_pass = header.op is Op.TRIM and self._has_missed_pass
+        if header.op is Op.CLEAR:
+            self._failure = None
+            self._has_missed_pass = False
+            self.rank_cache.clear()
+        elif self._failure is None and not trims_missed_pass:
+            with self._keeping_in_sync():
+                apply_cache_op(self.rows, header)
+        if not self._is_last_rank:
+            self._ring.send(header)
+
     def _receive_frame(self) -> FrameHeader:
         """Receive the next header, giving the stage any image inputs that precede it."""
         fields: dict[str, mx.array] = {}
         while (header := self._ring.receive()).op is Op.IMAGE_INPUT:
-            value = fields[SHARED_FIELDS[header.target]] = self._ring.receive_hidden(header, header.source)
+            value = self._ring.receive_hidden(header, header.source)
+            fields[SHARED_FIELDS[header.target]] = value
             if not self._is_last_rank:
                 self._ring.send(header, value)
         self._stage.image_inputs = ImageInputs(**fields) if fields else None
@@ -464,15 +478,17 @@ class FollowerRank(ABC):
 
     def _handle_call(self, header: FrameHeader) -> None:
         """Run a `RankCache` call, unless a failed forward pass has left this rank's caches behind."""
-        method, args, results = call = self._ring.receive_json(header)
+        call = self._ring.receive_json(header)
+        method, args, results = call
         if header.op is Op.BROADCAST and not self._is_last_rank:
             self._ring.send_json(header.op, call)
         with self._keeping_in_sync():
             results.append(None if self._has_missed_pass else self.rank_cache.call(method, *args))
-        if header.op is Op.GATHER:
+        if header.op is Op.GATHER:  # `call` now includes this rank's result.
             self._ring.send_json(header.op, call)
 
     def _handle_timer(self, header: FrameHeader) -> None:
+        """Start this rank's timer, or stop it and put its time into the header. Pass the frame on."""
         if header.op is Op.START_TIMER:
             rank_timer.start()
         elif header.target == self._ring.rank:
@@ -485,7 +501,8 @@ class FollowerRank(ABC):
     def _release_buffers(self, header: FrameHeader) -> None:
         """Keep MLX's buffer pool from growing with the context, as the scheduler does on rank 0."""
         self._steps += 1
-        if header.target and header.positions > 1:
+        is_prefill = header.target and header.positions > 1
+        if is_prefill:
             release_prefill_buffers()
         elif self._steps % _CLEAR_POOL_EVERY_STEPS == 0:
             mx.clear_cache()

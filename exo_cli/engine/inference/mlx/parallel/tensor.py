@@ -46,17 +46,20 @@ class Leader(LeaderRank):
             self.max_chunk_tokens = _FIRST_CHUNK_TOKENS
 
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
+        """Send the embeddings to all ranks and run the layers with them. A GPU's prefill also sizes the next chunk."""
+        is_prefill = bool(header.target)
         hidden = self._stage.embed(tokens)
-        with _guard_group(self._ring) if self.is_lazy else nullcontext():
+        guard = _guard_group(self._ring) if self.is_lazy else nullcontext()
+        with guard:
             mx.eval(hidden)  # On a GPU, this is the wait for the previous step's all-reduces.
         self._ring.send(header, hidden)
         _await_ranks(self._ring, header)
         start_time = time.perf_counter()
-        hidden = _run_layers(self._stage, self._ring, hidden, cache, waits=bool(header.target) or not self.is_lazy)
-        if self.is_lazy and header.target and tokens.size >= MIN_CHUNK_TOKENS:
+        hidden = _run_layers(self._stage, self._ring, hidden, cache, waits=is_prefill or not self.is_lazy)
+        if self.is_lazy and is_prefill and tokens.size >= MIN_CHUNK_TOKENS:
             layer_seconds = (time.perf_counter() - start_time) / max(1, len(cache))
             n_tokens = max(MIN_CHUNK_TOKENS, int(tokens.size * _MAX_LAYER_SECONDS / layer_seconds))
-            self.max_chunk_tokens = 1 << (n_tokens.bit_length() - 1)
+            self.max_chunk_tokens = 1 << (n_tokens.bit_length() - 1)  # Rounded down to a power of two.
         return lambda: header.select_outputs(hidden)
 
 
@@ -82,7 +85,8 @@ def _run_layers(stage: Stage, ring: Ring, hidden: mx.array, cache: PromptCache, 
     """Run all layers. Every rank must evaluate the same arrays so that their all-reduce calls match up."""
     with _guard_group(ring):
         hidden = stage.forward_hidden(hidden, cache)
-        (mx.eval if waits else mx.async_eval)(hidden, cache_state(cache))
+        evaluate = mx.eval if waits else mx.async_eval
+        evaluate(hidden, cache_state(cache))
     return hidden
 
 

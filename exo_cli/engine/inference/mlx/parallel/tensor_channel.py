@@ -44,7 +44,8 @@ class Cipher:
         assert connection.session_key is not None
         self._aead = AESGCM(connection.session_key.key)
         self._invalid_tag = InvalidTag
-        self.key, self.nonce = connection.session_key, np.array([0, sender], "<u8")  # Only 12 bytes are used.
+        self.key = connection.session_key
+        self.nonce = np.array([0, sender], "<u8")  # The counter and the sender. Only 12 bytes are used.
 
     def seal(self, data: memoryview) -> memoryview:
         return memoryview(self._aead.encrypt(self._take_nonce(), data, None))
@@ -73,7 +74,8 @@ class TensorChannel(Channel):
         self.rank = rank
         self.size = len(addresses)
         self._spin_seconds = select_spin_seconds()
-        own, following = (split_ring_address(addresses[index % self.size]) for index in (rank, rank + 1))
+        own = split_ring_address(addresses[rank % self.size])
+        following = split_ring_address(addresses[(rank + 1) % self.size])
         keys = derive_hop_keys(key, addresses, rank)
         try:
             with ring_sockets.listen(own) as listener:
@@ -112,8 +114,9 @@ class TensorChannel(Channel):
         if size == 2:  # `out` can hold the other rank's vector.
             parts = [x, out] if rank == 0 else [out, x]
         else:
-            parts = [x if each == rank else np.empty_like(x) for each in range(size)]
-        hops = [(_as_bytes(parts[each]), _as_bytes(parts[each - 1])) for each in range(rank, rank - size + 1, -1)]
+            parts = [x if owner == rank else np.empty_like(x) for owner in range(size)]
+        # Each hop sends on the vector that arrived last, and receives that of the rank before its owner.
+        hops = [(_as_bytes(parts[owner]), _as_bytes(parts[owner - 1])) for owner in range(rank, rank - size + 1, -1)]
         first, second, *others = parts
 
         def gather_and_sum() -> None:
@@ -140,9 +143,10 @@ class TensorChannel(Channel):
             for step in range(2 * (size - 1)):
                 source = chunks[(rank - step) % size]
                 target = chunks[(rank - step - 1) % size]
-                received = np.empty_like(target) if step < size - 1 else target
+                is_reducing = step < size - 1
+                received = np.empty_like(target) if is_reducing else target
                 self._exchange(_as_bytes(source), _as_bytes(received))
-                if received is not target:
+                if is_reducing:
                     target += received
 
     def _exchange(self, source: memoryview, target: memoryview) -> None:
@@ -157,23 +161,29 @@ class TensorChannel(Channel):
         while source or target:
             remaining = len(source) + len(target)
             if source:
-                try:  # noqa: SIM105  # `suppress` would add to every all-reduce.
-                    source = source[self.outgoing.send(source) :]
+                try:  # `suppress` would add to every all-reduce.
+                    n_sent = self.outgoing.send(source)
+                    source = source[n_sent:]
                 except BlockingIOError:
                     pass
             if target:
                 try:
-                    if not (count := self.incoming.recv_into(target)):
+                    n_received = self.incoming.recv_into(target)
+                    if not n_received:
                         raise ConnectionResetError("the previous rank closed the connection")
-                    target = target[count:]
+                    target = target[n_received:]
                 except BlockingIOError:
                     pass
             if remaining == len(source) + len(target):
                 self._wait([self.incoming] if target else [], [self.outgoing] if source else [])
 
     def _wait(self, readers: list[Any], writers: list[Any]) -> None:
+        """Wait until a socket is ready: poll until the spin time is over, and then block."""
         deadline = time.monotonic() + self._spin_seconds
-        while not any(select.select(readers, writers, [], 0 if time.monotonic() < deadline else None)):
+        while True:
+            timeout = 0 if time.monotonic() < deadline else None
+            if any(select.select(readers, writers, [], timeout)):
+                return
             os.sched_yield()
 
 

@@ -48,11 +48,14 @@ def slice_layer(layer: Any, rank: int, shares: Sequence[int], group: Any) -> Non
     Raises:
         EngineError: A block is too small for the ranks, or has a member with an unknown role.
     """
-    for child in (each for each in layer.values() if isinstance(each, nn.Module)):
+    for child in layer.values():
+        if not isinstance(child, nn.Module):
+            continue
         blocks = [module for module in child.modules() if any(name in module for name in _OUTPUTS)]
         for block in blocks:
             _BlockSlicer(block, rank, shares, group).apply()
-        if output := next((child[name] for name in _OUTPUTS if name in child), None):
+        output = next((child[name] for name in _OUTPUTS if name in child), None)
+        if output:
             # This class, unlike the block's, stays in effect when the block gets another implementation.
             row_parallel = nn.QuantizedShardedToAllLinear if "scales" in output else nn.ShardedToAllLinear
             patches.replace_class(output, row_parallel)
@@ -61,7 +64,7 @@ def slice_layer(layer: Any, rank: int, shares: Sequence[int], group: Any) -> Non
             patches.override_method(child, "__call__", _forward_and_reduce)
             child.all_reduce_group = group
             for block in blocks:
-                if rank and "bias" in block.down_proj:
+                if rank and "bias" in block.down_proj:  # The sum must include the bias only once.
                     block.down_proj.bias = mx.zeros_like(block.down_proj.bias)
 
 
@@ -69,14 +72,14 @@ class _BlockSlicer:
     def __init__(self, block: Any, rank: int, shares: Sequence[int], group: Any) -> None:
         self._block = block
         self._group = group
-        self._output = output = next(block[name] for name in _OUTPUTS if name in block)
-        self._width = output.weight.shape[-1] * 32 // getattr(output, "bits", 32)
-        self._n_heads = n_heads = _read_count(block, _HEAD_COUNTS) or self._width
+        self._output = next(block[name] for name in _OUTPUTS if name in block)
+        self._width = self._output.weight.shape[-1] * 32 // getattr(self._output, "bits", 32)  # Before quantization.
+        self._n_heads = _read_count(block, _HEAD_COUNTS) or self._width  # In an MLP, each feature counts as a head.
         has_groups = "k_proj" in block or "in_proj_qkv" in block
-        self._n_groups = n_groups = _read_count(block, _GROUP_COUNTS) if has_groups else n_heads
-        dimension = SplitDimension(
-            n_groups, n_heads // n_groups, self._width // n_heads, getattr(output, "group_size", 1)
-        )
+        self._n_groups = _read_count(block, _GROUP_COUNTS) if has_groups else self._n_heads
+        heads_per_group = self._n_heads // self._n_groups
+        head_size = self._width // self._n_heads
+        dimension = SplitDimension(self._n_groups, heads_per_group, head_size, getattr(self._output, "group_size", 1))
         if "down_proj" in block and dimension.align_to_kernels().max_ranks >= len(shares):
             dimension = dimension.align_to_kernels()
         if dimension.max_ranks < len(shares):
@@ -86,6 +89,7 @@ class _BlockSlicer:
         self._heads, self._groups = self._parts[rank]
 
     def apply(self) -> None:
+        """Slice each member of the block by the rule for its name. Raises EngineError for unknown weights."""
         block = self._block
         for name, member in list(block.items()):
             if member is self._output:
@@ -102,38 +106,47 @@ class _BlockSlicer:
         self._update_counts()
 
     def _cut_member(self, name: str, items: range, n_items: int, n_copies: int) -> None:
+        """Keep `items` of a member's `n_items` heads or groups. `n_copies` ranks keep the same ones."""
         block = self._block
         member = self._block[name]
         if isinstance(member, mx.array):
             slice_parameter(block, name, 0, [_scale(items, n_items, len(member))])
         elif name.endswith("_norm"):
-            if (size := len(member.weight)) > self._width // self._n_heads:  # It spans the heads.
+            size = len(member.weight)
+            spans_heads = size > self._width // self._n_heads
+            if spans_heads:
                 slice_parameter(member, "weight", 0, [_scale(items, n_items, size)])
                 patches.replace_class(member, _SlicedRMSNorm)
-                member.group, member.divisor = self._group, size * n_copies
+                member.group = self._group
+                member.divisor = size * n_copies
         else:
             axis = 0 if name in {"embed_q", "unembed_out"} else -2  # Those have one matrix per head.
             size = member.weight.shape[axis]
             _cut_module(member, Cut(axis, [_scale(items, n_items, size)], size))
 
     def _cut_fused_qkv(self, member: Any) -> None:
+        """Slice the query, key and value segments of a fused projection or convolution."""
         key_dim = self._block.key_dim
         value_dim = self._block.value_dim
         keys = _scale(self._groups, self._n_groups, key_dim)
         values = _scale(self._heads, self._n_heads, value_dim)
         segments = zip((0, key_dim, 2 * key_dim), (keys, keys, values), strict=True)
         ranges = [range(offset + part.start, offset + part.stop) for offset, part in segments]
-        _cut_module(member, Cut(0 if isinstance(member, nn.Conv1d) else -2, ranges, 2 * key_dim + value_dim))
+        axis = 0 if isinstance(member, nn.Conv1d) else -2
+        _cut_module(member, Cut(axis, ranges, 2 * key_dim + value_dim))
 
     def _update_counts(self) -> None:
+        """Set the head counts and sizes that the block has as attributes to those of this rank's slice."""
         block = self._block
         n_heads = len(self._heads)
         n_groups = len(self._groups)
         counts = dict.fromkeys(_HEAD_COUNTS, n_heads) | dict.fromkeys(_GROUP_COUNTS, n_groups)
         counts["num_key_value_groups"] = n_heads // n_groups
         if "conv1d" in block:
-            counts["key_dim"], counts["value_dim"] = n_groups * block.head_k_dim, n_heads * block.head_v_dim
-            counts["conv_dim"] = block.conv1d.groups = 2 * counts["key_dim"] + counts["value_dim"]
+            counts["key_dim"] = n_groups * block.head_k_dim
+            counts["value_dim"] = n_heads * block.head_v_dim
+            counts["conv_dim"] = 2 * counts["key_dim"] + counts["value_dim"]
+            block.conv1d.groups = counts["conv_dim"]
         vars(block).update((name, count) for name, count in counts.items() if name in vars(block))
 
 
@@ -149,7 +162,9 @@ def _scale(items: range, n_items: int, size: int) -> range:
 def _cut_module(module: Any, cut: Cut) -> None:
     """Slice a weight with its quantization parameters, and the bias unless the cut is through the inputs."""
     module.cut = cut
-    axes = dict.fromkeys(("weight", "scales", "biases"), cut.axis) | ({} if cut.axis == -1 else {"bias": -1})
+    axes = dict.fromkeys(("weight", "scales", "biases"), cut.axis)
+    if cut.axis != -1:
+        axes["bias"] = -1
     for name, axis in axes.items():
         if name in module:
             size = module[name].shape[axis]

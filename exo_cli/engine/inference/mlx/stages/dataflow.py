@@ -50,8 +50,9 @@ class Dataflow:
 
     def list_live(self, cut: int) -> list[Activation]:
         """Return the activations that exist before layer `cut`, and that a later layer or the LM head reads."""
-        read = [each for layer in self.layers[cut:] for each in layer.inputs.values()]
-        return [each for each in dict.fromkeys([*read, *self.layers[-1].outputs.values()]) if each.producer < cut]
+        needed = [activation for layer in self.layers[cut:] for activation in layer.inputs.values()]
+        needed += self.layers[-1].outputs.values()
+        return [activation for activation in dict.fromkeys(needed) if activation.producer < cut]
 
 
 def get_dataflow(model: Any) -> Dataflow:
@@ -90,6 +91,7 @@ def probing(model: Any) -> Iterator[PromptCache]:
         with patches.using_originals(), patches.replace_temporarily(mx, "async_eval", lambda *_arrays: None):
             yield list(import_model_module("cache").make_prompt_cache(model))
     finally:
+        # A module keeps its children as dict items, and its other attributes in `vars`.
         for module, children, attributes in saved:
             for fields, previous in ((module, children), (vars(module), attributes)):
                 dict.clear(fields)
@@ -101,39 +103,50 @@ _Call = tuple[dict[Path, Any], dict[Path, Any]]
 
 
 def _trace_dataflow(model: Any) -> Dataflow:
+    """Record the layers' calls in a short and a long pass, and compare them to find the activations and caches."""
     slots = find_layer_slots(model)
     with probing(model) as cache:
-        prefill, continuation = (_record_calls(model, slots, cache, length) for length in _PROBE_LENGTHS)
-    known: dict[int, Activation] = {}
-    owners: dict[int, int] = {}
+        short_calls, long_calls = (_record_calls(model, slots, cache, length) for length in _PROBE_LENGTHS)
+    activations_by_id: dict[int, Activation] = {}
+    owners_by_cache_id: dict[int, int] = {}
     layers = []
-    for index, ((short_before, short_after), (before, after)) in enumerate(zip(prefill, continuation, strict=True)):
-        layers.append(layer := LayerFlow())
+    for index, ((short_before, short_after), (before, after)) in enumerate(zip(short_calls, long_calls, strict=True)):
+        layer = LayerFlow()
+        layers.append(layer)
+        # Inputs and caches. An input that no earlier layer has produced comes from outside the layers.
         for path, node in before.items():
-            if activation := _describe(short_before.get(path), node, -1):
-                layer.inputs[path] = known.setdefault(id(node), activation)
-            for leaf in iter_leaf_caches([node] if is_cache(node) else []):
-                layer.owns_cache |= owners.setdefault(id(leaf), index) == index
-        arguments = {id(node): path for path, node in before.items() if _is_mutable(node)}
+            if activation := _describe(short_before.get(path), node, producer=-1):
+                layer.inputs[path] = activations_by_id.setdefault(id(node), activation)
+            if is_cache(node):
+                for leaf in iter_leaf_caches([node]):
+                    owner = owners_by_cache_id.setdefault(id(leaf), index)
+                    layer.owns_cache |= owner == index
+        # Outputs, which the layer has returned or stored in an argument.
+        argument_paths = {id(node): path for path, node in before.items() if _is_mutable(node)}
         for path, node in after.items():
-            is_output = path[0] == RESULT or node is not before.get(path)
-            if is_output and (activation := _describe(short_after.get(path), node, index)):
-                if id(node) not in known or known[id(node)].producer != index:
-                    known[id(node)] = activation
-                layer.outputs[path] = known[id(node)]
-            elif path[0] == RESULT and not any(layer.result_nodes.get(path[:end]) for end in range(len(path))):
-                layer.result_nodes[path] = arguments.get(id(node))
-    return Dataflow(slots, layers, [owners.get(id(leaf)) for leaf in iter_leaf_caches(cache)])
+            is_in_result = path[0] == RESULT
+            is_output = is_in_result or node is not before.get(path)
+            if is_output and (activation := _describe(short_after.get(path), node, producer=index)):
+                if id(node) not in activations_by_id or activations_by_id[id(node)].producer != index:
+                    activations_by_id[id(node)] = activation
+                layer.outputs[path] = activations_by_id[id(node)]
+            elif is_in_result:
+                is_inside_argument = any(layer.result_nodes.get(path[:end]) for end in range(len(path)))
+                if not is_inside_argument:
+                    layer.result_nodes[path] = argument_paths.get(id(node))
+    return Dataflow(slots, layers, [owners_by_cache_id.get(id(leaf)) for leaf in iter_leaf_caches(cache)])
 
 
 def _record_calls(model: Any, slots: list[Slot], cache: PromptCache, length: int) -> list[_Call]:
+    """Run a pass of `length` positions and return each layer's call. Raises EngineError unless they run in order."""
     calls: list[_Call] = []
     order = []
 
     def record(index: int, layer: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
         before = {path: node for path, node in iter_nodes([args, kwargs]) if len(path) > 1}
         result = layer(*args, **kwargs)
-        calls.append((before, {path: node for path, node in iter_nodes([args, kwargs, result]) if path}))
+        after = {path: node for path, node in iter_nodes([args, kwargs, result]) if path}
+        calls.append((before, after))
         order.append(index)
         return result
 
@@ -153,11 +166,13 @@ def _describe(short: object, long: object, producer: int) -> Activation | None:
     if not isinstance(short, mx.array) or not isinstance(long, mx.array) or short.ndim != long.ndim:
         return None
     varying = [axis for axis in range(long.ndim) if short.shape[axis] != long.shape[axis]]
-    if [(short.shape[axis], long.shape[axis]) for axis in varying] != [_PROBE_LENGTHS]:
+    has_one_position_axis = [(short.shape[axis], long.shape[axis]) for axis in varying] == [_PROBE_LENGTHS]
+    if not has_one_position_axis:
         return None
     if _PROBE_ROWS not in long.shape or long.dtype == mx.bool_ or not long.size:
         return None
-    leading = (long.shape.index(_PROBE_ROWS), *varying)
+    batch_axis = long.shape.index(_PROBE_ROWS)
+    leading = (batch_axis, *varying)
     others = [axis for axis in range(long.ndim) if axis not in leading]
     dtype = None if long.dtype == PROBE_DTYPE else long.dtype
     return Activation((*leading, *others), tuple(long.shape[axis] for axis in others), dtype, producer)

@@ -59,12 +59,13 @@ def unpack_frame(
     """Invert `pack_frame`, narrowing to `compute_dtype` what has no type of its own."""
     arrays = {}
     start = 0
-    for each in activations:
-        rows = frame if len(activations) == 1 else frame[..., start : start + each.width]
-        if each.dtype is not None:
-            rows = rows.astype(each.dtype)
+    for activation in activations:
+        rows = frame if len(activations) == 1 else frame[..., start : start + activation.width]
+        if activation.dtype is not None:
+            rows = rows.astype(activation.dtype)
         elif compute_dtype is not None and rows.dtype.size > compute_dtype.size:
             limit = mx.finfo(compute_dtype).max
             rows = mx.clip(rows, -limit, limit).astype(compute_dtype)
-        arrays[each], start = each.from_rows(rows), start + each.width
+        arrays[activation] = activation.from_rows(rows)
+        start += activation.width
     return arrays

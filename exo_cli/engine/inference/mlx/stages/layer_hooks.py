@@ -20,7 +20,10 @@ def find_layer_slots(model: Any) -> list[Slot]:
 @contextmanager
 def hook_layers(slots: Sequence[Slot], indexes: Iterable[int], hook: Hook) -> Iterator[None]:
     """Route the calls of some layers to `hook` within a block."""
-    replaced = [(index, slots[index][0][slots[index][1]], *slots[index]) for index in indexes]
+    replaced = []
+    for index in indexes:
+        items, position = slots[index]
+        replaced.append((index, items[position], items, position))
     for index, layer, items, position in replaced:
         items[position] = _HookedLayer(index, layer, hook)
     try:

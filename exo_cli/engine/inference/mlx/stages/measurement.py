@@ -23,17 +23,20 @@ def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int
     windows = defaultdict[int | None, set[int | None]](set)
     with probing(model) as cache:
         leaves = list(iter_leaf_caches(cache))
-        tokens = mx.zeros((1, 2 if all(map(can_advance, leaves)) else _GROWTH_TOKENS), mx.int32)
+        n_tokens = 2 if all(map(can_advance, leaves)) else _GROWTH_TOKENS
+        tokens = mx.zeros((1, n_tokens), mx.int32)
         model(tokens, cache=cache)
         first_sizes = [0 if can_advance(leaf) else _count_elements(leaf.state) for leaf in leaves]
         model(tokens, cache=cache)
     for owner, leaf, first_size in zip(owners, leaves, first_sizes, strict=True):
         if is_recurrent(leaf):
             for state in _list_arrays(leaf.cache):
-                sizes[owner]["conv_size" if state.dtype == PROBE_DTYPE else "state_size"] += state.size
-        elif not can_advance(leaf):
+                size_field = "conv_size" if state.dtype == PROBE_DTYPE else "state_size"
+                sizes[owner][size_field] += state.size
+        elif not can_advance(leaf):  # An unknown class: what grows counts as KV cache, and the rest as fixed state.
             growth = max(0, _count_elements(leaf.state) - first_size)
-            sizes[owner].update(kv_size=-(-growth // _GROWTH_TOKENS), conv_size=max(0, first_size - growth))
+            growth_per_token = -(-growth // _GROWTH_TOKENS)  # Rounded up.
+            sizes[owner].update(kv_size=growth_per_token, conv_size=max(0, first_size - growth))
             windows[owner].add(None)
         elif leaf.keys is not None:
             sizes[owner]["kv_size"] += _count_elements([leaf.keys, leaf.values]) // leaf.keys.shape[2]
@@ -48,7 +51,8 @@ def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int
         )
         for index, layer in enumerate(model.layers)
     ]
-    return layers, max(0, _count_bytes(model.parameters()) - sum(layer.weight_bytes for layer in layers))
+    outer_bytes = _count_bytes(model.parameters()) - sum(layer.weight_bytes for layer in layers)
+    return layers, max(0, outer_bytes)
 
 
 def _list_arrays(tree: Any) -> list[mx.array]:

@@ -12,13 +12,17 @@ from exo_cli.engine.inference.mlx.caches.rank_cache import advance_placeholders,
 from exo_cli.engine.inference.mlx.stages.dataflow import RESULT, get_dataflow
 from exo_cli.engine.inference.mlx.stages.frames import Activation
 from exo_cli.engine.inference.mlx.stages.layer_hooks import hook_layers
-from exo_cli.engine.inference.mlx.stages.trees import get_node, is_cache, set_node
+from exo_cli.engine.inference.mlx.stages.trees import Path, get_node, is_cache, set_node
 
 Arrays = dict[Activation, mx.array]
 
 
 class _LayersDone(Exception):  # noqa: N818  # Not an error.
     """Ends a forward pass before its LM head."""
+
+
+def _select_activations(by_path: dict[Path, Activation], wanted: set[Activation]) -> list[tuple[Path, Activation]]:
+    return [(path, activation) for path, activation in by_path.items() if activation in wanted]
 
 
 class PartialPass:
@@ -36,21 +40,18 @@ class PartialPass:
         self.incoming = incoming
         self.outgoing = outgoing
         flows = self._dataflow.layers
-        received = {*incoming}
-        sent = {*outgoing} - {*incoming}
-        self._replaced = [[item for item in flow.inputs.items() if item[1] in received] for flow in flows]
-        self._collected_inputs = [
-            [item for item in flow.inputs.items() if item[1] in sent and item[1].producer < 0] for flow in flows
-        ]
-        self._collected_outputs = [[item for item in flow.outputs.items() if item[1] in sent] for flow in flows]
+        received = set(incoming)
+        sent = set(outgoing) - received
+        sent_from_outside = {activation for activation in sent if activation.producer < 0}
+        self._replaced = [_select_activations(flow.inputs, received) for flow in flows]
+        self._collected_inputs = [_select_activations(flow.inputs, sent_from_outside) for flow in flows]
+        self._collected_outputs = [_select_activations(flow.outputs, sent) for flow in flows]
         self._last = len(flows) - 1
-        self._hooked = [
-            index
-            for index, *actions in zip(
-                range(len(flows)), self._replaced, self._collected_inputs, self._collected_outputs, strict=True
-            )
-            if index not in layers or index == self._last or any(actions)
-        ]
+        self._hooked = []
+        for index in range(len(flows)):
+            is_boundary = self._replaced[index] or self._collected_inputs[index] or self._collected_outputs[index]
+            if index not in layers or index == self._last or is_boundary:
+                self._hooked.append(index)
         self._cache_sources: list[int] | None = None
 
     def run_layers(self, tokens: mx.array, cache: PromptCache | None, arrays: Arrays, **options: Any) -> Arrays:
@@ -83,6 +84,7 @@ class PartialPass:
         args: list[Any],
         kwargs: dict[str, Any],
     ) -> Any:
+        """Run or skip one layer, exchanging activations with `arrays`. With `stops`, end the pass when it is done."""
         call: list[Any] = [args, kwargs, None]
         for path, activation in self._collected_inputs[index]:
             arrays.setdefault(activation, get_node(call, path))
@@ -94,8 +96,11 @@ class PartialPass:
                 arrays[activation] = get_node(call, path)
         else:
             self._skip_layer(index, call, shape, arrays, zeros)
-        if stops and (index == self._last or (not self._layers and all(each in arrays for each in self.outgoing))):
-            raise _LayersDone
+        if stops:
+            # A pass without layers is done as soon as it has collected all that it must send.
+            is_done_early = not self._layers and all(activation in arrays for activation in self.outgoing)
+            if index == self._last or is_done_early:
+                raise _LayersDone
         return call[RESULT]
 
     def _skip_layer(
@@ -104,27 +109,34 @@ class PartialPass:
         """Fill in a result of the form that the model's loop expects."""
         flow = self._dataflow.layers[index]
         if flow.owns_cache:
-            advance_placeholders(iter_leaf_caches(filter(is_cache, (*call[0], *call[1].values()))), *shape)
+            args, kwargs, _ = call
+            layer_caches = filter(is_cache, (*args, *kwargs.values()))
+            advance_placeholders(iter_leaf_caches(layer_caches), *shape)
         for path, source in flow.result_nodes.items():
             set_node(call, path, source and get_node(call, source))
         for path, activation in flow.outputs.items():
-            if (key := (activation.axes, activation.token_shape)) not in zeros:
+            key = (activation.axes, activation.token_shape)
+            if key not in zeros:
                 zeros[key] = activation.from_rows(mx.zeros((*shape, activation.width)))
             set_node(call, path, arrays.get(activation, zeros[key]))
 
     def _borrow_caches(self, cache: PromptCache) -> PromptCache:
         """Show the model a local cache of the same class in the place of each one that cannot be advanced."""
         if self._cache_sources is None:
-            owners = iter(self._dataflow.cache_owners)
-            entries = [[next(owners) for _ in iter_leaf_caches([entry])] for entry in cache]
-            remote = {
-                index
-                for index, entry in enumerate(entries)
-                if any(owner is not None and owner not in self._layers for owner in entry)
-            }
-            local = {type(entry): index for index, entry in enumerate(cache) if index not in remote}
-            opaque = {index for index in remote if not (hasattr(cache[index], "caches") or can_advance(cache[index]))}
-            self._cache_sources = [
-                local.get(type(entry), index) if index in opaque else index for index, entry in enumerate(cache)
-            ]
+            self._cache_sources = self._choose_cache_sources(cache)
         return [cache[index] for index in self._cache_sources]
+
+    def _choose_cache_sources(self, cache: PromptCache) -> list[int]:
+        """Return, for each layer cache, the index of the one that the model sees in its place."""
+        owners = iter(self._dataflow.cache_owners)
+        remote = set[int]()
+        for index, layer_cache in enumerate(cache):
+            leaf_owners = [next(owners) for _ in iter_leaf_caches([layer_cache])]
+            if any(owner is not None and owner not in self._layers for owner in leaf_owners):
+                remote.add(index)
+        local_by_class = {type(layer_cache): index for index, layer_cache in enumerate(cache) if index not in remote}
+        sources = list(range(len(cache)))
+        for index in remote:
+            if not hasattr(cache[index], "caches") and not can_advance(cache[index]):
+                sources[index] = local_by_class.get(type(cache[index]), index)
+        return sources

@@ -47,7 +47,8 @@ def prune_outer_modules(model: Any) -> None:
     parents = [model]
     for parent in parents:
         for name, parameters in parent.parameters().items():
-            if holds_layers(child := parent[name]):
+            child = parent[name]
+            if holds_layers(child):
                 parents.append(child)
             elif id(child) not in layer_lists and tree_flatten(parameters):
                 vars(parent)[name] = tree_map(_create_stand_in, parent.pop(name), is_leaf=callable)

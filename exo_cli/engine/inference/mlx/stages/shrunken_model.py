@@ -28,7 +28,9 @@ class ShrunkenModel:
         """Raise EngineError if the model is not a sequence of layers, or cannot be shrunk."""
         expected = _describe_dataflow(build_model(config))
         self._get_noise = cache(_create_noise)
-        for self._config in iter_shrunken_configs(config, card_from_config("model", config, 0).hidden_size):
+        hidden_size = card_from_config("model", config, 0).hidden_size
+        for candidate in iter_shrunken_configs(config, hidden_size):
+            self._config = candidate
             try:
                 model = self._build_lazily()
                 if sum(weight.size for weight in _list_weights(model).values()) > _MAX_WEIGHTS:
@@ -47,7 +49,8 @@ class ShrunkenModel:
             if mx.issubdtype(weight.dtype, mx.floating):
                 offset = zlib.crc32(name.encode()) % _NOISE_OFFSETS
                 noise = self._get_noise(weight.shape)[offset : offset + weight.size].reshape(weight.shape)
-                weights.append((name, noise + 1 if weight.ndim < 2 and "bias" not in name else noise))
+                is_gain = weight.ndim < 2 and "bias" not in name
+                weights.append((name, noise + 1 if is_gain else noise))
         model.update(tree_unflatten(weights))
         model.eval()
         return model
@@ -69,6 +72,10 @@ def _describe_dataflow(model: Any) -> list[object]:
 
 
 def _create_noise(shape: tuple[int, ...]) -> mx.array:
-    scale = 0.2 if len(shape) < 2 else max(*shape[-1:], shape[1] * (shape[-1] == 1), 1) ** -0.5
+    """Return flat noise for a weight of `shape`, with room for any offset. A matrix's is scaled by its fan-in."""
+    scale = 0.2
+    if len(shape) >= 2:
+        fan_in = shape[1] if shape[-1] == 1 else shape[-1]  # A depthwise convolution is [channels, kernel size, 1].
+        scale = max(fan_in, 1) ** -0.5
     noise = np.random.default_rng(0).standard_normal(math.prod(shape) + _NOISE_OFFSETS, np.float32)
     return mx.array(noise * scale)

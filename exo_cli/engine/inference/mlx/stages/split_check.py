@@ -46,9 +46,11 @@ def find_cuts(config: Config) -> list[int]:
     """
     with _checking():
         shrunken = ShrunkenModel(config)
-        if not (cuts := _list_cuts(shrunken.build())):
+        cuts = _list_cuts(shrunken.build())
+        if not cuts:
             raise EngineError("its layers share state that cannot be sent between nodes", "unsupported_model")
         n_layers = card_from_config("model", config, 0).n_layers
+        # Verify one whole split, at the cuts that are nearest to one third and two thirds of the layers.
         sample = {min(cuts, key=lambda cut: abs(3 * cut - thirds * n_layers)) for thirds in (1, 2)}
         _verify_logits(shrunken, [0, *sorted(sample), n_layers])
         return cuts
@@ -62,12 +64,13 @@ def verify_split(config: Config, layers: Sequence[range]) -> bool:
     """
     with _checking():
         shrunken = ShrunkenModel(config)
-        boundaries = [0, *(each.stop for each in layers)]
+        boundaries = [0, *(stage_layers.stop for stage_layers in layers)]
         try:
             whole, stages = _verify_logits(shrunken, boundaries)
         except Exception as error:  # A layer fails in any way without the state that it expects.
             cuts = _list_cuts(shrunken.build())
-            if not cuts or not (invalid := {*boundaries[1:-1]} - {*cuts}):
+            invalid = set(boundaries[1:-1]) - set(cuts)
+            if not cuts or not invalid:
                 raise
             nearest = min(cuts, key=lambda cut: abs(cut - min(invalid)))
             reason = f"layers share state across layer {min(invalid)}; --layers can cut it after {nearest} instead"
@@ -109,13 +112,17 @@ def _checking() -> Iterator[None]:
 
 
 def _list_cuts(model: Any) -> list[int]:
-    """Work backward: a cut is valid if the layers up to the next valid one reproduce their outputs from its frames."""
+    """Return the layers at which a stage can start, working backward from the last.
+
+    A cut is valid if the layers up to the next valid one reproduce their outputs from its frames.
+    """
     dataflow = get_dataflow(model)
     tokens = _create_tokens(_SINGLE_STEPS)
     n_layers = len(dataflow.layers)
     new_cache = _create_black_box(model).new_cache
     live = [[], *(dataflow.list_live(cut) for cut in range(1, n_layers + 1))]
-    whole = PartialPass(model, range(n_layers), [], list({each for activations in live for each in activations}))
+    all_live = list({activation for activations in live for activation in activations})
+    whole = PartialPass(model, range(n_layers), [], all_live)
     expected = _run_single(lambda x, cache: whole.run_layers(x, cache, {}), new_cache, tokens)
 
     def compare_outputs(start: int, end: int) -> str | None:
@@ -123,13 +130,13 @@ def _list_cuts(model: Any) -> list[int]:
         segment = PartialPass(model, range(start, end), live[start], live[end])
         cache = new_cache()
         for step_tokens, reference in zip(tokens, expected, strict=True):
-            incoming: Arrays = {each: copy.copy(reference[each]) for each in live[start]}
+            incoming: Arrays = {activation: copy.copy(reference[activation]) for activation in live[start]}
             try:
                 actual = segment.run_layers(mx.zeros_like(step_tokens) if start else step_tokens, cache, incoming)
-                for each in live[end]:
-                    if each in incoming:
+                for activation in live[end]:
+                    if activation in incoming:
                         continue
-                    if reason := compare_arrays(actual[each], reference[each], _TOLERANCE).reason:
+                    if reason := compare_arrays(actual[activation], reference[activation], _TOLERANCE).reason:
                         return reason
             except Exception as error:  # A layer fails in any way without the state that it expects.
                 return describe_exception(error)
@@ -137,7 +144,7 @@ def _list_cuts(model: Any) -> list[int]:
 
     def overwrite_hidden_state(start: int, end: int) -> None:
         """Leave the state of a single token, lazily. Stale indexes into a longer context would corrupt memory."""
-        incoming = {each: copy.copy(expected[-1][each]) for each in live[start]}
+        incoming = {activation: copy.copy(expected[-1][activation]) for activation in live[start]}
         PartialPass(model, range(start, end), live[start], []).run_layers(tokens[-1], new_cache(), incoming)
 
     boundaries = [n_layers]
@@ -155,11 +162,15 @@ def _list_cuts(model: Any) -> list[int]:
 
 def _verify_logits(shrunken: ShrunkenModel, boundaries: Sequence[int]) -> tuple[GenericModel, list[Stage]]:
     """Return the whole model and its stages, each pruned as on its own rank. Raises EngineError if they disagree."""
-    whole, stages = _create_black_box(model := shrunken.build()), []
+    model = shrunken.build()
+    whole = _create_black_box(model)
     if len(model.layers) != boundaries[-1]:
         raise EngineError(f"it has {len(model.layers)} layers, not {boundaries[-1]}", "unsupported_model")
+    stages = []
     for start, end in pairwise(boundaries):
-        prune_to_stage(model := shrunken.build(), spec := StageSpec(range(start, end), is_first_rank=start == 0))
+        model = shrunken.build()
+        spec = StageSpec(range(start, end), is_first_rank=start == 0)
+        prune_to_stage(model, spec)
         stages.append(Stage(model, spec))
     if reason := _compare_logits(whole, stages, _run_single, _SINGLE_STEPS):
         raise EngineError(f"a trial split changes its output: {reason}", "unsupported_model")
@@ -170,10 +181,12 @@ def _compare_logits(
     whole: GenericModel, stages: Sequence[Stage], run: Callable[..., list[Any]], steps: Sequence[tuple[int, int]]
 ) -> str | None:
     """Return the reason why the stages' logits are not those of the whole model, if there is one."""
-    frames = tokens = _create_tokens(steps)
+    tokens = _create_tokens(steps)
     expected = run(whole.forward_tokens, whole.new_cache, tokens)
+    frames = tokens
     for stage in stages:
-        frames = run(stage.forward_tokens if stage is stages[0] else stage.forward_hidden, stage.new_cache, frames)
+        forward = stage.forward_tokens if stage is stages[0] else stage.forward_hidden
+        frames = run(forward, stage.new_cache, frames)
     for frame, output in zip(frames, expected, strict=True):
         if reason := compare_arrays(stages[0].compute_logits(frame), whole.compute_logits(output), _TOLERANCE).reason:
             return reason
@@ -186,17 +199,21 @@ def _run_single(forward: _Forward, new_cache: Callable[[], PromptCache], inputs:
 
 
 def _run_batched(forward: _Forward, new_cache: Callable[[], PromptCache], inputs: Sequence[mx.array]) -> list[Any]:
+    """Prefill each longer input as a new row, and decode the others. The first row leaves when the batch shrinks."""
     store = KVCacheStore(new_cache)
+    cache_id = 1
+    batch = 0
     outputs = []
     for x in inputs:
-        if x.shape[1] > 1:
-            store.fork(1, 0, 0)
-            outputs.append(_run_step(forward, x, store.get(1)))
-            store.add_to_batch(1, 1, 0)
+        is_prompt = x.shape[1] > 1
+        if is_prompt:
+            store.fork(cache_id, source=0, length=0)
+            outputs.append(_run_step(forward, x, store.get(cache_id)))
+            store.add_to_batch(cache_id, count=1, batch=batch)
             continue
-        if len(x) < store.batch_size(0):
-            store.remove_from_batch(0, 0, 0)
-        outputs.append(_run_step(forward, x, store.batch_cache(0)))
+        if len(x) < store.batch_size(batch):
+            store.remove_from_batch(row=0, cache_id=0, batch=batch)
+        outputs.append(_run_step(forward, x, store.batch_cache(batch)))
     return outputs
 
 

@@ -21,7 +21,8 @@ def iter_nodes(node: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
     if isinstance(node, list | tuple):
         children = enumerate(node)
     elif not (callable(node) or is_cache(node) or isinstance(node, mx.array)):
-        children = (node if isinstance(node, dict) else getattr(node, "__dict__", {})).items()
+        fields = node if isinstance(node, dict) else getattr(node, "__dict__", {})
+        children = fields.items()
     for key, child in children:
         yield from iter_nodes(child, (*path, key))
 
