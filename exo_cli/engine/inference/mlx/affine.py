@@ -25,11 +25,13 @@ def fit_scales_and_biases(groups: Array, bits: int) -> tuple[Array, Array]:
     scales = (groups.max(axis=1, keepdims=True) - biases) / ((1 << bits) - 1)
     means = groups.mean(axis=1, keepdims=True)
     # With eight bits, rounding the scale to 16 bits undoes the gain.
-    for _ in range(_FIT_ITERATIONS if bits < 8 else 0):
+    n_iterations = _FIT_ITERATIONS if bits < 8 else 0
+    for _ in range(n_iterations):
         codes = _round_to_codes(groups, scales, biases, bits)
         mean_codes = codes.mean(axis=1, keepdims=True)
         codes -= mean_codes
-        covariances, variances = (np.einsum("ij,ij->i", codes, other)[:, None] for other in (groups, codes))
+        covariances = np.einsum("ij,ij->i", codes, groups)[:, None]
+        variances = np.einsum("ij,ij->i", codes, codes)[:, None]
         scales = covariances / np.maximum(variances, 1e-6)
         biases = means - scales * mean_codes
     return scales, biases

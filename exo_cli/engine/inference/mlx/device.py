@@ -152,13 +152,16 @@ def set_blas_threads(threads: int) -> None:
 
 
 def _explain_backend_error(error: Exception) -> str:
+    """Return why MLX does not work here: an unsupported Mac, an old libc, or else the error itself."""
     machine = platform.machine()
     release = platform.mac_ver()[0]
-    if sys.platform == "darwin" and (machine != "arm64" or int(release.partition(".")[0] or 0) < 14):
+    macos_major = release.partition(".")[0] or 0
+    if sys.platform == "darwin" and (machine != "arm64" or int(macos_major) < 14):
         return f"mlx needs a Mac with Apple silicon and macOS 14 or newer (this is {machine}, macOS {release})"
     library, version = platform.libc_ver()
     if sys.platform == "linux":
-        if library != "glibc" or tuple(map(int, version.split(".")[:2])) < _MIN_GLIBC:
+        has_recent_glibc = library == "glibc" and tuple(map(int, version.split(".")[:2])) >= _MIN_GLIBC
+        if not has_recent_glibc:
             return f"mlx needs glibc 2.35 or newer (this system has {library or 'another libc'} {version})".rstrip()
         return f"no mlx backend is available ({type(error).__name__}: {error}): {backend_install_command()}"
     return f"mlx is unavailable ({type(error).__name__}: {error})"

@@ -81,7 +81,8 @@ class MlxEngine:
             channel: Channel | None = None
             instance = self._config.instance
             resources = self._config.resources
-            if (key := resources.ring_key) and instance.prefers_tls and instance.shares:
+            key = resources.ring_key
+            if key and instance.prefers_tls and instance.shares:
                 channel = TensorChannel(ring, rank, key, resources.is_interrupted)
             elif key and instance.prefers_tls:
                 channel = self._tls_channel = TlsChannel(ring, rank, key, resources.is_interrupted)
@@ -110,7 +111,8 @@ class MlxEngine:
         self._tls_channel.close()
         self._scheduler = None
         self._forget_tasks()
-        (self._follower or cast("LeaderRank", self._loaded.model_runner)).reset()
+        rank = self._follower or cast("LeaderRank", self._loaded.model_runner)
+        rank.reset()
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the shard's layers, and the tokenizer on rank 0."""
@@ -119,6 +121,7 @@ class MlxEngine:
         if self._config.shard.world_size > 1 and self._ring is None:
             raise EngineError("cannot load a shard before joining the ring", "no_ring")
         if self._ring is not None and self._load_result is not None:
+            # A rank that rejoins keeps its weights, but must vote again with the ranks that are loading.
             self._ring.repeat_votes()
             return self._load_result
         # OpenBLAS threads spin: two ranks with two threads each ran 20 times slower on two cores.
@@ -176,14 +179,16 @@ class MlxEngine:
                     f"the mlx engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
                 )
             sampling = params.sampling.with_defaults(self._loaded.default_sampling)
-            logit_bias = (*params.logit_bias, *((token, -math.inf) for token in self._loaded.suppressed_tokens))
+            suppression = [(token, -math.inf) for token in self._loaded.suppressed_tokens]
+            logit_bias = (*params.logit_bias, *suppression)
             resolved_params = params.model_copy(update={"sampling": sampling, "logit_bias": logit_bias})
             if params.tokenizer_query is not None:
                 answer = answer_tokenizer_query(params, self._loaded.tokenizer, self._config.instance.context_tokens)
                 self._answers += ((task_id, output) for output in answer)
             elif resolved_params.json_schema is None and not resolved_params.enabled_tools:
                 self._active_scheduler.add_request(task_id, resolved_params, cancelled)
-                if params.benchmark and (profiler := self._loaded.profiler):
+                profiler = self._loaded.profiler
+                if params.benchmark and profiler:
                     profiler.add_request(task_id)
             else:
                 self._grammar_queue.add(task_id, resolved_params, cancelled)
@@ -204,10 +209,13 @@ class MlxEngine:
         yield from self._admit_compiled_requests()
         outputs = self._active_scheduler.step()
         profiler = self._loaded.profiler
-        yield from profiler.annotate(outputs) if profiler and profiler.task_ids else outputs
+        if profiler and profiler.task_ids:
+            yield from profiler.annotate(outputs)
+        else:
+            yield from outputs
 
     def check_health(self, cancelled: Cancelled) -> None:
-        """The other ranks take part because a suspect failure in a step has kept them following."""
+        """Run a minimal request. The other ranks take part, because a suspect failure has kept them following."""
         if self._ring is not None and self._tasks_finished == self._tasks_received:
             return  # The task failed before it reached them.
         run_request(self._active_scheduler, MINIMAL_CHAT, cancelled)
@@ -251,9 +259,9 @@ class MlxEngine:
         self._leader = self._follower = self._ring = self._scheduler = None
 
     def _admit_compiled_requests(self) -> Iterator[tuple[str, EngineOutput]]:
-        for task_id, pending in self._grammar_queue.pop_ready(
-            is_idle=not self._active_scheduler.has_unfinished_requests
-        ):
+        """Schedule the requests whose grammars have compiled. Yield the results of failed or cancelled ones."""
+        is_idle = not self._active_scheduler.has_unfinished_requests
+        for task_id, pending in self._grammar_queue.pop_ready(is_idle=is_idle):
             try:
                 if pending.failure is not None:
                     raise pending.failure

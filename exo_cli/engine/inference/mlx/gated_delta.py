@@ -66,7 +66,9 @@ def chunked_gated_delta(
     q and k are [B, L, Hk, Dk], v is [B, L, H, Dv], g is [B, L, H] or [B, L, H, Dk], and beta is [B, L, H]. Consecutive
     heads share a query and key. Positions outside `mask` [B, L] leave the state unchanged.
     """
-    (batch_size, length, n_heads, value_dim), key_dim, dtype = v.shape, k.shape[-1], q.dtype
+    batch_size, length, n_heads, value_dim = v.shape
+    key_dim = k.shape[-1]
+    dtype = q.dtype
     chunk_size = min(_CHUNK_TOKENS, 1 << (length - 1).bit_length())
 
     def to_chunks(x: mx.array, neutral: int = 0) -> mx.array:
@@ -80,6 +82,7 @@ def chunked_gated_delta(
 
     q, k, v, beta = map(to_chunks, (q, k, v, beta[..., None]))
     g = to_chunks(g if g.ndim == 4 else g[..., None], neutral=1)
+    # Everything that does not depend on the state is computed for all chunks at once.
     qk, kk = _decayed_scores(q, k, g)
     solver = _invert_unit_lower(beta * kk) * _transpose(beta)
     since_start, until_end = _block_decays(g, chunk_size)
@@ -100,7 +103,7 @@ def _decayed_scores(q: mx.array, k: mx.array, g: mx.array) -> tuple[mx.array, mx
     The diagonal of the second result is unspecified.
     """
     chunk_size = g.shape[-2]
-    if g.shape[-1] == 1:
+    if g.shape[-1] == 1:  # One gate per head, which can be applied after the product.
         decay = mx.tril(mx.cumprod(mx.where(mx.tri(chunk_size, chunk_size, -1, dtype=mx.bool_), g, 1), axis=-2))
         return q @ _transpose(k) * decay, k @ _transpose(k) * decay
     # Per-channel gates must be applied before the product. Splitting each decay at a position between its two tokens

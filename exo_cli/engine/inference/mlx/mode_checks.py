@@ -35,17 +35,16 @@ def check_device(config: EngineConfig) -> None:
 
 def check_matmul_kernels(model: Any) -> None:
     """Report if a noticeable part of a model's matrices did not get the CPU kernels."""
-    sizes = [
-        (each, each[name].nbytes)
-        for each in model.modules()
-        for name in ("weight", "ggml_bytes")
-        if name in each and ("scales" in each or hasattr(each, "to_quantized"))
-    ]
-    # Looking up rows costs the same either way.
-    missed = [each for each, _ in sizes if not hasattr(each, "cpu_matmul") and not hasattr(each, "as_linear")]
-    fraction = sum(each.weight.nbytes for each in missed) / max(1, sum(size for _, size in sizes))
+    sizes = []
+    for module in model.modules():
+        if "scales" in module or hasattr(module, "to_quantized"):
+            sizes += [(module, module[name].nbytes) for name in ("weight", "ggml_bytes") if name in module]
+    # Embeddings, which have `as_linear`, do not count: looking up rows costs the same either way.
+    missed = [module for module, _ in sizes if not hasattr(module, "cpu_matmul") and not hasattr(module, "as_linear")]
+    total_bytes = sum(size for _, size in sizes)
+    fraction = sum(module.weight.nbytes for module in missed) / max(1, total_bytes)
     if fraction > _MIN_MISSED_FRACTION:
-        largest = max(missed, key=lambda each: each.weight.nbytes)
+        largest = max(missed, key=lambda module: module.weight.nbytes)
         example = f"{type(largest).__name__} {'x'.join(map(str, largest.weight.shape))}"
         cause = f"no kernel fits the shape or format of {fraction:.0%} of its weights, such as {example}"
         report_fallback(FallbackKind.MATMUL_KERNELS, cause)

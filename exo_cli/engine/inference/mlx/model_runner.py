@@ -169,9 +169,12 @@ class LocalModelRunner:
         self.kv_caches = KVCacheStore(model.new_cache, allows_padded_prefill=model.allows_padded_prefill)
         self.rank_cache = RankCache(self.kv_caches, frozenset)
         self._steps = 0
-        self.fork, self.trim = self.kv_caches.fork, self.kv_caches.trim
-        self.add_to_batch, self.remove_from_batch = self.kv_caches.add_to_batch, self.kv_caches.remove_from_batch
-        self.drop, self.clear = self.kv_caches.drop, self.rank_cache.clear
+        self.fork = self.kv_caches.fork
+        self.trim = self.kv_caches.trim
+        self.add_to_batch = self.kv_caches.add_to_batch
+        self.remove_from_batch = self.kv_caches.remove_from_batch
+        self.drop = self.kv_caches.drop
+        self.clear = self.rank_cache.clear
         self.save_checkpoint = self.kv_caches.save_checkpoint
         self.restore_checkpoint = self.kv_caches.restore_checkpoint
         self.available_bytes = device.available_bytes
@@ -215,7 +218,7 @@ class LocalModelRunner:
         cache = self.kv_caches.batch_cache(batch)
         hidden = self._model.forward_tokens(tokens, cache)
         self._steps += 1
-        if self._steps % _EVALUATE_CACHE_EVERY_STEPS == 0:
+        if self._steps % _EVALUATE_CACHE_EVERY_STEPS == 0:  # See `cache_state` for why.
             mx.async_eval(cache_state(cache))  # type: ignore[no-untyped-call]  # its stub has no types
         if self.is_lazy:
             mx.async_eval(hidden)  # type: ignore[no-untyped-call]  # its stub has no types
@@ -243,16 +246,21 @@ class Stage(ModelAdapter):
 
     def __init__(self, model: Any, stage_spec: StageSpec) -> None:
         """Wrap a loaded model that `prune_to_stage` has pruned to `stage_spec`."""
-        self._model, self._local_layers = model, (layers := stage_spec.layers)
+        layers = stage_spec.layers
+        self._model = model
+        self._local_layers = layers
         self.image_inputs: ImageInputs | None = None
         dataflow = get_dataflow(model)
         end = len(dataflow.layers)
-        incoming, outgoing, final = (dataflow.list_live(cut) for cut in (layers.start, layers.stop, end))
+        incoming = dataflow.list_live(layers.start)
+        outgoing = dataflow.list_live(layers.stop)
+        final = dataflow.list_live(end)
         self._token_pass = PartialPass(model, layers, [], outgoing)
         self._frame_pass = PartialPass(model, layers, incoming, outgoing)
         self._embedding_pass = PartialPass(model, range(0), [], incoming)
         self._head_pass = PartialPass(model, range(end, end), final, [])
-        self.hidden_size = sum(each.width for each in (final if stage_spec.is_first_rank else incoming))
+        received = final if stage_spec.is_first_rank else incoming
+        self.hidden_size = sum(activation.width for activation in received)
         owners = enumerate(dataflow.cache_owners)
         self.placeholders = frozenset(index for index, owner in owners if owner is not None and owner not in layers)
         # MLA applies its mask to the scores as the most negative float, which can overflow to NaN in a padded position.
@@ -280,7 +288,8 @@ class Stage(ModelAdapter):
         """Run a frame from another rank through the local layers."""
         arrays = self._unpack(self._frame_pass, hidden, narrows=self._narrows_input)
         for module in self._stand_ins:
-            module.dtype = next((array.dtype for each, array in arrays.items() if each.dtype is None), hidden.dtype)
+            compute_dtypes = (array.dtype for activation, array in arrays.items() if activation.dtype is None)
+            module.dtype = next(compute_dtypes, hidden.dtype)
         return self._run_layers(self._frame_pass, mx.zeros(hidden.shape[:2], mx.int32), cache, arrays)
 
     def compute_logits(self, hidden: mx.array) -> mx.array:
@@ -303,10 +312,12 @@ class Stage(ModelAdapter):
     def _run_layers(
         self, partial_pass: PartialPass, tokens: mx.array, cache: PromptCache, arrays: Arrays, **options: mx.array
     ) -> mx.array:
+        """Run a partial pass with the pending image inputs, which it consumes, and return the outgoing frame."""
         images = self.image_inputs
         self.image_inputs = None
         layers = get_model_parts(self._model).backbone.layers if images else []
-        with images.applied_to(layers, self._local_layers) if images else nullcontext():
+        image_context = images.applied_to(layers, self._local_layers) if images else nullcontext()
+        with image_context:
             return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))
 
 
@@ -323,6 +334,7 @@ def _find_norm_dtype(layer: Any) -> mx.Dtype | None:
     Norms inside its blocks count only if it has none of its own, as with hyper-connections.
     """
     for modules in (layer.values(), layer.modules()):
-        if dtypes := {each.weight.dtype for each in modules if "Norm" in type(each).__name__ and "weight" in each}:
+        dtypes = {module.weight.dtype for module in modules if "Norm" in type(module).__name__ and "weight" in module}
+        if dtypes:
             return dtypes.pop() if len(dtypes) == 1 else None
     return None

@@ -137,11 +137,10 @@ class DiffusionEngine:
         seed = random_seed() if params.seed is None else params.seed
         for number in range(params.n):
             report_step(number, 0, 0)
-            with (
-                as_file(source) if source else nullcontext() as path,
-                # An empty delta resets the node's watchdog.
-                pipeline.observe(partial(emit, TextDelta("", 0)), partial(report_step, number)),
-            ):
-                png, prompt_tokens = pipeline.render(params, (seed + number) % 2**32, size, path)
+            source_file = as_file(source) if source else nullcontext()
+            reset_watchdog = partial(emit, TextDelta("", 0))  # An empty delta resets the node's watchdog.
+            image_seed = (seed + number) % 2**32
+            with source_file as path, pipeline.observe(reset_watchdog, partial(report_step, number)):
+                png, prompt_tokens = pipeline.render(params, image_seed, size, path)
             emit(Image(number=number, data=base64.b64encode(png).decode()))
         return GenerationResult("stop", Usage(prompt_tokens=prompt_tokens, seconds=time.monotonic() - started_at), seed)

@@ -29,15 +29,18 @@ def resolve_size(size: str, source_size: tuple[int, int] | None, context_tokens:
     Raises:
         EngineError: the size exceeds the context.
     """
-    if (sides := parse_image_size(size)) is None:
+    sides = parse_image_size(size)
+    if sides is None:
         width, height = source_size or (DEFAULT_SIDE, DEFAULT_SIDE)
         max_pixels = min(DEFAULT_SIDE**2, context_tokens * PATCH_SIZE**2)
         max_side = min(MAX_IMAGE_SIDE, max_pixels // min_side)
         scale = min(1, math.sqrt(max_pixels / (width * height)), max_side / max(width, height))
-        width, height = (max(min_side, int(side * scale + 1e-6) // PATCH_SIZE * PATCH_SIZE) for side in (width, height))
+        width = max(min_side, int(width * scale + 1e-6) // PATCH_SIZE * PATCH_SIZE)
+        height = max(min_side, int(height * scale + 1e-6) // PATCH_SIZE * PATCH_SIZE)
     else:
         width, height = sides
-    if (tokens := width * height // PATCH_SIZE**2) > context_tokens:
+    tokens = width * height // PATCH_SIZE**2
+    if tokens > context_tokens:
         message = f"a {width}x{height} image has {tokens} tokens; the context length is {context_tokens}"
         raise EngineError(message, "context_overflow")
     return width, height

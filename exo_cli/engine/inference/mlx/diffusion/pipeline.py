@@ -43,7 +43,8 @@ class DiffusionPipeline:
         self.min_side = _FLUX2_MIN_SIDE if card.family == FLUX2 else MIN_IMAGE_SIDE
         if card.family not in {FLUX2, Z_IMAGE}:
             raise EngineError(f"unsupported diffusion pipeline {card.family!a}", "unsupported_model")
-        models, self._library = (import_mlx_vlm(f"models.{card.family}.{name}") for name in ("model", "pipeline"))
+        models = import_mlx_vlm(f"models.{card.family}.model")
+        self._library = import_mlx_vlm(f"models.{card.family}.pipeline")
         if card.family == FLUX2:
             variant = flux2_variant(card.model_id, read_diffusion_config(folder))
             pipeline = self._library.Flux2ImageEdit(variant=variant, model_path=folder)
@@ -109,7 +110,8 @@ class DiffusionPipeline:
             nonlocal n_done
             n_done += 1
             # An image-to-image edit skips the start of the schedule.
-            on_step(n_done, n_done + len(scheduler.timesteps) - 1 - arguments["step_index"])
+            n_remaining = len(scheduler.timesteps) - 1 - arguments["step_index"]
+            on_step(n_done, n_done + n_remaining)
 
         module_types = {type(module) for component in self._components for module in component.modules()}
         with ExitStack() as hooks:

@@ -44,7 +44,8 @@ class EmbeddingModel:
 
     def forward(self, inputs: Sequence[TokenizedInput]) -> Array:
         """Return float32 [B, D] for a batch of inputs."""
-        batch = np.zeros((3, len(inputs), max(len(item.token_ids) for item in inputs)), np.int32)
+        max_length = max(len(item.token_ids) for item in inputs)
+        batch = np.zeros((3, len(inputs), max_length), np.int32)  # Token IDs, type IDs and mask, right-padded.
         for row, item in enumerate(inputs):
             length = len(item.token_ids)
             batch[:, row, :length] = item.token_ids, item.type_ids, [1] * length
@@ -81,22 +82,25 @@ class EmbeddingModel:
         return network
 
     def _load_modules(self, folder: Path) -> None:
+        """Set the pooling, projections and normalization from the list of sentence-transformers modules."""
         has_projections = bool(self.network.dense)
         for module in json.loads((folder / MODULES_FILE).read_bytes()):
-            kind = str(module["type"]).rpartition(".")[2]
+            class_name = str(module["type"]).rpartition(".")[2]
             path = folder / module["path"]
-            if folder not in (path, path.parent) or path.name == "..":
+            is_inside_model = folder in (path, path.parent) and path.name != ".."
+            if not is_inside_model:
                 raise ValueError(f"{MODULES_FILE} has the invalid path {module['path']!a}")
-            if kind == "Pooling":
+            if class_name == "Pooling":
                 # MLX conversions may lack this file. Only for a decoder does the architecture imply the mode.
                 if self._family in ENCODER_MODULES or (path / CONFIG).is_file():
                     self._pooling = load_model_json(path, CONFIG)
-            elif kind == "Dense" and not self.normalize:
-                self.network.dense += [] if has_projections else _load_dense(path)
-            elif kind == "Normalize":
+            elif class_name == "Dense" and not self.normalize:
+                if not has_projections:
+                    self.network.dense += _load_dense(path)
+            elif class_name == "Normalize":
                 self.normalize = True
-            elif kind != "Transformer":
-                raise ValueError(f"unsupported sentence-transformers module {kind!a}")
+            elif class_name != "Transformer":
+                raise ValueError(f"unsupported sentence-transformers module {class_name!a}")
 
 
 class _WindowedAttention(nn.Module):  # type: ignore[misc]

@@ -20,9 +20,12 @@ class InputTokenizer(InputEncoder):
             raise EngineError(f"cannot load {folder}/tokenizer.json: {error}", "bad_model") from error
         self._tokenizer.no_padding()
         self._tokenizer.no_truncation()
+        # Encode a sample to find the special tokens that surround a text.
         probe = self._tokenizer.encode("a")
         text_positions = [index for index, sequence in enumerate(probe.sequence_ids) if sequence is not None] or [0]
-        super().__init__(max_tokens, vocab_size, probe.ids[: text_positions[0]], probe.ids[text_positions[-1] + 1 :])
+        prefix_ids = probe.ids[: text_positions[0]]
+        suffix_ids = probe.ids[text_positions[-1] + 1 :]
+        super().__init__(max_tokens, vocab_size, prefix_ids, suffix_ids)
         self._check_room(max_tokens - self._tokenizer.num_special_tokens_to_add(True))
         self._tokenizer.enable_truncation(max_tokens)
         self._lowercase = bool(load_optional_model_json(folder, TRANSFORMER_CONFIG).get("do_lower_case"))
@@ -50,4 +53,7 @@ class InputTokenizer(InputEncoder):
         """Cut a query to the context, because tokenizers pairs each overflowing part with each one of the document."""
         text, is_cut = self._prepare(query)
         encoding = self._tokenizer.encode(text, add_special_tokens=False)
-        return (text[: encoding.offsets[-1][1]], True) if encoding.overflowing else (text, is_cut)
+        if not encoding.overflowing:
+            return text, is_cut
+        _, last_token_end = encoding.offsets[-1]
+        return text[:last_token_end], True

@@ -112,6 +112,7 @@ def _list_weights(model: Any) -> dict[str, mx.array]:
 
 
 def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) -> NDArray[np.float32]:
+    """Return random values for a parameter, scaled for the role that its name shows."""
     weight = rng.standard_normal(shape, np.float32)
     if name.endswith("embed_tokens.weight"):
         # Each token marks its experts for the router by a wide margin, so that rounding cannot select others.
@@ -127,7 +128,7 @@ def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) ->
     elif len(shape) > 1:
         weight /= np.sqrt(shape[1] if "conv1d" in name else shape[-1])
     if name.endswith(("q_proj.weight", "q_norm.weight")):
-        weight *= 2  # Even attention would average a wrong key or value away.
+        weight *= 2  # Uniform attention would average a wrong key or value away.
     return weight
 
 
@@ -149,7 +150,8 @@ def _write_tokenizer(folder: Path) -> None:
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     pieces = [*alphabet, *(f"t{token}" for token in range(len(alphabet), VOCAB_SIZE))]
     tokenizer = Tokenizer(models.BPE({piece: token for token, piece in enumerate(pieces)}, []))
-    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(), decoders.ByteLevel()
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel()
+    tokenizer.decoder = decoders.ByteLevel()
     tokenizer.save(str(folder / "tokenizer.json"))
     settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": pieces[-1]}
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))

@@ -41,7 +41,8 @@ def write_models(parent: Path) -> dict[str, dict[str, list[Reference]]]:
 
 def _dequantize(weights: dict[str, mx.array], quantization: dict[str, Any]) -> dict[str, mx.array]:
     dense = {name: array.astype(mx.float32) if array.dtype == mx.bfloat16 else array for name, array in weights.items()}
-    for module in [name.removesuffix(".scales") for name in weights if name.endswith(".scales")]:
+    quantized_modules = [name.removesuffix(".scales") for name in weights if name.endswith(".scales")]
+    for module in quantized_modules:
         packed = dense[f"{module}.weight"], dense.pop(f"{module}.scales"), dense.pop(f"{module}.biases", None)
         dense[f"{module}.weight"] = mx.dequantize(*packed, **quantization).astype(mx.float32)
     return dense
@@ -67,7 +68,7 @@ def measure_baseline() -> rpc.SelfTestBaseline:
 
 def _time_decode(model: Any) -> float:
     steps = import_mlx_lm_full("generate").generate_step(mx.array(SPEED_PROMPT), model, max_tokens=SPEED_TOKENS)
-    next(steps)
+    next(steps)  # The first step includes the prefill.
     start = time.perf_counter()
     n_tokens = 0
     while time.perf_counter() - start < _MAX_TIMED_SECONDS and next(steps, None):

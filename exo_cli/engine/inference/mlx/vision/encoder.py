@@ -68,7 +68,7 @@ class VisionEncoder:
         sections = get_rope_parameters(get_text_fields(self._folder.config))["mrope_section"]
         if self.family.mrope == "chunked":
             axes = [axis for axis, size in enumerate(sections) for _ in range(size)]
-        else:
+        else:  # Interleaved: the axes take turns, and time replaces one whose section is used up.
             axes = [index % 3 if index < 3 * sections[index % 3] else 0 for index in range(sum(sections))]
         return mx.array([[axes]], mx.float32)
 
@@ -81,9 +81,8 @@ class VisionEncoder:
             grid = None
             tokens = inputs["input_ids"][0].tolist()
             if self.family.mrope:
-                _, rows, columns = (
-                    inputs["image_grid_thw"][0] // model.config.vision_config.spatial_merge_size
-                ).tolist()
+                merge_size = model.config.vision_config.spatial_merge_size
+                _, rows, columns = (inputs["image_grid_thw"][0] // merge_size).tolist()
                 grid = rows, columns
             text = processor.tokenizer.decode(tokens, clean_up_tokenization_spaces=False)
             self._layouts[digest] = ImageLayout(
@@ -100,7 +99,7 @@ class VisionEncoder:
 
     def encode(self, data: str, layout: ImageLayout, tile: int) -> mx.array:
         """Return a tile's embeddings followed by N levels of DeepStack features, [1 + N, tokens, D]."""
-        model = self._library[0]
+        model, _ = self._library
         inputs = dict(self._preprocess(data))
         if self.family.is_tiled:
             inputs = {name: value[:, tile : tile + 1] for name, value in inputs.items() if name.startswith("pixel_")}
@@ -156,7 +155,8 @@ class VisionEncoder:
 
 def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
     """Build the model with only its vision weights. mlx-vlm's loader needs files that rank 0 may not have."""
-    if not (weights := open_vision_weights(folder.path)):
+    weights = open_vision_weights(folder.path)
+    if not weights:
         raise ValueError("the checkpoint has only text weights")
     config = {"text_config": {}, **copy.deepcopy(folder.config), "audio_config": None}
     if VISION_FAMILIES[config["model_type"]].needs_flat_config:
@@ -172,11 +172,13 @@ def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
     model.load_weights(list(weights.items()), strict=True)
     model.eval()
     mx.eval(model.parameters())
-    # `get_input_embeddings` also embeds the text, which is discarded.
+    # `get_input_embeddings` also embeds the text, which is discarded, so a stub that returns zeros will do.
     dtype = next(
         value.dtype for value in weights.values() if value.ndim > 1 and mx.issubdtype(value.dtype, mx.floating)
     )
-    dtype, hidden_size = dtype if device.on_gpu() else mx.float32, model_config.text_config.hidden_size
+    if not device.on_gpu():
+        dtype = mx.float32
+    hidden_size = model_config.text_config.hidden_size
     backbone = language_model.get("model", language_model)
     language_model.pop("lm_head", None)
     backbone.clear()

@@ -45,10 +45,13 @@ class ImageInputs:
         with ExitStack() as stack:
             for index in local_layers:
                 layer = layers[index]
-                if self.positions is not None and (attention := getattr(layer, "self_attn", None)) is not None:
+                attention = getattr(layer, "self_attn", None)
+                if self.positions is not None and attention is not None:
                     stack.callback(setattr, attention, "rope", attention.rope)
                     attention.rope = _MultimodalRope(attention.rope, self.positions, self.rope_axes)
-                residual = self.deepstack[index] if self.deepstack is not None and index < len(self.deepstack) else None
+                residual = None
+                if self.deepstack is not None and index < len(self.deepstack):
+                    residual = self.deepstack[index]
                 if residual is not None or self.is_bidirectional is not None:
                     stack.callback(layers.__setitem__, index, layer)
                     layers[index] = _ImageLayer(layer, residual, is_bidirectional=self.is_bidirectional is not None)
@@ -67,6 +70,7 @@ class _MultimodalRope:
         if self._axes is None:
             return self._rope(x, offset=self._positions.reshape(-1))
         rows = x.swapaxes(0, 2)  # [L, n_heads, 1, D], because RoPE takes one offset per row.
+        # Rotate by the positions of each axis, and then take each feature from the axis of its frequency.
         time, height, width = (self._rope(rows, offset=mx.contiguous(axis)) for axis in self._positions[0].T)
         axes = mx.pad(mx.tile(self._axes.reshape(-1), 2), (0, x.shape[-1] - 2 * self._axes.size))
         return mx.where(axes == 1, height, mx.where(axes == 2, width, time)).swapaxes(0, 2)

@@ -68,7 +68,7 @@ class PromptImages:
         """Find the images in the rendered prompt. Return its `tokens` with cache keys in place of the image tokens."""
         if not self._images:
             return tokens
-        occurrences = self._expand(text)[1]
+        _, occurrences = self._expand(text)
         keys = list(tokens)
         indexes = np.flatnonzero(np.equal(tokens, self._encoder.image_token_id)).tolist()
         if len({number for number, _ in occurrences}) < len(self._images):
@@ -102,16 +102,17 @@ class PromptImages:
         inputs = ImageInputs()
         tiles = self._find_tiles(start, end)
         if not tiles:
-            if (position := self.rope_position(start)) != start:
+            position = self.rope_position(start)
+            if position != start:
                 inputs.positions = mx.full((1, 1, 1), position, mx.float32)
             return inputs
         parts = list[mx.array]()
         rows = list[int]()
         for tile in tiles:
-            features = (
-                self._encoder.encode(tile.data, tile.layout, tile.index) if tile.features is None else tile.features
-            )
-            tile.features = features if tile.end > end else None
+            features = tile.features
+            if features is None:
+                features = self._encoder.encode(tile.data, tile.layout, tile.index)
+            tile.features = features if tile.end > end else None  # Keep them only if the next chunk needs them.
             within = slice(bisect_left(tile.token_indexes, start), bisect_left(tile.token_indexes, end))
             parts.append(features[:, within])
             rows += (index - start for index in tile.token_indexes[within])
@@ -119,12 +120,14 @@ class PromptImages:
             return inputs
         dense = mx.zeros((len(parts[0]), end - start, parts[0].shape[2]), parts[0].dtype)
         dense[:, mx.array(rows)] = mx.concatenate(parts, axis=1)
-        inputs.embeddings, inputs.deepstack = dense[:1], dense[1:] if len(dense) > 1 else None
+        inputs.embeddings = dense[:1]
+        inputs.deepstack = dense[1:] if len(dense) > 1 else None
         inputs.is_image = mx.array(np.isin(np.arange(end - start), rows))[None, :, None]
         if self._encoder.is_bidirectional:
             inputs.is_bidirectional = mx.ones((1, 1, 1))
         if self._encoder.family.mrope:
-            inputs.positions, inputs.rope_axes = self._mrope_positions(start, end), self._encoder.rope_axes
+            inputs.positions = self._mrope_positions(start, end)
+            inputs.rope_axes = self._encoder.rope_axes
         return inputs
 
     def _mrope_positions(self, start: int, end: int) -> mx.array:
@@ -142,6 +145,7 @@ class PromptImages:
         return [tile for tile in self._tiles if tile.start < end and start < tile.end]
 
     def _add_image(self, image: InputImage) -> str:
+        """Measure an image and return its marker, or a note of its omission if it is optional and unusable."""
         try:
             self._images.append((image.data, self._encoder.measure(image.data)))
         except EngineError as error:
@@ -156,7 +160,10 @@ class PromptImages:
         return format_marker(len(self._images) - 1)
 
     def _expand(self, text: str) -> tuple[str, list[tuple[int, int]]]:
-        """Expand the markers. Also return each one's image and how many image tokens, quoted ones too, precede it."""
+        """Replace the markers with the images' tokens, and return the text and the markers' occurrences.
+
+        An occurrence is the image's number and the count of image tokens before it, including any that the text quotes.
+        """
         family = self._encoder.family
         expanded = ""
         start = 0
@@ -171,6 +178,8 @@ class PromptImages:
             if not placeholder:
                 raise EngineError("the chat template does not support images", "bad_template")
             expanded += before
-            occurrences.append((number, expanded.count(self._text_tokenizer.decode([self._encoder.image_token_id]))))
-            expanded += self._images[number][1].text + after
+            image_token = self._text_tokenizer.decode([self._encoder.image_token_id])
+            occurrences.append((number, expanded.count(image_token)))
+            _, layout = self._images[number]
+            expanded += layout.text + after
         return expanded + text[start:], occurrences
