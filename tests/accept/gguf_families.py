@@ -3,27 +3,23 @@
 `LLAMA_CPP_SOURCE` names a llama.cpp source tree, for its real vocabularies. `SMOLLM3_GGUF` names SmolLM3-3B as Q4_K_M.
 """
 
-import base64
 import json
 import os
 import shutil
 import subprocess
 import sys
-import urllib.request
 from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
 
 import gguf
 import pytest
-from PIL import Image
 
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.gguf_vocabulary import PRE_TOKENIZERS
 from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.store.inventory import read_gguf
-from tests.engine.inference.llamacpp.random_gguf import write_projector
 from tests.engine.inference.llamacpp_env import find_program, require_llamacpp_env
 from tests.models.nodes import Node, track_peak_memory
 from tests.oracle import gguf_cases, llama_cpp_tokenizer
@@ -104,41 +100,6 @@ def test_suppressed_token_is_never_sampled(tmp_path, exo):
     finally:
         exo("delete", instance["instance_id"])
     assert [step["token_id"] for step in answer["logprobs"]["content"]] == [second]
-
-
-def post_image(url, model, image, *later_messages):
-    """Send an image to a server, and return the response. Later messages make the image optional."""
-    source = {"url": f"data:image/png;base64,{base64.b64encode(image.read_bytes()).decode()}"}
-    messages = [{"role": "user", "content": [{"type": "image_url", "image_url": source}]}, *later_messages]
-    body = json.dumps({"model": model, "messages": messages, "max_tokens": 1}).encode()
-    request = urllib.request.Request(f"{url}/v1/chat/completions", body, {"Content-Type": "application/json"})
-    with urllib.request.urlopen(request, timeout=600) as response:
-        return json.load(response)
-
-
-def test_projector_costs_nothing_until_an_image_is_sent(tmp_path):
-    file, image = gguf_cases.write_gguf(tmp_path, "qwen3"), tmp_path / "red.png"
-    write_projector(projector := tmp_path / f"mmproj-{file.name}")
-    Image.new("RGB", (32, 32), "red").save(image)
-    later = ({"role": "assistant", "content": "Red."}, {"role": "user", "content": "Sure?"})
-    with Node(Path(sys.executable).with_name("exo"), tmp_path, require_llamacpp_env()) as node, node.serve() as url:
-        placed = node.exo("place", file, "--context", 128, "--timeout", "10m")
-        assert placed["engine"] == "mlx"
-        with node.spawn("chat", "--no-place", "--image", image, "Hi") as refused:
-            assert "requires the llamacpp engine" in refused.stderr.read()
-        for send in (
-            lambda: node.exo("chat", "--max-tokens", 16, "--image", image, "Hi")["usage"],
-            lambda: node.exo("chat", "--max-tokens", 16, f"Describe {image}")["usage"],
-            lambda: post_image(url, placed["model"], image),
-            lambda: post_image(url, placed["model"], image, *later),
-        ):
-            assert send().keys().isdisjoint({"warning", "exo_warning"})
-            [added] = [runner for runner in node.exo("runners") if runner["engine"] == "llamacpp"]
-            node.exo("delete", added["instance_id"])
-        node.exo("delete", placed["instance_id"])
-        projector.unlink()
-        node.exo("place", file, "--context", 128, "--timeout", "10m")
-        assert "images were omitted" in post_image(url, placed["model"], image, *later)["exo_warning"]
 
 
 def test_phi3_absorbs_whitespace_after_control_tokens_like_llama_cpp():

@@ -315,7 +315,6 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
             client=PRODUCT,
             user_id=f"session {os.getsid(0)}",  # Each terminal gets a share, however many commands it runs.
             report_progress=host.console.can_redraw or None,
-            place=None if conversation.auto_place else False,
             **conversation.request_options,
         ),
         deadline_seconds=remaining_seconds,

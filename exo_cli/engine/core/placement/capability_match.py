@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, TEXT_ONLY, Capability
-from exo_cli.engine.core.placement.engines import ENGINES, engine_name, reads_model_files, runs_on
+from exo_cli.engine.core.placement.engines import ENGINES, engine_name, reads_model_files
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -55,19 +55,6 @@ def instance_capabilities(state: State, instance: Instance) -> tuple[Capability,
     first = state.nodes.get(instance.shards[0].node_id)
     nodes = [first] if first else state.nodes.values()
     return served_capabilities(instance.model_card, instance.engine, (node.facts for node in nodes))
-
-
-def has_unused_projector(state: State, instance: Instance) -> bool:
-    """Return whether an instance reads only text, although llama.cpp could serve images to its model."""
-    if instance.engine != "mlx" or not instance.model_card.projector_bytes or instance.adapter:
-        return False
-    return any(runs_on("llamacpp", node.facts) for node in state.nodes.values())
-
-
-def offered_capabilities(state: State, instance: Instance) -> tuple[Capability, ...]:
-    """Return what a client may ask of an instance's model. The router loads an unused projector when it is needed."""
-    served = instance_capabilities(state, instance)
-    return (*served, "vision") if has_unused_projector(state, instance) else served
 
 
 def format_capabilities(capabilities: Sequence[Capability]) -> str:

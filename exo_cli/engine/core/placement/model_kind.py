@@ -66,8 +66,7 @@ def missing_capability_error(
     if required == "vision" and card.source == "gguf" and engine in {"mlx", "llamacpp"}:
         if card.projector_bytes:
             hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine llamacpp"
-            reason = f"{label} to a GGUF model requires the llamacpp engine"
-            return UsageError(reason, hint, code="missing_capability", details={"required_engine": "llamacpp"})
+            return UsageError(f"{label} to a GGUF model requires the llamacpp engine", hint, code="missing_capability")
         reason = f"{card.model_id} does not support {label}: it has no matching mmproj file"
         hints = (
             Hint.advice("put its projector beside it, as mmproj-MODEL_FILE.gguf"),

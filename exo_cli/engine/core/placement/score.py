@@ -31,7 +31,7 @@ class Candidate(NamedTuple):
     Attributes:
         is_placed: Whether a replica already runs in this format and on this engine.
         is_stored: Whether the format is already downloaded.
-        is_lossy: Whether the engine would requantize some weights.
+        is_lossy: Whether the engine would requantize some weights, or ignore the image encoder.
     """
 
     plan: Plan

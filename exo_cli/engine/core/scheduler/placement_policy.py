@@ -53,8 +53,10 @@ class ModelFormat:
 
     @cached_property
     def is_lossy_on_mlx(self) -> bool:
-        """Whether the mlx engine has no kernel for one of a GGUF file's types."""
-        return bool(self.headers and list_requantized_types(self.headers, native=True))
+        """Whether the mlx engine ignores a GGUF file's image encoder, or has no kernel for one of its types."""
+        if not self.headers:
+            return False
+        return self.card.projector_bytes is not None or bool(list_requantized_types(self.headers, native=True))
 
     @property
     def is_draft_head(self) -> bool:

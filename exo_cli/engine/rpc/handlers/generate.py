@@ -160,7 +160,6 @@ class _Generation:
         self._auto_place: rpc.PlaceParams | None = None
         if params.get("place"):
             self._auto_place = {**placement, "client": self._client}
-        self._loads_projector = params.get("place") is not False
         self._truncates = bool(cast("rpc.ChatRequest", params).get("truncate"))
         self._deadline = WaitDeadline(params)
         preset_context = preset.context_tokens if preset else None
@@ -246,7 +245,6 @@ class _Generation:
                 context_tokens=self._min_context,
                 auto_place=self._auto_place,
                 deadline=self._deadline,
-                loads_projector=self._loads_projector,
             )
         raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")
 
@@ -362,9 +360,7 @@ class _Generation:
                         finish = response.finish(frame, trio.current_time())
                         if turn is not None:
                             self._router.conversations.record(turn, finish, response.reply)
-                        result = await _result_or_raise(self._node, finish, task_id, instance)
-                        _warn_of_omitted_images(result["item"], self._request, request)
-                        return result
+                        return await _result_or_raise(self._node, finish, task_id, instance)
                     self._progress.add_frame(frame)
                     chunk = response.add_chunk(frame, trio.current_time())
                     if chunk is not None and (self._reports_progress or not isinstance(chunk, ProgressChunk)):
@@ -377,14 +373,6 @@ class _Generation:
             if not is_finished:
                 self._node.requests.abandon(task_id, route.address)
         raise AssertionError("a stream ends with its terminal frame")
-
-
-def _warn_of_omitted_images(item: rpc.Generation, received: GenerationParams, sent: GenerationParams) -> None:
-    if not isinstance(received, ChatParams) or not isinstance(sent, ChatParams):
-        return
-    if received.images and not sent.images:
-        warnings = (item["usage"].get("warning"), "images were omitted, because the instance reads only text")
-        item["usage"]["warning"] = "; ".join(filter(None, warnings))
 
 
 async def _discard_event(_event: rpc.GenerationEvent) -> None:

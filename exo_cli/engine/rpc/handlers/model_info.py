@@ -11,7 +11,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExoError, NotFoundError
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY
-from exo_cli.engine.core.placement.capability_match import offered_capabilities
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import idle_since
 from exo_cli.engine.core.placement.engines import runs_on_cpu
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
@@ -43,7 +43,7 @@ class ModelInfoHandlers:
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
         card = instance.model_card if instance else await self._resolve_stored_model(name)
         shard = instance.shards[0] if instance else None
-        served = offered_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)
+        served = instance_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)
         layers = shard.layers if shard else None
         is_brief = params.get("brief")
         capabilities: list[str] | None = []  # None if this node cannot read them.

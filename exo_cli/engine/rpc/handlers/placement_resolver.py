@@ -255,9 +255,6 @@ class PlacementResolver:
                 # The other format cannot be obtained, so it is no candidate.
                 chosen_only = replace(resolved.request, formats=resolved.request.formats[:1])
                 return resolved._replace(request=chosen_only)
-        if resolved.command.model_card.projector_bytes and resolved.command.engine == "mlx":
-            limit = "images need the llamacpp engine, so the first image will load the model again there"
-            note = f"{note}; {limit}" if note else limit
         if note:
             resolved.notes["format_note"] = note
         return resolved

@@ -5,13 +5,12 @@ import shlex
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from functools import partial
 from typing import NamedTuple, cast
 
 import trio
 
 from exo_cli.engine.core.conversations import ConversationHistory
-from exo_cli.engine.core.desired_state import describe_pending, desired_instances
+from exo_cli.engine.core.desired_state import describe_pending
 from exo_cli.engine.core.errors import (
     BadStateError,
     ExoError,
@@ -25,7 +24,7 @@ from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capability
-from exo_cli.engine.core.placement.capability_match import has_unused_projector, instance_capabilities
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import prefer_not_draining
 from exo_cli.engine.core.placement.model_kind import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.core.protocol import rpc
@@ -39,6 +38,7 @@ from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 from exo_cli.engine.core.tasks import (
     ChatParams,
     GenerationParams,
+    ImageParams,
     Routing,
 )
 from exo_cli.engine.rpc.context import RpcContext
@@ -46,7 +46,6 @@ from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.on_demand_context import select_shared_context
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, plan_in_thread
-from exo_cli.engine.rpc.handlers.projector import build_projector_params, evicts_only_own_model
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
@@ -66,9 +65,8 @@ class Route:
 
 
 class _Requirements(NamedTuple):
-    """The capability, model name and minimum context size that an instance must offer. None accepts any."""
+    """The model name and the minimum context size that an instance must offer. None accepts any."""
 
-    capability: Capability
     model: str | None
     context_tokens: int | None
 
@@ -93,64 +91,26 @@ class RequestRouter:
         context_tokens: int | None = None,
         auto_place: rpc.PlaceParams | None = None,
         deadline: WaitDeadline | None = None,
-        loads_projector: bool = True,
     ) -> Route:
         """Route a request to a ready instance, emitting `waiting` events while one is starting.
 
         `context_tokens` is the minimum context size and overrides the preset's. If `auto_place` is set, a
         missing model is placed with those parameters. The caller enforces `deadline`; progress extends it.
-        With `loads_projector`, a request with images adds a llama.cpp instance of a model whose projector is unused.
 
         Raises:
             ExoError: no instance can become ready.
         """
-        requirements = _Requirements(request.capability, model, context_tokens)
-        if preset:
-            context_tokens = context_tokens or preset.context_tokens
-            requirements = _Requirements(request.capability, preset.served_model, context_tokens)
-        await_route = partial(self._await_route, request, emit, preset, deadline)
-        options: rpc.PlaceParams | None = None if auto_place is None else {**auto_place, "evict": True}
-        has_images = isinstance(request, ChatParams) and request.images
-        if not (loads_projector and has_images):
-            return await await_route(model, requirements, options)
-        text_only = _find_unused_projector(self._node.state, requirements)
-        if text_only is None:
-            route = await await_route(model, requirements, options)
-            if not has_unused_projector(self._node.state, route.instance):
-                return route
-            text_only = route.instance  # It was just placed, since the images are optional.
-        projector_options = build_projector_params(text_only, context_tokens) | (options or {})
-        try:
-            model_id = text_only.model_card.model_id
-            return await await_route(model_id, requirements._replace(capability="vision"), projector_options)
-        except ExoError:
-            if request.capability == "vision":
-                raise
-        return await await_route(model, requirements, options)  # The result warns of the omitted images.
-
-    async def _await_route(
-        self,
-        request: GenerationParams,
-        emit: rpc.Emit[rpc.GenerationEvent],
-        preset: Preset | None,
-        deadline: WaitDeadline | None,
-        model: str | None,
-        requirements: _Requirements,
-        auto_place: rpc.PlaceParams | None,
-    ) -> Route:
-        """Return the route to a ready instance that meets the requirements.
-
-        Until there is one, wait for a starting instance, else for a pending placement, else place the model on demand.
-        """
         last_message = awaited_id = placement_id = ""
-        capability = requirements.capability
+        requirements = _Requirements(model, context_tokens)
+        if preset:
+            requirements = _Requirements(preset.served_model, context_tokens or preset.context_tokens)
         while True:
             state = self._node.state
-            instances, pending = _find_candidates(state, requirements)
+            instances, pending = _find_candidates(state, request, requirements)
             ready = [instance for instance in instances if is_serving(state, instance)]
             if model is None:
                 pending_instances = [item.instance for item in pending]
-                _require_single_model((ready or instances) + pending_instances, capability)
+                _require_single_model((ready or instances) + pending_instances, request.capability)
             if ready:
                 return self._choose(ready, request)
             require_enabled(self._node)
@@ -170,12 +130,12 @@ class RequestRouter:
                 placement_id = awaited.instance.placement_id
                 text = f"waiting for {awaited_id}: {describe_pending(state, awaited)}"
             else:
-                error = self._no_instance_error(model, instances, capability)
-                placement = await self._place_on_demand(error, model, capability, auto_place, deadline)
+                error = self._no_instance_error(model, instances, request)
+                placement = await self._place_on_demand(error, model, request.capability, auto_place, deadline)
                 if isinstance(placement, dict):
                     awaited_id = placement["instance_id"]
                     placement_id = ""
-                    self._require_capability(awaited_id, capability)
+                    self._require_capability(awaited_id, request.capability)
                     requirements = _match_placement(requirements, placement, auto_place, preset)
                     continue
                 text = placement  # Nothing was placed yet, and this is the reason.
@@ -231,16 +191,14 @@ class RequestRouter:
     ) -> rpc.Instance | str:
         """Place a missing model, evicting idle instances if needed; return the instance or the reason to wait.
 
-        Without `evict` in the options, only instances of the same model are evicted.
         Raises `routing_error` if automatic placement is off or would not help.
         """
-        is_missing = routing_error.code in {"no_instance", "no_image_engine"}
-        would_help = is_missing or "required_engine" in routing_error.details
-        if not would_help or model is None or options is None:
+        if routing_error.code not in {"no_instance", "no_image_engine"} or model is None or options is None:
             raise routing_error
         params: rpc.PlaceParams = {
             **options,
             "model": model,
+            "evict": True,
             "again": True,
             "retry_hashing": True,
             "capability": capability,
@@ -252,9 +210,6 @@ class RequestRouter:
                 resolved = await PlacementResolver(self._node).resolve(params)
                 request = PlacementRequest.for_command(resolved.command)
                 params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, request, min_tokens)
-            if not params.get("evict"):
-                resolved = await PlacementResolver(self._node).resolve(params)
-                params["evict"] = await plan_in_thread(self._node, evicts_only_own_model, resolved.command)
             return (await self._commands.place(params, None))["item"]
         except UnavailableError as error:
             if error.code != "hashing":
@@ -279,19 +234,20 @@ class RequestRouter:
         if capability not in served:
             raise missing_capability_error(instance.model_card, instance.engine, served, capability)
 
-    def _no_instance_error(self, model: str | None, instances: list[Instance], capability: Capability) -> ExoError:
+    def _no_instance_error(self, model: str | None, instances: list[Instance], request: GenerationParams) -> ExoError:
         """Return why no instance can serve a request. `instances` are the matching ones, which have all failed."""
         if instances:
             return self._not_ready_error(instances[0])
         state = self._node.state
+        capability = request.capability
         name = model or EXAMPLE_MODELS[capability]
         if (error := no_master_error(self._node)) is not None:
             return error
-        if capability in {"image", "image_edit"}:
+        if isinstance(request, ImageParams):
             return self._no_image_instance_error(model, capability)
         for placed in state.instances.values():
-            could_see = placed.model_card.supports("vision") or placed.model_card.projector_bytes
-            is_candidate = serves_model(placed, model) if model else (capability == "vision" and could_see)
+            could_see = capability == "vision" and placed.model_card.supports("vision")
+            is_candidate = serves_model(placed, model) if model else could_see
             if not is_candidate:
                 continue
             served = instance_capabilities(state, placed)
@@ -350,31 +306,20 @@ class RequestRouter:
         return Route(instance, address, routing)
 
 
-def _find_candidates(state: State, requirements: _Requirements) -> tuple[list[Instance], list[PendingPlacement]]:
+def _find_candidates(
+    state: State, request: GenerationParams, requirements: _Requirements
+) -> tuple[list[Instance], list[PendingPlacement]]:
     """Return the instances and the pending placements that can serve a request once they are ready."""
 
     def can_serve(instance: Instance) -> bool:
         if requirements.model is None and instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
             return False
-        is_capable = requirements.capability in instance_capabilities(state, instance)
+        is_capable = request.capability in instance_capabilities(state, instance)
         return is_capable and serves_model(instance, requirements.model, requirements.context_tokens)
 
     instances = [instance for instance in state.instances.values() if can_serve(instance)]
     pending = [placement for placement in state.pending_placements.values() if can_serve(placement.instance)]
     return instances, pending
-
-
-def _find_unused_projector(state: State, requirements: _Requirements) -> Instance | None:
-    """Return an instance of the required model that runs without its projector, if there is one.
-
-    Raises UsageError if no model is named, and several could take the request.
-    """
-    placed = (instance for instance in desired_instances(state) if serves_model(instance, requirements.model))
-    text_only = [instance for instance in placed if has_unused_projector(state, instance)]
-    if text_only and requirements.model is None:
-        candidates, _ = _find_candidates(state, requirements)
-        _require_single_model(text_only + candidates, requirements.capability)
-    return next(iter(text_only), None)
 
 
 def _match_placement(
@@ -385,8 +330,8 @@ def _match_placement(
     if context_tokens:  # A minimum may exceed the model's maximum.
         context_tokens = min(context_tokens, placed["context_tokens"])
     if preset:
-        return requirements._replace(context_tokens=context_tokens or requirements.context_tokens)
-    return _Requirements(requirements.capability, placed["model"], context_tokens)
+        return _Requirements(requirements.model, context_tokens or requirements.context_tokens)
+    return _Requirements(placed["model"], context_tokens)
 
 
 def _require_expected(state: State, pending: Sequence[PendingPlacement]) -> PendingPlacement:

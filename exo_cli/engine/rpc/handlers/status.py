@@ -9,7 +9,7 @@ from exo_cli.engine.core.desired_state import describe_pending, desired_instance
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.placement.capability_match import offered_capabilities
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import (
     add_process_findings,
@@ -180,7 +180,7 @@ class StatusHandlers:
                 preset.name for preset in presets if serves_model(instance, preset.served_model, preset.context_tokens)
             ]
             item["presets"] = [*names, *short_names(instance.served_card.model_id)]
-            item["capabilities"] = list(offered_capabilities(state, instance))
+            item["capabilities"] = list(instance_capabilities(state, instance))
             if instance.instance_id in state.instances:
                 item.update(cast("rpc.Instance", describe_residency(state, instance)))
         if target:

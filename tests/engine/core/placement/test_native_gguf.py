@@ -5,7 +5,6 @@ import numpy as np
 import pytest
 from gguf import GGMLQuantizationType as Type
 
-from exo_cli.engine.core.models.gguf_projector import add_projector
 from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.placement.score import reads_gguf_natively
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
@@ -50,19 +49,13 @@ def test_a_gpu_that_only_llamacpp_can_use_comes_first(tmp_path):
     assert resolve(state, *read_model(tmp_path)).engine == "llamacpp"
 
 
-def test_llamacpp_keeps_its_instances_and_what_mlx_cannot_map(tmp_path):
+def test_llamacpp_keeps_its_instances_its_projectors_and_what_mlx_cannot_map(tmp_path):
     card, headers = read_model(tmp_path)
     placed = make_instance("i", "a", card=card, engine="llamacpp")
     assert resolve(create_state(NATIVE_CPU, placed), card, headers).engine == "llamacpp"
     state = create_state(NATIVE_CPU)
+    assert resolve(state, card.model_copy(update={"projector_bytes": 1}), headers).engine == "llamacpp"
     assert resolve(state, *read_model(tmp_path / "other", metadata={"llama.unknown_setting": 1})).engine == "llamacpp"
-
-
-@pytest.mark.parametrize(("capability", "engine"), [(None, "mlx"), ("completion", "mlx"), ("vision", "llamacpp")])
-def test_a_projector_selects_llamacpp_only_for_images(tmp_path, capability, engine):
-    card, headers = read_model(tmp_path)
-    command = make_place_command(add_projector(card, 1), engine="auto")
-    assert resolve_engine(create_state(NATIVE_CPU), command, headers, capability=capability).engine == engine
 
 
 @pytest.mark.parametrize(("metadata", "engine"), [(None, "mlx"), ({"llama.unknown_setting": 1}, "llamacpp")])

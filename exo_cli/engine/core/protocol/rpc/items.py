@@ -742,7 +742,7 @@ class Usage(TypedDict):
 
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
     `call_issues` counts the tool calls that were repaired, unknown_tool, malformed, truncated or unconstrained.
-    `warning` says why the response has no reasoning although the request asked for it, or that images were omitted.
+    `warning` says why the response has no reasoning although the request asked for it.
     """
 
     prompt_tokens: int

@@ -243,8 +243,6 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
     model: str
     engine: str | None
     context_tokens: int | None
-    keep_alive_seconds: int | None
-    nodes: list[str]
     kv_bits: int | None
     draft: str | None
     adapter: str | None
@@ -381,7 +379,6 @@ class RoutingParams(Timeouts, total=False):
 
     `placement` has the options for such a placement. Its `context_tokens` is also the minimum for any instance. With
     `context_is_minimum` in it, a new instance gets the default context if that is larger, or else room to grow.
-    Unless `place` is false, an image adds a llama.cpp instance of a GGUF model that runs on MLX without its projector.
     An instance is shared equally among accounts (`client` and `account_id`), and each account's share among the values
     of `user_id`. The two IDs are never logged, and leave the node only as digests. A `background` request gets a
     seat only when no other request waits, and never the last one.
@@ -393,7 +390,7 @@ class RoutingParams(Timeouts, total=False):
     user_id: str | None
     background: bool
     report_progress: bool | None
-    place: bool | None
+    place: bool
     placement: JsonObject
 
 
