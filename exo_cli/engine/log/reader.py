@@ -207,7 +207,10 @@ class _SegmentScanner:
         self.last_line = SegmentFooter(index=start.record, term=0, state_hash="")
 
     def scan(self) -> Iterator[ScanItem]:
-        """Yield the remaining lines of the segment, then a `TornTail` if it is empty or lacks its final newline."""
+        """Yield the remaining lines of the segment.
+
+        A `TornTail` follows if the segment is empty, or if it is the newest and lacks its final newline.
+        """
         # Hot loop: the position lives in locals and is stored on `self` only for the slow path.
         path = self.path
         new_tuple = tuple.__new__  # faster than the NamedTuple's constructor

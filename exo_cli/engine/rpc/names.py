@@ -144,7 +144,7 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
     if instance is None:
         return name
     card = instance.served_card
-    if placement_status(node.state, name).latest_instance:  # The name is a placement ID.
+    if placement_status(node.state, name).latest_instance:  # The name is an instance or placement ID.
         name = card.model_id
     is_local = card.origin in {None, node.node_id}
     if card.path and is_local and "/" not in name:

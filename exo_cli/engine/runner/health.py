@@ -38,7 +38,8 @@ class HealthJudge:
     def report(self, done: Done, error: Exception | None) -> None:
         """Send a task's result, or hold it back if its `error` may mean that the engine is broken.
 
-        Such an error makes a health check due. Shortages are counted until a request succeeds.
+        Such an error makes a health check due. A result with `INVALID_OUTPUT` does too, but is sent at once.
+        Shortages are counted until a request succeeds.
         """
         if self._engine is None or error is None or not is_suspect(error):
             has_succeeded = done.reason in {"stop", "length"} and (done.usage.tokens or done.embeddings)
