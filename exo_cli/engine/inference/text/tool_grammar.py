@@ -300,7 +300,8 @@ class GuidedCalls:
             branch = (member.head, *member.value)
             if member.kind != "free":
                 may_close = missing <= {member.key}
-                following = self._describe_next(is_first=False, has_more=len(keys) > 1, may_close=may_close)
+                has_more = any(other.key != member.key for other in self._members)
+                following = self._describe_next(is_first=False, has_more=has_more, may_close=may_close)
                 branch = (*branch, following)
             branches.append(branch)
         return (OneOf(tuple(branches)),)
@@ -338,8 +339,10 @@ class GuidedCalls:
         if strings and all(subschema.keys() & {"const", "enum"} for subschema in strings):
             values = list[str]()
             for subschema in strings:
-                options = subschema.get("enum") or [subschema["const"]]
+                options = [subschema["const"]] if "const" in subschema else subschema["enum"]
                 values += [option for option in options if isinstance(option, str)]
+            if not values:
+                return None
             paddings = dict.fromkeys((self._syntax.padding, ""))
             literals = tuple(f"{padding}{value}{padding}{closer}" for value in values for padding in paddings)
             return member._replace(value=(Choice(literals),))

@@ -132,3 +132,14 @@ def test_random_tokens_make_valid_call_among_many_tools(tmp_path, name):
     text, [(tool_name, arguments)] = summarize(outputs)
     assert (text, tool_name) == ("", f"mcp__a-{arguments['n']}")
     assert len(set(tokens) & set(special_ids)) == sum(token in TOOL_FORMATS[name].header for token in special_tokens)
+
+
+@pytest.mark.parametrize("text_schema", [{"type": "string"}, {"const": "hi"}])
+def test_optional_string_with_empty_enum_is_not_allowed(text_schema):
+    properties = {"text": text_schema, "mode": {"type": "string", "enum": []}}
+    tool = Tool(name="echo", parameters={"properties": properties, "required": ["text"]})
+    params = {"tool_format": TOOL_FORMATS["qwen3_coder"], "tools": (tool,)}
+    start = "<tool_call>\n<function=echo>\n<parameter=text>\nhi\n</parameter>\n"
+    assert parse(f"{start}</function>\n</tool_call>", **params) == ("", [("echo", {"text": "hi"})])
+    with pytest.raises(EngineError, match="cannot enforce"):
+        parse(f"{start}<parameter=mode>\n", **params)
