@@ -368,6 +368,9 @@ class Election:
             return
         if term_epoch(own_term) == term_epoch(term):
             remains_master = own_term >= term
+            if not remains_master and context.protocol_version >= 6:
+                # The peer may be many failed campaigns ahead, and would depose the master of each term in between.
+                self._highest_voter_term = max(self._highest_voter_term, term)
         else:
             # On a tie, the longer-serving master wins. Compare the terms in which each became master, because either
             # may already have raised its current term on seeing the other.
