@@ -5,6 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 from exo_cli.engine.core.protocol.commands import ReportNode
+from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from tests.sim.invariants import check_all
 from tests.sim.links import Links
@@ -75,6 +76,20 @@ def test_strict_cluster_elects_a_master_with_the_vote_of_a_lost_node():
     first.start()
     world.run(90.0)
     assert (master.replica.is_master, set(master.replica.state.nodes)) == (True, {"n0", "n2"})
+
+
+def test_node_that_returns_many_terms_ahead_costs_one_election():
+    world = make_world(1, n_nodes=2)
+    enable_placements(world)
+    master, follower = world.nodes.values()
+    master.start()
+    follower.start()
+    world.run(20.0)
+    term = master.replica.state.term
+    follower.replica.election.last_vote = Vote(term=term + 60, candidate=follower.name)  # It failed 60 campaigns.
+    world.run(world.now + 30)
+    assert master.replica.state.term == follower.replica.state.term == term + 61
+    check_all(world, Clients(world))
 
 
 def test_node_that_takes_a_dead_nodes_address_stays_reachable():
