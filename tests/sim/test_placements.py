@@ -140,7 +140,7 @@ def discard_changes_of_the_losing_side(patch):
 
 
 def keep_runners_of_replaced_instances(patch):
-    patch.setattr(planner, "_is_placed", lambda view, runner: True)
+    patch.setattr(planner.LocalRunner, "is_placed", lambda runner, state: True)
 
 
 @pytest.mark.parametrize(

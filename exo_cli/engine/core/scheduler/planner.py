@@ -132,6 +132,14 @@ class LocalRunner:
         is_waiting = self.status_name == "RunnerIdle" and self.shard.world_size > 1
         return not self.pending_command and (self.status_name in SERVING or is_waiting)
 
+    def is_placed(self, state: State) -> bool:
+        """Return whether the runner's instance still exists with the same shards.
+
+        Instance IDs derive from command IDs, so a new master that lacks the log tail may place the same ID elsewhere.
+        """
+        instance = state.instances.get(self.instance.instance_id)
+        return instance is not None and instance.shards == self.instance.shards
+
     def is_paused(self, state: State) -> bool:
         """Return whether the process stays loaded for its paused instance."""
         is_waiting = self.can_pause and find_pause(state, self.instance) is not None
@@ -237,7 +245,7 @@ def _may_keep_weights(view: PlannerView, runner: LocalRunner) -> bool:
     node = state.nodes.get(view.local.node_id)
     if node is None or (node.facts.protocol or 1) < 4:
         return False
-    if runner.shard.world_size <= 1 or runner.status_name not in SERVING or not _is_placed(view, runner):
+    if runner.shard.world_size <= 1 or runner.status_name not in SERVING or not runner.is_placed(view.state):
         return False
     failures = state.failures.get(runner.instance.instance_id)
     if failures and (failures.terminal or (failures.is_held and may_be_replaced(failures))):
@@ -254,7 +262,7 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
     group is stale, a user restarted it, or its ring should move to another link.
     """
     instance_id = runner.instance.instance_id
-    if not _is_placed(view, runner):
+    if not runner.is_placed(view.state):
         return not runner.is_paused(view.state)
     if runner.is_unknown and not runner.is_resumed(view.state):
         return True
@@ -279,15 +287,6 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
         return False
     is_idle = all(task.instance_id != instance_id for task in view.admitted.values())
     return should_move_ring(view.state, runner.instance, runner.shard.rank, endpoint, is_idle=is_idle)
-
-
-def _is_placed(view: PlannerView, runner: LocalRunner) -> bool:
-    """Return whether the runner's instance still exists with the same shards.
-
-    Instance IDs derive from command IDs, so a new master that lacks the log tail may place the same ID on other nodes.
-    """
-    instance = view.state.instances.get(runner.instance.instance_id)
-    return instance is not None and instance.shards == runner.instance.shards
 
 
 def _is_group_stale(view: PlannerView, runner: LocalRunner, siblings: Sequence[str]) -> bool:
@@ -355,7 +354,7 @@ _PRE_LOAD_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnect
 
 def _download_model(view: PlannerView) -> Iterator[Action]:
     for runner in view.local.runners.values():
-        if runner.status_name not in _PRE_LOAD_STATUSES or not _is_placed(view, runner):
+        if runner.status_name not in _PRE_LOAD_STATUSES or not runner.is_placed(view.state):
             continue
         instance_id = runner.instance.instance_id
         model_id = view.missing_model(runner.instance, view.local.node_id)
@@ -403,7 +402,7 @@ def _has_sibling_in_stale_group(view: PlannerView, runner: LocalRunner) -> bool:
 
 def _load_model(view: PlannerView) -> Iterator[Action]:
     """Load a runner's model once every node has its files and, for a split model, the group is connected."""
-    if not all(_is_placed(view, runner) or runner.is_paused(view.state) for runner in view.local.runners.values()):
+    if not all(runner.is_placed(view.state) or runner.is_paused(view.state) for runner in view.local.runners.values()):
         return  # A deleted runner holds its memory until it exits, and that memory may already be reserved.
     for runner in view.local.runners.values():
         instance = runner.instance

@@ -250,17 +250,21 @@ class Reconciler:
                 reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
         return reports
 
-    def report_rolled_back_runners(self, state: State) -> list[Command]:
+    def report_rolled_back_runners(self, state: State, protocol_version: int) -> list[Command]:
         """Return a report for each runner whose last reported status is not in a state that replaced the local one.
 
         A master without followers discards its reports once it has logged them, so it has none to resubmit.
         """
         reports: list[Command] = []
         for runner in self.local.runners.values():
-            logged = state.runners.get(runner.runner_id)
-            if runner.status is None or runner.unacked_reports or logged is None:
+            if runner.status is None or runner.unacked_reports:
                 continue
-            if (logged.attempt, logged.status) != (runner.attempt, self._reported_status.get(runner.runner_id)):
+            if logged := state.runners.get(runner.runner_id):
+                reported_status = self._reported_status.get(runner.runner_id)
+                is_lost = (logged.attempt, logged.status) != (runner.attempt, reported_status)
+            else:
+                is_lost = protocol_version >= 6 and runner.is_placed(state)
+            if is_lost:
                 self._debounced.pop(runner.runner_id, None)
                 reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
         return reports
