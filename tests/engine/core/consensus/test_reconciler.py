@@ -4,6 +4,7 @@ import pytest
 
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.protocol.commands import ReportDownload, ReportRunner, ReportTask
+from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.scheduler.planner import CancelDownload, KeyedBackoff
 from exo_cli.engine.core.scheduler.reconciler import STABLE_SECONDS, Reconciler
 from exo_cli.engine.core.state import Ending, Runner, State
@@ -55,6 +56,15 @@ def test_startup_statuses_are_immediate_and_running_status_is_debounced():
     assert get_status_names(reconciler.tick(50.0)) == []
     assert feed_statuses(reconciler, "Ready", now=60.0) == []
     assert get_status_names(reconciler.tick(61.0)) == ["Ready"]
+
+
+def test_runner_that_only_a_rolled_back_log_knew_is_reported_if_it_is_still_placed():
+    reconciler, state = start_runner()
+    [report] = reconciler.handle_runner_status("i-0", 100, make_status("Ready"), 0.0)
+    reconciler.settle_report(report, make_state(instances=[SINGLE_RANK], runners={"i-0": Runner(report.status, 100)}))
+    assert reconciler.report_rolled_back_runners(make_state(), PROTOCOL_VERSION) == []
+    assert reconciler.report_rolled_back_runners(make_state(instances=[TWO_RANKS]), PROTOCOL_VERSION) == []
+    assert reconciler.report_rolled_back_runners(state, PROTOCOL_VERSION) == [report]
 
 
 def test_load_progress_is_reported_at_most_once_per_second():
