@@ -250,8 +250,7 @@ class PeerMessageHandler:
         self._context.follower.link.log_matches = True
         self._resubmit_if_new_term(self._context.fully_replicated_index, now, effects)
         if self._context.protocol_version >= 5:
-            reports = self._context.reconciler.report_rolled_back_runners(state, self._context.protocol_version)
-            self._master_role.submit_reports(reports, now, effects)
+            self._master_role.submit_reports(self._context.reconciler.report_rolled_back_runners(state), now, effects)
         self._context.follower.request_tail(snapshot.term, effects)
 
     def _submit_placement_changes(self, snapshot: State, effects: Effects) -> bool:

@@ -240,7 +240,8 @@ class Replica:
         self._repair_logged_facts(now, effects)
         self.master_role.submit_reports(self.reconciler.tick(now.seconds), now, effects)
         if self.is_member:
-            self.master_role.submit_reports(self.reconciler.report_resumed_runners(self.state), now, effects)
+            reports = self.reconciler.report_missing_runners(self.state, self.context.protocol_version)
+            self.master_role.submit_reports(reports, now, effects)
         if self.is_master:
             self._retry_failed_appends(now, effects)
             self.master_role.tick(now, effects)

@@ -134,6 +134,7 @@ class DownloadTracker:
 
 DEBOUNCE_SECONDS = 1.0
 STABLE_SECONDS = 60.0
+_ENDING = frozenset({"RunnerFailed", "RunnerShuttingDown"})
 
 
 @dataclass(slots=True)
@@ -239,32 +240,35 @@ class Reconciler:
         if runner is not None and runner.attempt == report.attempt:
             runner.unacked_reports += 1
 
-    def report_resumed_runners(self, state: State) -> list[Command]:
-        """Return a report for each process that outlived a pause, if the state lacks its status."""
+    def report_missing_runners(self, state: State, protocol_version: int) -> list[Command]:
+        """Return a report for each process whose status the state lacks, as after a pause or a partition.
+
+        If the master rejects the report, the runner becomes unknown and the planner replaces it.
+        """
         reports: list[Command] = []
         for runner in self.local.runners.values():
             is_missing = runner.is_unknown or runner.runner_id not in state.runners
-            if runner.status and is_missing and not runner.unacked_reports and runner.is_resumed(state):
+            if runner.status is None or runner.unacked_reports or not is_missing:
+                continue
+            is_ending = runner.is_unknown or runner.pending_command == "Shutdown" or runner.status_name in _ENDING
+            is_wanted = protocol_version >= 6 and runner.is_placed(state) and not is_ending
+            if is_wanted or runner.is_resumed(state):
                 runner.is_unknown = False
                 self._debounced.pop(runner.runner_id, None)
                 reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
         return reports
 
-    def report_rolled_back_runners(self, state: State, protocol_version: int) -> list[Command]:
+    def report_rolled_back_runners(self, state: State) -> list[Command]:
         """Return a report for each runner whose last reported status is not in a state that replaced the local one.
 
         A master without followers discards its reports once it has logged them, so it has none to resubmit.
         """
         reports: list[Command] = []
         for runner in self.local.runners.values():
-            if runner.status is None or runner.unacked_reports:
+            logged = state.runners.get(runner.runner_id)
+            if runner.status is None or runner.unacked_reports or logged is None:
                 continue
-            if logged := state.runners.get(runner.runner_id):
-                reported_status = self._reported_status.get(runner.runner_id)
-                is_lost = (logged.attempt, logged.status) != (runner.attempt, reported_status)
-            else:
-                is_lost = protocol_version >= 6 and runner.is_placed(state)
-            if is_lost:
+            if (logged.attempt, logged.status) != (runner.attempt, self._reported_status.get(runner.runner_id)):
                 self._debounced.pop(runner.runner_id, None)
                 reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
         return reports

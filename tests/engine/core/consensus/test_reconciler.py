@@ -58,13 +58,19 @@ def test_startup_statuses_are_immediate_and_running_status_is_debounced():
     assert get_status_names(reconciler.tick(61.0)) == ["Ready"]
 
 
-def test_runner_that_only_a_rolled_back_log_knew_is_reported_if_it_is_still_placed():
+def test_runner_that_the_state_lacks_is_reported_once_if_it_is_still_placed():
     reconciler, state = start_runner()
     [report] = reconciler.handle_runner_status("i-0", 100, make_status("Ready"), 0.0)
-    reconciler.settle_report(report, make_state(instances=[SINGLE_RANK], runners={"i-0": Runner(report.status, 100)}))
-    assert reconciler.report_rolled_back_runners(make_state(), PROTOCOL_VERSION) == []
-    assert reconciler.report_rolled_back_runners(make_state(instances=[TWO_RANKS]), PROTOCOL_VERSION) == []
-    assert reconciler.report_rolled_back_runners(state, PROTOCOL_VERSION) == [report]
+    lost_state = make_state(instances=[SINGLE_RANK])
+    lost_state.runners["i-0"] = Runner(report.status, attempt=100)
+    reconciler.settle_report(report, lost_state)
+    assert reconciler.report_missing_runners(make_state(), PROTOCOL_VERSION) == []
+    assert reconciler.report_missing_runners(make_state(instances=[TWO_RANKS]), PROTOCOL_VERSION) == []
+    assert reconciler.report_missing_runners(state, PROTOCOL_VERSION) == [report]
+    assert reconciler.report_missing_runners(state, PROTOCOL_VERSION) == []
+    reconciler.settle_report(report, state)  # The master rejected it.
+    assert reconciler.report_missing_runners(state, PROTOCOL_VERSION) == []
+    assert plan_action_types(reconciler, state) == ["Shutdown"]
 
 
 def test_load_progress_is_reported_at_most_once_per_second():
