@@ -108,7 +108,12 @@ class LastingFaults:
     def check_steady(self) -> None:
         """Check that the log has stopped growing, and that no master has removed a node repeatedly."""
         n_lines = len(self.world.log_lines)
+        n_answers = len(self.clients.results)
         self.run(STEADY_SECONDS)
+        if len(self.clients.results) > n_answers:  # A client has only now found a master, so its model loads first.
+            self.run(SETTLE_SECONDS)
+            n_lines = len(self.world.log_lines)
+            self.run(STEADY_SECONDS)
         if any(kind == "packet_loss" for _, kind in self.faults) or not self._can_have_quorum():
             return
         if grown := len(self.world.log_lines) - n_lines:
