@@ -83,6 +83,7 @@ class SimNode:
         self.files: set[str] = set()
         self.task_outcomes: dict[str, str] = {}
         self.deleted_placements: set[str] = set()
+        self.command_times: dict[str, float] = {}  # when the replica took each, which slow writes can delay
         self.incarnation, self.is_alive, self.is_frozen = 0, False, False
         self.has_moved = False
         self.token_seconds = 0.01
@@ -184,6 +185,8 @@ class SimNode:
 
     def _step_replica(self, replica_input: Input) -> Effects:
         self.world.steps += 1
+        if isinstance(replica_input, CommandSubmitted):
+            self.command_times[replica_input.submission.command_id] = self.world.now
         previous_index = self.replica.state.index
         effects = self.stepper.step(replica_input, self.now())
         index = self.replica.state.index

@@ -131,10 +131,11 @@ class Clients:
             return node.is_frozen or node.disk.is_hung
 
         def check_deadline() -> None:
+            started_at = max(submitted_at, node.resumed_at, node.command_times.get(command_id, 0.0))
             if node.incarnation != incarnation or not node.is_alive:
                 if not responses:
                     self._submit(command_id)
-            elif not responses and not is_blocked() and self.world.now > max(submitted_at, node.resumed_at) + 12.0:
+            elif not responses and not is_blocked() and self.world.now > started_at + 12.0:
                 self.world.fail(f"{command_id} got no response from {node.name} within its deadline")
             elif not responses:
                 self.world.call_later(0.5, check_deadline)
