@@ -157,6 +157,33 @@ def test_runner_restarted_under_a_lone_master_is_reported_again(monkeypatch, cra
         check_all(world, clients)
 
 
+@pytest.mark.parametrize("reports_missing", [True, False])
+def test_runner_that_started_under_a_lone_master_is_reported(monkeypatch, reports_missing):
+    """The node hears nothing after a placement, and its runner is up only once the node has elected itself."""
+    if not reports_missing:
+        monkeypatch.setattr(Reconciler, "report_missing_runners", lambda *_: [])
+    world = make_world(1, n_nodes=2)
+    enable_placements(world)
+    for node in world.nodes.values():
+        node.start()
+    world.run(6.0)
+    clients, executor = Clients(world), world.nodes["n1"].executor
+    report_after = executor._report_status_after
+
+    def start_slowly(seconds, process, status, **fields):
+        if status == "Idle":
+            world.partitions = {("n0", "n1")}
+        report_after(13 if status == "Idle" else seconds, process, status, **fields)
+
+    monkeypatch.setattr(executor, "_report_status_after", start_slowly)
+    clients.send(make_place_command(make_card("good"), nodes=("n1",)))
+    world.run(24.0)
+    world.partitions.clear()
+    world.run(50.0)
+    with nullcontext() if reports_missing else pytest.raises(InvariantViolationError, match="but the state has None"):
+        check_all(world, clients)
+
+
 def test_master_is_elected_when_the_newest_log_is_on_a_sole_member_that_waits_for_its_seed():
     cluster = Cluster(3)
     cluster.run(15)

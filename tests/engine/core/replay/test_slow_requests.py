@@ -12,7 +12,7 @@ from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.miss_report import explain_miss
 from exo_cli.engine.core.replay.slow_requests import RequestAnalyzer
-from exo_cli.engine.core.tasks import Migration, RequestTiming, TaskStatus
+from exo_cli.engine.core.tasks import Migration, ReplicaPrediction, RequestTiming, Routing, TaskStatus
 from exo_cli.engine.rpc.handlers.finished_tasks import FinishedTaskHandlers
 from exo_cli.ui.requests import FINISHED_TASK, format_request_report
 from tests.support.builders import make_card, make_instance, make_record, make_status, make_task
@@ -42,11 +42,12 @@ class Log:
         for key in instance.runner_ids:
             self.add(seconds, events.RunnerStatusUpdated(runner_id=key, runner_status=make_status("Ready"), attempt=1))
 
-    def finish(self, seconds, task_id, instance_id="i", tokens=11, migration=None, **phases):
+    def finish(self, seconds, task_id, instance_id="i", tokens=11, migration=None, routing=None, **phases):
         timing = RequestTiming(**{"prefill_seconds": 1, "decode_seconds": 1, "prompt_tokens": 100} | phases)
+        task = make_task(task_id, instance_id, migration=migration).model_copy(update={"routing": routing})
         self.add(
             seconds,
-            events.TaskCreated(task_id=task_id, task=make_task(task_id, instance_id, migration=migration)),
+            events.TaskCreated(task_id=task_id, task=task),
             events.TaskStatusUpdated(task_id=task_id, task_status=TaskStatus.COMPLETE, tokens=tokens, timing=timing),
             events.TaskDeleted(task_id=task_id),
         )
@@ -86,6 +87,17 @@ def test_slow_request_names_only_what_overlapped_it_on_its_hosts():
     condition, request = report.partition("meanwhile, on its hosts:\n")[2].splitlines()
     assert condition.endswith("96 kbit/s (for 5.0 s)")
     assert request == "  request: t-beside on tiny, 100 tokens to prefill (for 1.0 s)"
+
+
+def test_choice_of_replica_is_explained_with_each_prediction():
+    log = Log()
+    chosen = ReplicaPrediction(instance_id="i", cached_tokens=900, prefill_seconds=1, decode_seconds=2)
+    other = ReplicaPrediction(instance_id="j", n_requests=2, prefill_seconds=10, decode_seconds=1)
+    log.finish(100, "t-routed", routing=Routing(predictions=(chosen, other)))
+    reason, _header, *rows = log.explain("t-routed").partition("routed to i: ")[2].splitlines()
+    assert reason == "it held more of the prompt (predicted 3.0 s against 11.0 s on j)"
+    assert rows[0].split()[-8:] == ["1.0", "s", "2.0", "s", "0", "900", "a,", "b"]
+    assert rows[1].split()[-7:] == ["10.0", "s", "1.0", "s", "2", "0", "c"]
 
 
 def test_cache_miss_is_named_with_its_cost_and_remedy():
