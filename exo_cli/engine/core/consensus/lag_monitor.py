@@ -18,17 +18,17 @@ class _Lag:
 
     position: tuple[int, int] | None  # None for a rival master, whose own records are no progress
     seconds: float = 0.0
-    excused_seconds: float = 0.0
+    grace_seconds: float = 0.0
 
-    def add_time(self, seconds: float, is_heard: bool) -> None:
+    def add_time(self, seconds: float, is_alive: bool) -> None:
         """Count time without progress, except for as much silence as one pause of a member can last.
 
         A follower whose connection keeps stalling is silent most of the time, but never long enough to be lost.
         """
-        if is_heard or self.excused_seconds >= LOST_SECONDS:
+        if is_alive or self.grace_seconds >= LOST_SECONDS:
             self.seconds += seconds
         else:
-            self.excused_seconds += seconds
+            self.grace_seconds += seconds
 
 
 class LagMonitor:
@@ -59,7 +59,7 @@ class LagMonitor:
             if lag.position != position:
                 lag = _Lag(position)
             elif node_id in previous:
-                lag.add_time(elapsed, is_heard=self._membership.is_alive(node_id, now))
+                lag.add_time(elapsed, is_alive=self._membership.is_alive(node_id, now))
             self._lags[node_id] = lag
             if lag.seconds >= LAG_SECONDS:
                 yield Condition(

@@ -103,7 +103,7 @@ def test_missed_heartbeats_neither_cause_nor_end_lag(observer):
     assert observer.run(8, head=1) == observer.run(5) == [ConditionKind.LOG_LAGGING]
 
 
-def test_follower_that_is_heard_only_now_and_then_lags_too(observer):
+def test_follower_with_intermittent_heartbeats_lags_too(observer):
     for _ in range(4):
         assert observer.run(0.5, head=1) + observer.run(5) == []
     observer.run(0.5, head=1)
