@@ -57,25 +57,42 @@ class PreviousTurn(FrozenModel):
     needs_checkpoints: bool = False
 
 
+def _count_reusable_tokens(
+    previous: PreviousTurn,
+    checksums: PromptChecksums,
+    prompt_tokens: int,
+    unchanged_tokens: int,
+    min_lost_tokens: float,
+) -> int:
+    """Estimate how many prompt tokens would be cache hits if the prompt had not changed and nothing was evicted."""
+    earlier_tokens = unchanged_tokens if previous.is_branch else previous.prompt_tokens
+    reusable_tokens = min(prompt_tokens, earlier_tokens)
+    if reusable_tokens - unchanged_tokens < min_lost_tokens:
+        return reusable_tokens
+    # The change may have removed text, which is not prefilled again. So count only the history that the prompt retains.
+    history_fraction = 1 - previous.new_chars / max(1, checksums.n_chars)
+    history_tokens = round(prompt_tokens * history_fraction)
+    return max(unchanged_tokens, min(reusable_tokens, history_tokens))
+
+
 def classify_miss(
     previous: PreviousTurn, checksums: PromptChecksums, prompt_tokens: int, cached_tokens: int
 ) -> CacheMiss | None:
-    """Return a request's miss, or None if it lost too little. Of two causes, the one that cost more tokens wins."""
+    """Return how many tokens a request prefilled again and why, or None if they are too few to count as a miss.
+
+    A token is lost because the prompt changed before it, or because the runner no longer had it cached. If both
+    happened, the cause that cost more tokens wins.
+    """
     unchanged_tokens = round(previous.prompt_tokens * previous.checksums.measure_shared_prefix(checksums))
     min_lost_tokens = max(MIN_LOST_TOKENS, MIN_LOST_FRACTION * max(prompt_tokens, previous.prompt_tokens))
-    earlier_tokens = unchanged_tokens if previous.is_branch else previous.prompt_tokens
-    reusable_tokens = min(prompt_tokens, earlier_tokens)
-    if reusable_tokens - unchanged_tokens >= min_lost_tokens:  # Text that a change removed is not prefilled again.
-        history_fraction = 1 - previous.new_chars / max(1, checksums.n_chars)
-        history_tokens = round(prompt_tokens * history_fraction)
-        reusable_tokens = max(unchanged_tokens, min(reusable_tokens, history_tokens))
+    reusable_tokens = _count_reusable_tokens(previous, checksums, prompt_tokens, unchanged_tokens, min_lost_tokens)
     lost_tokens = reusable_tokens - cached_tokens
     if lost_tokens < min_lost_tokens:
         return None
 
-    changed_tokens = reusable_tokens - unchanged_tokens
-    uncached_tokens = unchanged_tokens - cached_tokens
-    is_mostly_changed = changed_tokens >= uncached_tokens
+    tokens_lost_to_change = reusable_tokens - unchanged_tokens
+    tokens_lost_by_runner = unchanged_tokens - cached_tokens
+    is_mostly_changed = tokens_lost_to_change >= tokens_lost_by_runner
     # A model with checkpoints rewinds to the last one before a changed message, so the change costs that distance too.
     is_rewound = previous.needs_checkpoints and previous.client_change == "message_changed"
     cause: MissCause

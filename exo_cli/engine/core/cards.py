@@ -136,7 +136,7 @@ class ModelCard(FrozenModel):
         return -(-(self.storage_bytes - self.embedding_bytes) // self.n_layers)
 
     def tensor_slices(self, shares: Sequence[int]) -> list[TensorSlice]:
-        """Return what each of the ranks that share a layer holds of it."""
+        """Return each tensor-parallel rank's slice of a layer: by `shares` if the card has units, otherwise equal."""
         if len(shares) == 1:
             return [WHOLE]
         if self.tensor_units:
@@ -163,31 +163,34 @@ def card_from_config(
     Raises:
         ValueError: a required key is missing or is not a positive integer.
     """
-    with suppress(ValueError):  # The card needs few settings. The loader reports the others.
+    with suppress(ValueError):  # The card needs few settings, so errors in the others are left to the loader.
         config = normalize_config(config)
     fields = _resolve_aliases(get_text_config(config))
-    hidden = _require_positive_int(fields, "hidden_size")
+    hidden_size = _require_positive_int(fields, "hidden_size")
     # Recurrent models have no attention heads. Counting one reserves memory for their state.
-    heads = _require_positive_int(fields, "num_attention_heads", 1)
-    vocab = _require_positive_int(fields, "vocab_size")
+    n_heads = _require_positive_int(fields, "num_attention_heads", 1)
+    vocab_size = _require_positive_int(fields, "vocab_size")
+
+    # Size the weights. A "foreign" quantization is another library's, which MLX converts while loading.
     quantization = fields.get("quantization") or fields.get("quantization_config")
     bits = _read_bits(fields, quantization)
     foreign = read_foreign_quantization(config)
     embedding_bits = None if foreign else bits  # Other libraries do not quantize embeddings.
     bits_per_entry = _sum_embedding_bits(fields, quantization, embedding_bits)
-    embedding_bytes = min(storage_bytes, vocab * hidden * bits_per_entry // 8)
+    embedding_bytes = min(storage_bytes, vocab_size * hidden_size * bits_per_entry // 8)
     loaded_bytes = None
     if foreign:
         bits = foreign.bits or bits
         loaded_bytes = embedding_bytes + math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
+
     card = ModelCard(
         model_id=model_id,
         n_layers=len(list_blocks(fields)) or _require_positive_int(fields, "num_hidden_layers"),
-        hidden_size=hidden,
-        n_heads=heads,
-        n_kv_heads=_require_positive_int(fields, "num_key_value_heads", heads),
-        head_dim=_require_positive_int(fields, "head_dim", max(1, hidden // heads)),
-        vocab_size=vocab,
+        hidden_size=hidden_size,
+        n_heads=n_heads,
+        n_kv_heads=_require_positive_int(fields, "num_key_value_heads", n_heads),
+        head_dim=_require_positive_int(fields, "head_dim", max(1, hidden_size // n_heads)),
+        vocab_size=vocab_size,
         storage_bytes=storage_bytes,
         embedding_bytes=embedding_bytes,
         loaded_bytes=loaded_bytes,
@@ -205,6 +208,8 @@ def card_from_config(
         tensor_sizes=tensor_parallel_sizes(config),
         tensor_units=count_tensor_units(config),
     )
+
+    # Add what derives from the card: an embedding model's input limit, or any other model's per-layer memory layout.
     if card.supports("embedding") or card.supports("rerank"):
         return card.model_copy(update={"context_length": _limit_embedding_context(card, fields)})
     dimensions = CardDimensions(*(getattr(card, name) for name in CardDimensions._fields))
@@ -229,7 +234,7 @@ def _resolve_aliases(fields: Mapping[str, object]) -> dict[str, object]:
 
 
 def _read_bits(fields: Mapping[str, object], quantization: object) -> int | None:
-    """Return the bits per weight, or None for 16-bit floats and for a quantization that does not say."""
+    """Return the bits per weight, or None for 16-bit floats and for a quantization config without `bits`."""
     if isinstance(quantization, dict):
         bits = quantization.get("bits")
         return bits if isinstance(bits, int) else None
@@ -242,7 +247,7 @@ def _sum_embedding_bits(fields: Mapping[str, object], quantization: object, defa
     modules = ["embed_tokens"]
     if not fields.get("tie_word_embeddings", True):
         modules.append("lm_head")
-    return sum(_module_bits(quantization, name) or default_bits or 16 for name in modules)
+    return sum(_read_module_bits(quantization, name) or default_bits or 16 for name in modules)
 
 
 def _read_inner_size(fields: Mapping[str, object]) -> int | None:
@@ -254,14 +259,14 @@ def _read_inner_size(fields: Mapping[str, object]) -> int | None:
 def _limit_embedding_context(card: ModelCard, fields: Mapping[str, object]) -> int:
     """Return the longest input of an embedding or reranking model, in tokens."""
     model = EMBEDDING_MODELS.get(card.family)
-    n_reserved = model.reserved_positions if model else 0
+    n_reserved = model.reserved_positions if model else 0  # Position embeddings before the first token, as in RoBERTa.
     positions = max(1, card.context_length - n_reserved)
     limit = parse_optional_size(fields.get("max_seq_length")) or positions
     return min(positions, limit, MAX_EMBEDDING_CONTEXT)
 
 
-def _module_bits(quantization: object, name: str) -> int | None:
-    """Return the width that a mixed quantization gives the module with this name, if it lists one."""
+def _read_module_bits(quantization: object, name: str) -> int | None:
+    """Return the bits per weight that a mixed quantization sets for module `name`, or None if it sets none."""
     for path, override in as_mapping(quantization).items():
         if path.rpartition(".")[2] == name:
             return parse_optional_size(as_mapping(override).get("bits"))

@@ -1,4 +1,7 @@
-"""Recognize a conversation from digests of its messages, even after the client has changed some. No text is kept."""
+"""Recognize a conversation from digests of its messages, even after the client has changed some. No text is kept.
+
+A turn is one request of a conversation. Comparing it with the previous turn explains a prefix cache miss.
+"""
 
 from collections import Counter, OrderedDict
 from collections.abc import Sequence
@@ -47,7 +50,7 @@ class Conversation:
     replies: tuple[tuple[int, bytes | None], ...]
 
     def digest_prefixes(self) -> list[bytes]:
-        """Hash the tools with each prefix of the messages, shortest first."""
+        """Return one running digest per message, which covers the tools and all messages up to that one."""
         hasher = blake2b(self.tools, digest_size=16)
         digests = list[bytes]()
         for message in self.messages:
@@ -60,7 +63,7 @@ def digest_conversation(request: ChatParams) -> Conversation:
     """Hash a request's tools, its template options and each of its messages."""
     messages = request.messages
     replies = list[tuple[int, bytes | None]]()
-    for index, message in enumerate(messages[:-1]):
+    for index, message in enumerate(messages[:-1]):  # A final assistant message is a prefill, not a reply.
         if message.role == "assistant":
             first_call_id = message.calls[0].id if message.calls else ""
             replies.append((index, _digest_reply(message.content, first_call_id)))
@@ -91,6 +94,7 @@ class Destination(NamedTuple):
 
 
 def _describe_destination(state: State, instance: Instance) -> Destination:
+    """Record an instance's current processes and its model's replicas, to detect a later reload or rerouting."""
     model_id = instance.served_card.model_id
     processes = list[tuple[int | None, int | None]]()
     for shard in instance.shards:
@@ -137,9 +141,10 @@ class _Match(NamedTuple):
     """How a request relates to an earlier one.
 
     Attributes:
-        n_common: How many messages both start with.
-        recurring_chars: The size of the earlier request's other messages, and its reply, that come after those.
-        first_new_index: Where the messages begin that were added since, including that reply.
+        n_common: The length of their common prefix, in messages.
+        recurring_chars: The size of the earlier request's messages and reply that recur after the common prefix.
+        first_new_index: The index of the first message that was added since. The earlier reply counts as added.
+        is_branch: Whether the client replaced the end of the conversation, instead of extending or editing it.
     """
 
     n_common: int
@@ -153,6 +158,11 @@ class _Match(NamedTuple):
         return self.n_common, self.recurring_chars, self.has_same_tools
 
 
+class _Candidate(NamedTuple):
+    match: _Match
+    turn: _FinishedTurn
+
+
 class ConversationHistory:
     """The latest finished request of each recent conversation."""
 
@@ -160,26 +170,27 @@ class ConversationHistory:
         self._turns = OrderedDict[str, _FinishedTurn]()
 
     def start_turn(self, request: ChatParams, state: State, instance: Instance) -> Turn:
-        """Find the request that this one follows. There is none unless it has a message from the model."""
+        """Digest a request and link it to its previous turn. A request without an assistant message has none."""
         conversation = digest_conversation(request)
         destination = _describe_destination(state, instance)
         return Turn(conversation, destination, self._find_previous(conversation, destination))
 
     def _find_previous(self, conversation: Conversation, destination: Destination) -> PreviousTurn | None:
-        """Return the finished request that best matches the conversation, and what has changed since."""
+        """Return the finished turn that best matches the conversation and what has changed since, or None."""
         if not conversation.replies:
             return None
         digests = set(conversation.messages)
         reply_indexes = {digest: index for index, digest in conversation.replies}
-        candidates = list[tuple[_Match, _FinishedTurn]]()
+        candidates = list[_Candidate]()
         for turn in reversed(self._turns.values()):  # The most recent one wins a tie.
             if turn.destination.model_id != destination.model_id or not _has_overlap(turn, digests, reply_indexes):
                 continue
-            if match := _match(turn, conversation, reply_indexes):
-                candidates.append((match, turn))
+            if match := _match_turn(turn, conversation, reply_indexes):
+                candidates.append(_Candidate(match, turn))
         if not candidates:
             return None
-        match, turn = max(candidates, key=lambda candidate: candidate[0].rank)
+
+        match, turn = max(candidates, key=lambda candidate: candidate.match.rank)
         is_edited = match.n_common < min(len(turn.conversation.messages), len(conversation.messages))
         return PreviousTurn(
             task_id=turn.task_id,
@@ -194,7 +205,10 @@ class ConversationHistory:
         )
 
     def record(self, turn: Turn, finish: Finish, reply: tuple[str, str]) -> None:
-        """Remember a completed request in place of the one that it followed. `reply` is its text and first call ID."""
+        """Store a successful turn as its conversation's latest. `reply` is the response's text and first call ID.
+
+        The turn replaces the previous one, unless it branched from it: the client may continue either branch.
+        """
         if finish.prompt_checksums is None or finish.reason not in {"stop", "length"}:
             return
         if turn.previous is not None and not turn.previous.is_branch:
@@ -212,43 +226,56 @@ class ConversationHistory:
 
 
 def _has_overlap(turn: _FinishedTurn, digests: set[bytes], reply_indexes: dict[bytes | None, int]) -> bool:
-    """Quickly rule out the requests that share at most a system prompt."""
+    """Return whether a request contains the turn's reply or any of its non-system messages. A cheap prefilter."""
     earlier = turn.conversation
     return turn.reply in reply_indexes or not digests.isdisjoint(earlier.messages[earlier.n_system :])
 
 
-def _match(turn: _FinishedTurn, conversation: Conversation, reply_indexes: dict[bytes | None, int]) -> _Match | None:
-    """Compare a request with an earlier one, or return None if they belong to different conversations.
-
-    After a message that differs, the same conversation repeats most of what followed. A branch does not, but shares
-    more than the system prompt.
-    """
+def _match_turn(
+    turn: _FinishedTurn, conversation: Conversation, reply_indexes: dict[bytes | None, int]
+) -> _Match | None:
+    """Compare a request with a finished turn. Return None for a branch that shares only the system prompt."""
     earlier = turn.conversation.messages
-    n_common = 0
-    for old, new in zip(earlier, conversation.messages, strict=False):
-        if old != new:
-            break
-        n_common += 1
+    n_common = _count_common_prefix(earlier, conversation.messages)
+
+    # After the common prefix, find the turn's remaining messages and its reply. An index of -1 means not found.
     reply_index = reply_indexes.get(turn.reply, -1) if turn.reply else -1
-    recurring = _find_recurring(earlier[n_common:], conversation.messages, n_common)
-    last_recurring_index = max(recurring, default=-1)
+    recurring_indexes = _find_recurring(earlier[n_common:], conversation.messages, n_common)
+    last_recurring_index = max(recurring_indexes, default=-1)
     first_new_index = max(n_common, reply_index, last_recurring_index + 1)
     if reply_index >= n_common:
-        recurring.add(reply_index)
-    # After an answer was generated again, the user may well repeat the same questions, which are half of the messages.
-    is_new_answer = any(index == n_common for index, _ in conversation.replies)
-    n_diverged = len(earlier) - n_common
-    is_mostly_repeated = 2 * len(recurring) >= n_diverged + int(is_new_answer)
-    is_branch = n_diverged > 0 and not is_mostly_repeated
+        recurring_indexes.add(reply_index)
+
+    diverges_at_reply = any(index == n_common for index, _ in conversation.replies)
+    is_branch = _is_branch(len(earlier) - n_common, len(recurring_indexes), diverges_at_reply=diverges_at_reply)
     if is_branch and n_common <= conversation.n_system:
         return None
     has_same_tools = turn.conversation.tools == conversation.tools
-    recurring_chars = sum(conversation.sizes[index] for index in recurring)
+    recurring_chars = sum(conversation.sizes[index] for index in recurring_indexes)
     return _Match(n_common, recurring_chars, has_same_tools, first_new_index, is_branch)
 
 
+def _count_common_prefix(earlier: Sequence[bytes], messages: Sequence[bytes]) -> int:
+    n_common = 0
+    for old, new in zip(earlier, messages, strict=False):
+        if old != new:
+            break
+        n_common += 1
+    return n_common
+
+
+def _is_branch(n_diverged: int, n_recurring: int, *, diverges_at_reply: bool) -> bool:
+    """Return whether a request is a branch: under half of the `n_diverged` old messages after the prefix recur."""
+    if n_diverged == 0:
+        return False
+    if diverges_at_reply:
+        # After regenerating an answer, the user may repeat the same questions. So exactly half is still a branch.
+        return n_recurring <= n_diverged / 2
+    return n_recurring < n_diverged / 2
+
+
 def _find_recurring(earlier: Sequence[bytes], messages: Sequence[bytes], start: int) -> set[int]:
-    """Return the indexes, from `start` on, of the `messages` that repeat one of `earlier`, each at most once."""
+    """Return the indexes, from `start` on, of the `messages` found in `earlier`. An earlier one matches only once."""
     unmatched = Counter(earlier)
     indexes = set[int]()
     for index in range(start, len(messages)):
@@ -267,6 +294,7 @@ def _find_client_change(old: Conversation, new: Conversation, *, is_edited: bool
 
 
 def _find_runner_change(old: Destination, new: Destination) -> RunnerChange | None:
+    """Return what changed between two turns: the model was reloaded, another replica serves it, or None."""
     if old.instance_id == new.instance_id:
         return None if old.processes == new.processes else "reloaded"
     have_coexisted = old.instance_id in new.replica_ids or new.instance_id in old.replica_ids

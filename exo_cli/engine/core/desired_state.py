@@ -50,7 +50,7 @@ def placement_instances(state: State, placement_id: str) -> list[Instance]:
 
 
 def placement_status(state: State, instance_id: str) -> PlacementStatus:
-    """Return the instance or its replacement, else its pending placement, else why the placement ended."""
+    """Return what became of an instance: it runs or has a replacement, awaits rescheduling, or has ended."""
     if (instance := state.instances.get(instance_id)) is not None:
         return PlacementStatus(instance=instance)
     placement_id = placement_id_of(state, instance_id)
@@ -59,8 +59,8 @@ def placement_status(state: State, instance_id: str) -> PlacementStatus:
     if (pending := state.pending_placements.get(placement_id)) is not None:
         return PlacementStatus(pending=pending)
     tombstone = state.endings.get(instance_id)
-    fallback = tombstone.reason if tombstone else DeleteReason.UNKNOWN
-    return PlacementStatus(ended=state.ended_placements.get(placement_id, fallback))
+    instance_delete_reason = tombstone.reason if tombstone else DeleteReason.UNKNOWN
+    return PlacementStatus(ended=state.ended_placements.get(placement_id, instance_delete_reason))
 
 
 def desired_instances(state: State) -> list[Instance]:
@@ -69,28 +69,30 @@ def desired_instances(state: State) -> list[Instance]:
 
 
 def describe_pending(state: State, pending: PendingPlacement) -> str:
-    """Explain in one line why a placement has no instance."""
-    nodes = zip(pending.instance.node_ids, pending.node_names, strict=False)
-    absent: dict[str, str] = {node_id: name for node_id, name in nodes if node_id not in state.nodes}
+    """Explain in one line why a placement has no instance: its absent nodes, what blocks it, and any pause."""
     reason = describe_pending_reason(pending.reason, pending.missing_bytes)
     placement = pending.instance.placement
     if pending.reason is PendingReason.INSUFFICIENT_MEMORY and placement:
-        if not placement.default_context_tokens:
+        is_context_fixed = not placement.default_context_tokens  # exo shortens only a context that it chose.
+        if is_context_fixed:
             reason += f" for {pending.instance.context_tokens} tokens of context"
         elif not pending.is_paused:
             reason += ", even with a shorter context"
-    if not absent or pending.reason is PendingReason.REJOINING:
+
+    nodes = zip(pending.instance.node_ids, pending.node_names, strict=False)
+    absent_names: dict[str, str] = {node_id: name for node_id, name in nodes if node_id not in state.nodes}
+    if not absent_names or pending.reason is PendingReason.REJOINING:
         return reason
     pause = f"; paused for up to {PAUSE_SECONDS:g} s in case it returns" if pending.is_paused else ""
-    return f"{_describe_absence(state, absent)}; {reason}{pause}"
+    return f"{_describe_absence(state, absent_names)}; {reason}{pause}"
 
 
 def _describe_absence(state: State, names_by_id: Mapping[str, str]) -> str:
-    """Name the absent nodes, or the logged condition that explains why one is absent."""
-    blocking_kinds = {ConditionKind.VERSION_MISMATCH, ConditionKind.LINK_REFUSED}
+    """Explain each absent node by a logged condition that keeps it out of the cluster. List the others as lost."""
+    kinds_that_prevent_joining = {ConditionKind.VERSION_MISMATCH, ConditionKind.LINK_REFUSED}
     causes: dict[str, str] = {}
     for condition in state.conditions:
-        explains_absence = impact_of(condition) is Impact.DISABLE or condition.kind in blocking_kinds
+        explains_absence = impact_of(condition) is Impact.DISABLE or condition.kind in kinds_that_prevent_joining
         if explains_absence and condition.node_id in names_by_id:
             causes[condition.node_id] = describe_condition(condition)
     lost_names = ", ".join(name for node_id, name in names_by_id.items() if node_id not in causes)

@@ -1,6 +1,7 @@
 """Hierarchical fair sharing: equally among accounts, and within an account equally among its users.
 
-An account therefore gains nothing by naming more users.
+An account therefore gains nothing by naming more users. A client is one user of an account. A seat is a slot in a
+runner's batch, which one running request occupies.
 """
 
 from collections import Counter
@@ -27,6 +28,7 @@ def _get_account(client: ClientId) -> ClientId:
 
 
 def _list_levels(client: ClientId) -> tuple[ClientId, ClientId]:
+    """Return the keys of a client at both levels of the hierarchy: its account, and the client itself."""
     return _get_account(client), client
 
 
@@ -36,34 +38,43 @@ def is_background(client: ClientId) -> bool:
 
 
 def _count_by_level(clients: Iterable[ClientId]) -> Counter[ClientId]:
+    """Count the occurrences of each account and of each client."""
     return Counter(level for client in clients for level in set(_list_levels(client)))
 
 
 def select_excess(holders: Mapping[T, ClientId]) -> T:
-    """Return the last item of the client that holds the most items. Of equal clients, the one with the later item."""
-    counts = _count_by_level(holders.values())
+    """Return the item to shed: the newest item of the largest client within the largest account.
+
+    `holders` maps items to their clients, oldest first. Size is the number of items, and the newer item breaks a tie.
+    """
+    n_items = _count_by_level(holders.values())
     newest_first = list(holders)[::-1]
     accounts = (_get_account(holders[item]) for item in newest_first)
-    largest_account = max(accounts, key=lambda account: counts[account])
+    largest_account = max(accounts, key=lambda account: n_items[account])
     candidates = (item for item in newest_first if _get_account(holders[item]) == largest_account)
-    return max(candidates, key=lambda item: counts[holders[item]])
+    return max(candidates, key=lambda item: n_items[holders[item]])
 
 
 class ClientRotation:
-    """The round-robin order of the clients that have work."""
+    """The round-robin order of the accounts and clients that have work. The lowest turn number goes first."""
 
     def __init__(self) -> None:
         self._turns: dict[ClientId, int] = {}
         self._next_turn = count()
 
     def update(self, clients: Iterable[ClientId], served: ClientId | None = None) -> None:
-        """Forget all but `clients`. New ones go to the end of the order, and `served` goes behind them."""
+        """Rebuild the order for the `clients` that have work now, and drop all others.
+
+        Known accounts and clients keep their turn, and new ones go to the back. Then `served`, the client that just had
+        its turn, goes to the very back with its account.
+        """
         turns: dict[ClientId, int] = {}
         for client in clients:
             for level in _list_levels(client):
                 turns[level] = self._turns[level] if level in self._turns else next(self._next_turn)
         if served is not None:
-            for level in turns.keys() & _list_levels(served):
+            served_levels_with_work = turns.keys() & _list_levels(served)
+            for level in served_levels_with_work:
                 turns[level] = next(self._next_turn)
         self._turns = turns
 
@@ -78,7 +89,7 @@ class ClientRotation:
 class FairQueue(Generic[T]):
     """Tasks that wait for a seat, and those that hold one.
 
-    A free seat goes to the client that holds the fewest, and in turns among equals. A client's tasks keep their order.
+    A free seat goes to the client that holds the fewest, round-robin among equals. A client's tasks keep their order.
     Background tasks come last.
     """
 
@@ -104,31 +115,37 @@ class FairQueue(Generic[T]):
         return select_excess(self._waiting)
 
     def can_seat(self, n_free: int, n_spare: int = 0) -> bool:
-        """Return whether the next task may start, so that a client without a seat need not wait for one.
+        """Return whether the next waiting task may start, given `n_free` unused seats.
 
-        A background task leaves the last free seat to such a client, who may also use `n_spare` seats beyond the limit.
+        A client with no running task should not have to wait. So it may exceed the limit by `n_spare` seats, and a
+        background task leaves the last seat free unless nothing is running.
         """
         client = self._waiting[self._select_next()]
         if is_background(client):
             n_kept_free = 1 if self._seated else 0
             return n_free > n_kept_free
-        if client in self._seated.values():
+        has_running_task = client in self._seated.values()
+        if has_running_task:
             return n_free > 0
         return n_free + n_spare > 0
 
     def _select_next(self) -> str:
-        """Return the task to seat next: by the seats and turn of its account, then by those of its user."""
+        """Return the ID of the waiting task to start next.
+
+        Foreground tasks come first. Then accounts are compared, and then clients: the one with the fewest seats wins,
+        and the round-robin turn breaks a tie.
+        """
         n_seats = _count_by_level(self._seated.values())
 
-        def rank(task_id: str) -> tuple[bool, list[tuple[int, int]]]:
+        def sort_key(task_id: str) -> tuple[bool, int, int, int, int]:
             client = self._waiting[task_id]
-            levels = zip(_list_levels(client), self._rotation.rank(client), strict=True)
-            return is_background(client), [(n_seats[level], turn) for level, turn in levels]
+            account_turn, client_turn = self._rotation.rank(client)
+            return is_background(client), n_seats[_get_account(client)], account_turn, n_seats[client], client_turn
 
-        return min(self._waiting, key=rank)
+        return min(self._waiting, key=sort_key)
 
     def seat_next(self) -> T:
-        """Give a seat to a waiting task, until `remove`, and return its value."""
+        """Start the next waiting task and return its value. The task keeps its seat until `remove` is called."""
         task_id = self._select_next()
         self._seated[task_id] = self._waiting.pop(task_id)
         self._update_rotation(self._seated[task_id])
@@ -139,7 +156,7 @@ class FairQueue(Generic[T]):
         self._waiting.pop(task_id, None)
         self._values.pop(task_id, None)
         served = self._seated.pop(task_id, None)
-        # A turn ends only here, so that even a single seat passes to a client that arrived meanwhile.
+        # Move the client to the back again, so that even a single seat passes to a client that arrived meanwhile.
         self._update_rotation(served)
 
     def _update_rotation(self, served: ClientId | None = None) -> None:

@@ -213,11 +213,14 @@ def impact_of(condition: Condition) -> Impact:
 
 
 def affects(condition: Condition, instances: Collection[Instance], *, via: str | None = None) -> bool:
-    """Return whether a condition concerns a runner, node or link that `instances`, or a client on `via`, depend on."""
+    """Return whether a condition concerns one of the runners or nodes of `instances`, or a link between such nodes.
+
+    `via` is the node through which a client connects, which counts as one of those nodes.
+    """
     if condition.kind in {ConditionKind.RUNNER_STALLED, ConditionKind.RUNNER_MISSING, ConditionKind.RUNNER_UNTRACKED}:
         return any(condition.subject in instance.runner_ids for instance in instances)
     node_ids = {via, *(node_id for instance in instances for node_id in instance.node_ids)}
-    if condition.peer_id is not None:
+    if condition.peer_id is not None:  # A link matters only if both of its ends are in use.
         return {condition.node_id, condition.peer_id} <= node_ids
     return condition.node_id in node_ids
 

@@ -19,9 +19,9 @@ class Hint(str):
     __slots__ = ()
 
     def __new__(cls, command: str, explanation: str = "") -> Self:
-        """Create a hint. An explanation that `command` already has comes first."""
-        command, earlier = split_hint(command)
-        explanation = "; ".join(filter(None, [earlier, explanation]))
+        """Join a command and an explanation. If `command` is itself a hint, its explanation comes first."""
+        command, existing_explanation = split_hint(command)
+        explanation = "; ".join(filter(None, [existing_explanation, explanation]))
         if not explanation:
             return super().__new__(cls, command)
         separator = _SEPARATOR if command else _ADVICE_PREFIX

@@ -67,6 +67,8 @@ def validate_model_name(name: str) -> str | None:
     """
     if len(name) <= _MAX_MODEL_NAME_LENGTH and _MODEL_NAME_PATTERN.fullmatch(name):
         return None
+
+    # The name is invalid. Choose the most specific message.
     if not name:
         return "model name is empty"
     if len(name) > _MAX_MODEL_NAME_LENGTH:

@@ -24,7 +24,7 @@ def parse_image_size(size: str) -> tuple[int, int] | None:
         raise ValueError("expected auto or WIDTHxHEIGHT, such as 1024x1024")
     width = int(match[1])
     height = int(match[2])
-    if any(side % PATCH_SIZE or not MIN_IMAGE_SIDE <= side <= MAX_IMAGE_SIDE for side in (width, height)):
+    if not all(side % PATCH_SIZE == 0 and MIN_IMAGE_SIDE <= side <= MAX_IMAGE_SIDE for side in (width, height)):
         raise ValueError(f"each side must be a multiple of {PATCH_SIZE} from {MIN_IMAGE_SIDE} to {MAX_IMAGE_SIDE}")
     if width * height > MAX_IMAGE_PIXELS:
         raise ValueError("the area must not exceed that of 1792x1024")

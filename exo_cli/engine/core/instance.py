@@ -42,11 +42,11 @@ class OptionsModel(BaseModel):
     """Base of pydantic models that inherit options from a mixin of `placement_options`."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Make each option that the class does not redeclare a field, with its default and bounds."""
+        """Turn each inherited option into a pydantic field with its default and bounds, unless `cls` redeclares it."""
         super().__init_subclass__(**kwargs)
         for key, option in options_of(cls).items():
             if key not in vars(cls):
-                # Omitting later options while they are unset keeps the hashes of older states.
+                # An option added after protocol 1 is not serialized at its default, so older states keep their hashes.
                 exclude_if = partial(eq, option.default) if option.since_protocol > 1 else None
                 setattr(cls, key, Field(option.default, ge=option.minimum, le=option.maximum, exclude_if=exclude_if))
 
@@ -74,7 +74,7 @@ class TunableOptions(FrozenModel):
 
     @classmethod
     def of(cls, options: ResolvedOptions) -> Self:
-        """Return those of a command or instance."""
+        """Extract the tunable options from a command or instance."""
         return cls.model_validate({key: getattr(options, key) for key in cls.model_fields})
 
     def format(self) -> str:
@@ -139,14 +139,14 @@ class Shard(FrozenModel):
         return bool(cpu_layers or (self.offload and self.offload.cpu_expert_layers))
 
     def split_layers_by_device(self) -> list[range]:
-        """Return the layers on the CPU, followed by those on each of `devices`."""
-        # llama.cpp counts the output head as one more layer.
+        """Return the layer range on the CPU, followed by the range on each of `devices`. GPUs hold the last layers."""
+        # llama.cpp counts the output head as one more layer, which the returned ranges exclude.
         has_gpu_head = self.offload is not None and self.offload.has_gpu_head
-        end = self.end_layer + int(has_gpu_head)
-        counts = [device.n_layers for device in self.devices]
-        first_gpu_layer = max(self.start_layer, end - sum(counts))
-        starts = accumulate(counts, initial=first_gpu_layer)
-        bounds = [self.start_layer, *(min(start, self.end_layer) for start in starts)]
+        end_with_head = self.end_layer + 1 if has_gpu_head else self.end_layer
+        gpu_layer_counts = [device.n_layers for device in self.devices]
+        first_gpu_layer = max(self.start_layer, end_with_head - sum(gpu_layer_counts))
+        gpu_bounds = accumulate(gpu_layer_counts, initial=first_gpu_layer)
+        bounds = [self.start_layer, *(min(bound, self.end_layer) for bound in gpu_bounds)]
         return [range(start, stop) for start, stop in pairwise(bounds)]
 
 
@@ -257,7 +257,7 @@ class Instance(ResolvedOptions, _InstanceFields):
 
     @property
     def effective_draft(self) -> Draft:
-        """The draft source in use. Prompt lookup is mlx's default, and llama.cpp's where its plan says so."""
+        """The draft source in use. The default is prompt lookup on mlx, and on llama.cpp if its plan enables that."""
         offload = self.shards[0].offload
         has_lookup = self.engine == "mlx" or (offload is not None and offload.defaults_to_lookup)
         return self.draft or ("lookup" if has_lookup else "none")
@@ -280,36 +280,37 @@ class Instance(ResolvedOptions, _InstanceFields):
 
     @property
     def adapter_instance(self) -> "Instance | None":
-        """The adapter as an instance with a whole copy on each node, so that its files are handled like any model's."""
+        """The LoRA adapter, if any, as a one-layer instance on every node, so its files are handled like a model's."""
         if self.adapter is None:
             return None
-        whole = {"start_layer": 0, "end_layer": 1, "n_layers": 1}
-        return self._component(self.adapter, tuple(shard.model_copy(update=whole) for shard in self.shards))
+        all_layers = {"start_layer": 0, "end_layer": 1, "n_layers": 1}
+        return self._make_component(self.adapter, tuple(shard.model_copy(update=all_layers) for shard in self.shards))
 
     @property
     def draft_instance(self) -> "Instance | None":
         """The draft model as an unsplit instance on rank 0, so that its files are handled like any model's."""
-        return self._on_rank0(self.draft) if isinstance(self.draft, ModelCard) else None
+        return self._make_rank0_component(self.draft) if isinstance(self.draft, ModelCard) else None
 
     @property
     def weights_instance(self) -> "Instance":
-        """The model as the nodes need its files: this instance, or with RPC an unsplit one on rank 0."""
-        return self._on_rank0(self.model_card) if self.uses_rpc else self
+        """The instance that says which weight files each node needs: this one, or with RPC all files on rank 0."""
+        return self._make_rank0_component(self.model_card) if self.uses_rpc else self
 
-    def _on_rank0(self, card: ModelCard) -> "Instance":
+    def _make_rank0_component(self, card: ModelCard) -> "Instance":
         shard = self.shards[0].model_copy(
             update={"world_size": 1, "end_layer": card.n_layers, "n_layers": card.n_layers}
         )
-        return self._component(card, (shard,))
+        return self._make_component(card, (shard,))
 
-    def _component(self, card: ModelCard, shards: tuple[Shard, ...]) -> "Instance":
+    def _make_component(self, card: ModelCard, shards: tuple[Shard, ...]) -> "Instance":
+        """Return a copy of this instance that stands for the files of `card` alone, with no draft or adapter."""
         context_tokens = min(self.context_tokens, card.context_length)
         fields = {"model_card": card, "shards": shards, "context_tokens": context_tokens}
         return self.model_copy(update=fields | {"draft": None, "adapter": None})
 
     @property
     def components(self) -> "tuple[Instance, ...]":
-        """The `weights_instance`, followed by any `draft_instance` and `adapter_instance`."""
+        """One instance for each set of files that this one needs: the weights, then any draft model and adapter."""
         if self.draft is None and self.adapter is None:
             return (self.weights_instance,)
         return self.weights_instance, *filter(None, (self.draft_instance, self.adapter_instance))

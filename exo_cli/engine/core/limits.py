@@ -54,15 +54,15 @@ def find_violation(document: object, *, allow_nan: bool = False) -> str | None:
     """
     level = [document]
     depth = 0
-    count = 1
+    n_values = 1
     while level:
         children: list[object] = []
         for value in level:
             if isinstance(value, dict | list | tuple):
-                count += len(value)
+                n_values += len(value)
                 if depth == MAX_DEPTH:
                     return TOO_DEEP
-                if count > MAX_VALUES:
+                if n_values > MAX_VALUES:
                     return f"contains more than {MAX_VALUES} values"
                 children.extend(value.values() if isinstance(value, dict) else value)
             elif isinstance(value, int) and abs(value) >= _INTEGER_BOUND:
@@ -113,7 +113,7 @@ def check_schema(text: str) -> None:
         schema = json.loads(text)
     except json.JSONDecodeError:
         return  # The engine reports syntax errors.
-    except ValueError:
+    except ValueError:  # Python refuses to parse a very long integer.
         raise limit_error(TOO_MANY_DIGITS, subject) from None
     except RecursionError:
         raise limit_error(TOO_DEEP, subject) from None

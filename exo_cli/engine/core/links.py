@@ -1,7 +1,7 @@
 """Selection of the best measured link between two nodes.
 
 A pair of nodes has one edge per direction and address. A pair without edges is not measured yet, and is presumed to be
-connected at the advertised address.
+connected at the advertised address. The ring is the cycle of connections between the ranks of a split instance.
 """
 
 from collections.abc import Iterable
@@ -22,6 +22,7 @@ def _transfer_seconds(edge: Edge) -> float:
 
 
 def _sort_key(edge: Edge) -> tuple[bool, bool, bool, bool, float, str]:
+    """Sort the best link first: by its worst fault, then by `--prefer-link`, then by speed."""
     faults = edge.is_broken, not edge.carries_ring, edge.impairment is not None
     return *faults, not edge.is_preferred, _transfer_seconds(edge), edge.address
 
@@ -54,9 +55,13 @@ def rank_addresses(state: State, source: str, sink: str, addresses: Iterable[str
 
 
 def find_better_address(state: State, node_id: str) -> str | None:
-    """Return an address of a node that all its peers reach, if one of them never reached the advertised one."""
-    working = [edge for edge in state.edges.values() if edge.sink == node_id and not edge.is_broken]
-    if not working or node_id not in state.nodes:
+    """Return another address for a node to advertise, if some peer has never reached its advertised one.
+
+    The address must work for every peer that has a working link to the node. Return None if there is no such address,
+    or no need for one.
+    """
+    working_edges = [edge for edge in state.edges.values() if edge.sink == node_id and not edge.is_broken]
+    if not working_edges or node_id not in state.nodes:
         return None
     addresses = state.nodes[node_id].facts.all_addresses
     if not addresses:
@@ -66,25 +71,27 @@ def find_better_address(state: State, node_id: str) -> str | None:
     def never_reached(source: str) -> bool:
         edge = state.edges.get(edge_key(source, node_id, advertised))
         # An address that the source also has, such as a container bridge's, leads back to the source.
-        is_shared = source in state.nodes and advertised in state.nodes[source].facts.all_addresses[1:]
-        return is_shared or (edge is not None and edge.is_broken and edge.rtt_seconds is None)
+        leads_back_to_source = source in state.nodes and advertised in state.nodes[source].facts.all_addresses[1:]
+        never_answered = edge is not None and edge.is_broken and edge.rtt_seconds is None
+        return leads_back_to_source or never_answered
 
-    sources = {edge.source for edge in working}
-    if not any(never_reached(source) for source in sources):
+    peers = {edge.source for edge in working_edges}
+    if not any(never_reached(source) for source in peers):
         return None
     for address in alternatives:
-        if sources == {edge.source for edge in working if edge.address == address}:
+        reached_from = {edge.source for edge in working_edges if edge.address == address}
+        if reached_from == peers:
             return address
     return None
 
 
 def diagnose_link(edge: Edge, source: str, sink: str) -> Diagnostic:
-    """Describe an edge that is broken or has a `blocked_port`, with these names for its ends."""
-    host = address_host(edge.address)
+    """Diagnose an edge that is broken or has a `blocked_port`. `source` and `sink` are its nodes' display names."""
+    sink_address = address_host(edge.address)
     if edge.blocked_port and not edge.is_broken:
         ports = f"{RING_PORTS[0]}-{RING_PORTS[-1]}"
-        return PORT_BLOCKED.fill(peer=source, host=sink, link=host, port=edge.blocked_port, ports=ports)
-    link = ", ".join(filter(None, (edge.interface, host)))
+        return PORT_BLOCKED.fill(peer=source, host=sink, link=sink_address, port=edge.blocked_port, ports=ports)
+    link = ", ".join(filter(None, (edge.interface, sink_address)))
     return LINK_LOST.fill(peer=source, host=sink, link=link)
 
 
@@ -106,22 +113,25 @@ def describe_impairment(state: State, edge: Edge) -> str:
 
 
 def find_blocked_hop(state: State, instance: Instance) -> Edge | None:
-    """Return the best link of a ring hop whose every working link has blocked ring ports."""
+    """Return the first link of an instance's ring that has a blocked port and no better alternative, or None."""
     edges = (ring_link(state, instance, rank) for rank in range(len(instance.shards)))
     return next((edge for edge in edges if edge and edge.blocked_port), None)
 
 
 def candidate_endpoints(state: State, source: str, sink: str) -> list[Endpoint]:
-    """Return the endpoints of `sink`, except those that lead back to `source`, such as a container bridge's."""
+    """Return the endpoints at which `source` may reach `sink`, the advertised one first.
+
+    An address that `source` also has, such as a container bridge's, leads back to `source` and is left out.
+    """
     if source == sink or source not in state.nodes or sink not in state.nodes:
         return []
-    own = state.nodes[source].facts.endpoints
-    endpoints = state.nodes[sink].facts.endpoints
-    own_hosts = {entry.host for entry in own}
-    own_addresses = {entry.address for entry in own}
+    source_endpoints = state.nodes[source].facts.endpoints
+    sink_endpoints = state.nodes[sink].facts.endpoints
+    source_hosts = {entry.host for entry in source_endpoints}
+    source_addresses = {entry.address for entry in source_endpoints}
     # The two nodes may share a machine, so the advertised endpoint is excluded only if its port is the same too.
-    advertised = [endpoint for endpoint in endpoints[:1] if endpoint.address not in own_addresses]
-    others = [endpoint for endpoint in endpoints[1:] if endpoint.host not in own_hosts]
+    advertised = [endpoint for endpoint in sink_endpoints[:1] if endpoint.address not in source_addresses]
+    others = [endpoint for endpoint in sink_endpoints[1:] if endpoint.host not in source_hosts]
     return [*advertised, *others]
 
 
@@ -140,18 +150,23 @@ def ring_link(state: State, instance: Instance, rank: int) -> Edge | None:
 
 
 def should_move_ring(state: State, instance: Instance, rank: int, ring_endpoint: str, *, is_idle: bool) -> bool:
-    """Return whether a rank must restart on another link: its own is gone, or it is idle and one is much better."""
-    host = address_host(ring_endpoint)
+    """Return whether a rank that listens at `ring_endpoint` should restart to listen on the best link instead.
+
+    It should if its current link is gone or has a fault that the best one lacks. An idle rank also moves to a link that
+    is much faster or preferred.
+    """
+    current_host = address_host(ring_endpoint)
     best = ring_link(state, instance, rank)
-    if best is None or address_host(best.address) == host:
+    if best is None or address_host(best.address) == current_host:
         return False
     endpoints = candidate_endpoints(state, best.source, best.sink)
-    address = next((endpoint.address for endpoint in endpoints if endpoint.host == host), None)
-    if address is None:  # The node no longer has the ring's address.
-        return bool(endpoints)
+    address = next((endpoint.address for endpoint in endpoints if endpoint.host == current_host), None)
+    if address is None:  # The node no longer has the ring's address, so move if it has any other.
+        return len(endpoints) > 0
     current = state.edges.get(edge_key(best.source, best.sink, address))
     if current is None:  # Not measured yet.
         return False
+
     avoids_blocked_port = best.carries_ring and not current.carries_ring
     avoids_impairment = current.impairment is not None and best.impairment is None
     if current.is_broken or avoids_blocked_port or avoids_impairment:

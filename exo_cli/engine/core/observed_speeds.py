@@ -85,7 +85,11 @@ class SlowdownEstimate(FrozenModel):
     samples: tuple[Slowdown, ...] = ()
 
     def add(self, sample: float | None) -> "SlowdownEstimate":
-        """Return the estimate after a sample. It follows the median in steps, so that noise does not change plans."""
+        """Return the estimate with one more sample, or unchanged for None.
+
+        `value` becomes the median of the recent samples once there are enough. After that it moves only when the median
+        differs by more than `_TOLERANCE`, so that noise does not change plans.
+        """
         if sample is None:
             return self
         value = self.value
@@ -112,7 +116,11 @@ class ObservedSpeed(FrozenModel):
 
 
 def add_sample(speeds: tuple[ObservedSpeed, ...], sample: SpeedSample, at: datetime) -> tuple[ObservedSpeed, ...]:
-    """Return `speeds`, least recently updated first, with one more sample. Changed rates restart its estimate."""
+    """Return `speeds` with a sample added to the entry for its model class and processors, which moves to the end.
+
+    If the processors' assumed rates have changed, that entry starts over. The least recently updated entries come
+    first, and are dropped beyond `MAX_ENTRIES`.
+    """
     others = list[ObservedSpeed]()
     entry = ObservedSpeed(basis=sample.basis, last_at=at)
     for speed in speeds:

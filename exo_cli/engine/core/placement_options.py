@@ -55,6 +55,7 @@ class Option:
         return self.flag.replace("--", "--no-") if value is False else self.flag
 
     def format(self, value: Any) -> list[str]:
+        """Return the command-line arguments that set this option to `value`."""
         if self.value_type is bool:
             return [self.flag_for(value)]
         if self.value_type is tuple:
@@ -244,14 +245,15 @@ _HINT_ORDER = (
 
 @cache
 def options_of(scope: type) -> Mapping[str, Option]:
-    """Return the options that a class declares or inherits, by field name."""
+    """Return the `Option` of each `Annotated` field that a class declares or inherits, by field name."""
     options: dict[str, Option] = {}
     for base in reversed(scope.__mro__):
         for key, annotation in get_annotations(base).items():
             for metadata in getattr(annotation, "__metadata__", ()):
                 if isinstance(metadata, Option):
                     options[key] = _complete_option(annotation.__origin__, metadata)
-    return {key: options[key] for key in (*_HINT_ORDER, *options) if key in options}
+    ordered_keys = (*_HINT_ORDER, *options)  # A repeated key keeps its first position.
+    return {key: options[key] for key in ordered_keys if key in options}
 
 
 def _complete_option(annotation: Any, option: Option) -> Option:

@@ -21,7 +21,7 @@ class PromptChecksums(FrozenModel):
     values: str = Field(max_length=_MAX_BLOCKS * _DIGITS)
 
     def measure_shared_prefix(self, other: "PromptChecksums") -> float:
-        """Return the fraction of this prompt with which `other` begins, rounded down to a block."""
+        """Return the length of the prefix shared with `other`, in whole blocks, as a fraction of this prompt."""
         block_chars = max(self.block_chars, other.block_chars)
         shared_chars = 0
         for end in range(block_chars, min(self.n_chars, other.n_chars) + 1, block_chars):
@@ -36,7 +36,7 @@ class PromptChecksums(FrozenModel):
 
 
 def checksum_prompt(text: str) -> PromptChecksums:
-    """Checksum a prompt in at most 512 blocks."""
+    """Return the low 16 bits of a prompt's running CRC-32 after each block. Blocks grow so that 512 suffice."""
     block_chars = _MIN_BLOCK_CHARS
     while len(text) > block_chars * _MAX_BLOCKS:
         block_chars *= 2

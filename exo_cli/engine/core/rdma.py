@@ -13,8 +13,16 @@ DeviceMatrix = tuple[tuple[str | None, ...], ...]
 """Entry [i][j] is the device of rank i that leads to rank j. The diagonal is None."""
 
 
+def _identify_cable(port_key: tuple[str, str, str]) -> list[str]:
+    uuid, peer_uuid, _os_version = port_key
+    return sorted((uuid, peer_uuid))
+
+
 def rdma_links(nodes: Mapping[str, NodeFacts]) -> dict[str, dict[str, str]]:
-    """Map each node to its RDMA peers and the local device for each. Both ends must report a cable."""
+    """Return `links[node_id][peer_id]`, the local RDMA device whose cable leads to that peer.
+
+    A cable counts only if both ends report it and run the same OS version.
+    """
     ports = {
         (port.uuid, port.peer_uuid, facts.rdma.os_version): (node_id, port.device)
         for node_id, facts in nodes.items()
@@ -22,8 +30,8 @@ def rdma_links(nodes: Mapping[str, NodeFacts]) -> dict[str, dict[str, str]]:
         for port in facts.rdma.ports
     }
     links = {node_id: dict[str, str]() for node_id in nodes}
-    # Of parallel cables, both ends must choose the same one.
-    for uuid, peer_uuid, os_version in sorted(ports, key=lambda key: sorted(key[:2])):
+    # Both ends must choose the same one of parallel cables, so sort by a key that is the same from either end.
+    for uuid, peer_uuid, os_version in sorted(ports, key=_identify_cable):
         node_id, device = ports[uuid, peer_uuid, os_version]
         peer_port = ports.get((peer_uuid, uuid, os_version))
         if peer_port is None:
@@ -37,11 +45,11 @@ def rdma_links(nodes: Mapping[str, NodeFacts]) -> dict[str, dict[str, str]]:
 def explain_incomplete_mesh(nodes: Mapping[str, NodeFacts]) -> str | None:
     """Return why the nodes are not a full RDMA mesh, or None if they are."""
     links = rdma_links(nodes)
-    gaps = [(nodes[a], nodes[b]) for a, b in permutations(nodes, 2) if b not in links[a]]
-    if not gaps:
+    unlinked_pairs = [(nodes[a], nodes[b]) for a, b in permutations(nodes, 2) if b not in links[a]]
+    if not unlinked_pairs:
         return None
-    # Nodes that opted in are the ones that the user means to connect.
-    first, second = max(gaps, key=lambda gap: sum(facts.rdma is not None for facts in gap))
+    # Explain the pair with the most nodes started with --rdma, since those are the ones that the user means to connect.
+    first, second = max(unlinked_pairs, key=lambda pair: sum(1 for facts in pair if facts.rdma is not None))
     for facts in (first, second):
         if facts.rdma and facts.rdma.problem:
             return f"{facts.name}: {facts.rdma.problem}"

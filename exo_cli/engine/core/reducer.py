@@ -2,6 +2,9 @@
 
 Validation is the decider's job. The reducer also applies events that should never have been logged, so that replay
 exposes stale state. Failure counts are kept in the replicated state so that backoff survives restarts and failover.
+
+Two kinds of failure block an instance's restart. A *terminal* one is not retried. A *held* one awaits the master's
+`RecoveryDecided`. A placement's *failed plans* are its earlier instances that the master replaced for a failure.
 """
 
 from collections.abc import Callable, Mapping
@@ -86,7 +89,7 @@ FAILURES_MAX = 5
 
 
 def clear_terminal_failure(state: State, runner_id: str) -> None:
-    """Allow an instance to restart if `runner_id`, which just shut down, caused its terminal or held failure."""
+    """Clear an instance's failures if they block its restart and `runner_id`, which just shut down, caused them."""
     instance = state.instance_of_runner(runner_id)
     if instance is None:
         return
@@ -100,30 +103,35 @@ def clear_terminal_failure(state: State, runner_id: str) -> None:
 def record_runner_failure(
     state: State, instance: Instance, runner_id: str, status: RunnerFailed, index: int, at: datetime | None
 ) -> None:
-    """Count an instance's consecutive failures, and hold it for the master's decision if this one has a cause.
+    """Add a runner's failure to its instance's consecutive failures, and decide whether it blocks a restart.
 
-    Without a cause, a permanent failure or `FAILURES_MAX` others are terminal. Network errors do not count toward that.
+    A failure with a diagnosed cause is held until the master decides on recovery. Any other is terminal if it is
+    permanent, or if `FAILURES_MAX` in a row were not network errors.
     """
     instance_id = instance.instance_id
-    if _has_served(state.runners.get(runner_id), at):
+    if _has_served_stably(state.runners.get(runner_id), at):
         _forget_failed_plans(state, instance)
+
+    # One crash makes several ranks fail. Ignore the later reports, unless they tell more than the first.
     siblings = [state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id]
     sibling_failures = [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
     previous = state.failures.get(instance_id)
-    # A failure reported by several ranks counts once.
     has_sibling_crashed = any(not failure.is_network_error for failure in sibling_failures)
-    is_repeat = sibling_failures and (status.is_network_error or has_sibling_crashed)
-    if is_repeat and not _supersedes(status, previous):
+    is_same_incident = sibling_failures and (status.is_network_error or has_sibling_crashed)
+    if is_same_incident and not _supersedes_sibling_failure(status, previous):
         return
+
+    # Count each incident once.
     count, network_count = _count_earlier_failures(previous, at)
-    if is_repeat:
+    if is_same_incident:
         count = max(count, 1)
     elif sibling_failures and network_count:
-        network_count -= 1  # this crash caused the network error that a sibling reported first
+        network_count -= 1  # A sibling's network error was counted first, but this crash caused it.
     else:
         count += 1
         if status.is_network_error:
             network_count += 1
+
     is_held = status.cause is not None and instance.placement is not None
     is_out_of_retries = count - network_count >= FAILURES_MAX
     state.failures[instance_id] = Failures(
@@ -148,22 +156,31 @@ def _count_earlier_failures(previous: Failures | None, at: datetime | None) -> t
     return previous.count, previous.network_count or 0
 
 
-def _supersedes(status: RunnerFailed, previous: Failures | None) -> bool:
-    """Return whether a rank's failure says more than the one that another rank has just reported."""
-    if previous is not None and (previous.terminal or (previous.is_held and status.cause is None)):
+def _supersedes_sibling_failure(status: RunnerFailed, previous: Failures | None) -> bool:
+    """Return whether a failure should replace `previous`, which another rank reported for the same incident.
+
+    Only a permanent or out-of-memory failure does. It never replaces a terminal failure, and needs a cause to replace a
+    held one.
+    """
+    if previous is not None and previous.terminal:
+        return False
+    if previous is not None and previous.is_held and status.cause is None:
         return False
     return bool(status.is_permanent) or status.cause in MEMORY_CAUSES
 
 
 def _forget_failed_plans(state: State, instance: Instance) -> None:
-    """Clear a placement's failed plans, which restores its nodes and retries after it has served or been restarted."""
+    """Clear a placement's failed plans, so that it may use their nodes again and regains all its retries."""
     if instance.placement is not None and instance.failed_plans:
         placement = copy_with(instance.placement, {"failed_plans": ()})
         _update_instance(state, instance.instance_id, {"placement": placement})
 
 
 def _on_recovery_decided(state: State, event: RecoveryDecided, index: int, at: datetime | None) -> None:
-    """Store the learned memory limits, and release the held failure unless the instance is being replaced."""
+    """Store the learned memory limits, and make the held failure restartable or terminal, as the master decided.
+
+    The failure of an instance that is being replaced stays held, because the next records delete that instance.
+    """
     if event.limits:
         limits = {limit.key: limit for limit in state.memory_limits}
         limits |= {limit.key: copy_with(limit, {"since": at}) for limit in event.limits}
@@ -188,16 +205,18 @@ def track_recovery(state: State, instance: Instance, status: RunnerStatus, at: d
     if _has_recovered(failures, at):
         del state.failures[instance.instance_id]
         return
-    since = (failures.serving_since or at) if status.type in SERVING else None
-    if since != failures.serving_since:
-        state.failures[instance.instance_id] = copy_with(failures, {"serving_since": since})
+    serving_since = None
+    if status.type in SERVING:
+        serving_since = failures.serving_since or at
+    if serving_since != failures.serving_since:
+        state.failures[instance.instance_id] = copy_with(failures, {"serving_since": serving_since})
 
 
 def _has_recovered(failures: Failures, at: datetime | None) -> bool:
     return _is_stable(failures.serving_since, at)
 
 
-def _has_served(runner: Runner | None, at: datetime | None) -> bool:
+def _has_served_stably(runner: Runner | None, at: datetime | None) -> bool:
     return runner is not None and runner.status.type in SERVING and _is_stable(runner.since, at)
 
 
@@ -245,10 +264,13 @@ def fold_event(state: State, event: Event, index: int, at: datetime | None) -> N
 
 
 def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: int, at: datetime | None) -> None:
-    """Update or remove a runner. This is the hot path, so failures are looked up only when needed."""
+    """Store a runner's status, or remove the runner once it has shut down, and update its instance's failures.
+
+    This is the hot path, so the instance is looked up only if there are failures to update.
+    """
     runner_id = event.runner_id
     status = event.runner_status
-    if not vars(status).get("fallbacks"):
+    if not vars(status).get("fallbacks"):  # An interned status has no fallbacks, so it would lose them.
         status = _INTERNED_STATUSES.get(type(status), status)
     if type(status) is RunnerShutdown:
         # This is the only place that removes a runner from the state.
@@ -256,6 +278,7 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
         if state.failures:
             clear_terminal_failure(state, runner_id)
         return
+
     previous = state.runners.get(runner_id)
     if type(status) is RunnerFailed:
         if (instance := state.instance_of_runner(runner_id)) is not None:
@@ -264,7 +287,8 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
         instance = state.instance_of_runner(runner_id)
         if instance is not None:
             track_recovery(state, instance, status, at)
-    # Within one attempt, a runner keeps what earlier statuses reported, and a repeated status keeps its start.
+
+    # Within one attempt (process), the endpoint and GPU sizes carry over, and a repeated status keeps its start time.
     endpoint = device_bytes = None
     if previous is not None and previous.attempt == event.attempt:
         endpoint = previous.ring_endpoint
@@ -282,6 +306,7 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
 
 
 def _on_instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
+    """Add an instance, so that its placement is no longer pending. A resumed one no longer counts as deleted."""
     state.instances[event.instance.instance_id] = event.instance
     state.pending_placements.pop(event.instance.placement_id, None)
     if event.instance.is_resumed:
@@ -305,7 +330,7 @@ def _on_tuning_saved(state: State, event: TuningSaved, index: int, at: datetime 
 
 
 def _update_instance(state: State, instance_id: str, updates: Mapping[str, object]) -> None:
-    """Update an instance, or the lost one of a pending placement."""
+    """Set fields of an instance, whether it is live or is the lost instance that a pending placement retains."""
     if (instance := state.instances.get(instance_id)) is not None:
         state.instances[instance_id] = copy_with(instance, updates)
     for placement_id, pending in state.pending_placements.items():
@@ -354,6 +379,7 @@ def _mark_pending(
     incarnations: tuple[int, ...] = (),
     reason: PendingReason = PendingReason.RESCHEDULING,
 ) -> None:
+    """Queue a lost instance's placement for rescheduling. Passing its nodes' `incarnations` marks it as paused."""
     names = tuple(
         state.nodes[node_id].facts.name if node_id in state.nodes else node_id for node_id in instance.node_ids
     )
@@ -415,12 +441,15 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
 
 
 def _clear_failures_after_request(state: State, instance: Instance, migration: Migration | None) -> None:
-    """Reset the failure count, unless the report arrived after a newer failure or the log has format 1.
+    """Clear an instance's failed plans and failure count, because it has completed a request.
 
-    A request that had to be resumed proves nothing: a runner that crashes in every answer would still finish them all.
+    The count stays if the instance is not serving, since the report then arrived after a newer failure. It also stays
+    if it is terminal, or in a format 1 log, whose instances have no placement.
     """
     failures = state.failures.get(instance.instance_id)
     was_resumed = migration is not None and migration.cause == "runner_failed"
+    # A resumed request proves nothing: a runner that crashes in every answer would still finish them all.
+    # It clears only a failure without a cause, which is a network error or predates format 6.
     if was_resumed and (failures is None or failures.cause):
         return
     _forget_failed_plans(state, instance)
@@ -552,7 +581,11 @@ _CHANGE_BY_EVENT: Final[Mapping[type, str]] = {
 
 
 def _record_outcome(state: State, command_id: str, record: Record) -> None:
-    """Store a command's outcome for retries. Of several records, the first with a subject describes the command."""
+    """Store a command's outcome, so that a retry gets the same answer.
+
+    The subject is the instance or placement that the command acted on. If a command produces several records, the first
+    one with a subject determines the outcome, and the last one its index.
+    """
     event = record.event
     subject = None
     if isinstance(event, InstanceCreated):
@@ -562,7 +595,7 @@ def _record_outcome(state: State, command_id: str, record: Record) -> None:
     elif isinstance(event, PlacementDeleted):
         subject = event.placement_id
     changed = _CHANGE_BY_EVENT.get(type(event), "changed")
-    previous = state.outcomes.pop(command_id, None)
+    previous = state.outcomes.pop(command_id, None)  # Reinserting makes it the newest entry.
     if previous is not None and previous.subject is not None:
         subject = previous.subject
         changed = previous.changed

@@ -136,6 +136,7 @@ TRANSITIONS: dict[str, tuple[str, ...]] = {
 
 
 def _transitive_closure() -> dict[str, frozenset[str]]:
+    """Map each status to all statuses that one or more `TRANSITIONS` lead to."""
     closure: dict[str, frozenset[str]] = {}
     for start in TRANSITIONS:
         visited: set[str] = set()

@@ -221,7 +221,11 @@ class State:
         return not (self.nodes.keys() | set(self.voters)) - {node_id}
 
     def instance_of_runner(self, runner_id: str) -> Instance | None:
-        """Return a runner's instance, or None. It is looked up by the ID's prefix before all are searched."""
+        """Return a runner's instance, or None if it has none.
+
+        A runner ID normally starts with its instance's ID. All instances are searched only if that lookup neither finds
+        the runner nor names a deleted instance.
+        """
         instance_id = instance_id_from_runner_id(runner_id)
         instance = self.instances.get(instance_id)
         if instance is not None and instance.shard_for_runner(runner_id):
@@ -236,7 +240,7 @@ class State:
         return instance.shard_for_runner(runner_id) if instance is not None else None
 
     def node_of_runner(self, runner_id: str) -> str | None:
-        """Return the ID of a runner's node. For a deleted instance, return None once its tombstone is evicted."""
+        """Return the ID of a runner's node, from its instance or that instance's tombstone. None if both are gone."""
         if (shard := self.shard_of_runner(runner_id)) is not None:
             return shard.node_id
         instance_id = instance_id_from_runner_id(runner_id)
@@ -295,9 +299,9 @@ class _ReachableView(State):
 
 
 def with_reachable_nodes(state: State, is_reachable: Callable[[str], bool]) -> State:
-    """Return a view to decide on, in which the nodes that are about to time out are members no more.
+    """Return a shallow view of the state whose `nodes` omit the unreachable ones, which are about to time out.
 
-    They stay in `all_nodes`, because their reservations still take the memory of any node on the same host.
+    Those nodes stay in `all_nodes()`, because their reservations still take the memory of any node on the same host.
     """
     view = _ReachableView(**{entry.name: getattr(state, entry.name) for entry in fields(State)})
     view.silent_nodes = {node_id: node for node_id, node in state.nodes.items() if not is_reachable(node_id)}
@@ -331,7 +335,7 @@ def load(dumped: object) -> State:
 
 
 def strip_unhashed_fields(value: object) -> object:
-    """Return a dumped state without the fields that the hash ignores: timestamps and those older versions lack."""
+    """Recursively remove the fields that the hash ignores: timestamps, and the fields that older versions lack."""
     if isinstance(value, dict):
         mapping = cast("dict[str, object]", value)
         return {

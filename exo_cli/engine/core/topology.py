@@ -190,16 +190,19 @@ _MIN_DISK_CHANGE_BYTES = 64 << 20
 
 
 def is_significant_change(old: NodeFacts, new: NodeFacts) -> bool:
-    """Return whether the use of RAM, a device or the disk changed by more than 1/16, or any other field changed."""
+    """Return whether a node's facts changed enough to be logged.
+
+    Memory and disk usage must change by more than 1/16. Any change of another field is significant.
+    """
     if _without_usage(old) != _without_usage(new):
         return True
     smaller_disk, larger_disk = sorted(facts.free_disk_bytes or 0 for facts in (old, new))
     if larger_disk - smaller_disk > max(larger_disk // 16, _MIN_DISK_CHANGE_BYTES):
         return True
-    usages = zip(_list_usage(old), _list_usage(new), strict=True)
-    return any(
-        abs(old_bytes - new_bytes) * 16 > max(1, total_bytes) for (old_bytes, _), (new_bytes, total_bytes) in usages
-    )
+    for (old_bytes, _), (new_bytes, total_bytes) in zip(_list_usage(old), _list_usage(new), strict=True):
+        if abs(old_bytes - new_bytes) * 16 > max(1, total_bytes):
+            return True
+    return False
 
 
 def _list_usage(facts: NodeFacts) -> Iterator[tuple[int, int]]:
@@ -215,12 +218,13 @@ def _list_usage(facts: NodeFacts) -> Iterator[tuple[int, int]]:
 
 
 def _without_usage(facts: NodeFacts) -> NodeFacts:
-    unused = {"free_bytes": 0, "runner_bytes": 0}
+    """Return the facts with all memory and disk usage set to zero, so that the other fields can be compared."""
+    zero_usage = {"free_bytes": 0, "runner_bytes": 0}
     updates = {
         "memory_available_bytes": 0,
         "model_memory_bytes": 0,
         "free_disk_bytes": 0,
-        "host": facts.host and copy_with(facts.host, unused),
-        "devices": tuple(copy_with(device, unused) for device in facts.devices),
+        "host": copy_with(facts.host, zero_usage) if facts.host else None,
+        "devices": tuple(copy_with(device, zero_usage) for device in facts.devices),
     }
     return copy_with(facts, updates)

@@ -77,7 +77,7 @@ class EventTraces:
         self._removal_indexes: dict[Key, int] = {}
 
     def add(self, key: Key, index: int) -> None:
-        """Append a record index to an entity's trace. A revived entity continues its former trace."""
+        """Append a record index to an entity's trace. An entity that was removed continues its former trace."""
         trace = self._active.get(key)
         if trace is None:
             trace = self._removed.pop(key, _EMPTY_TRACE) or array("Q")
@@ -86,7 +86,7 @@ class EventTraces:
             trace.append(index)
         except OverflowError:
             trace.append(_INDEX_MAX)
-        if len(trace) > MAX_TRACE_EVENTS:
+        if len(trace) > MAX_TRACE_EVENTS:  # Drop the second quarter, which keeps the earliest and the latest events.
             del trace[MAX_TRACE_EVENTS // 4 : MAX_TRACE_EVENTS // 2]
             self._truncations[key] += 1
 
@@ -103,7 +103,10 @@ class EventTraces:
         return list(self._active.get(key) or self._removed.get(key) or ())
 
     def mark_removed(self, keys: Sequence[Key], index: int) -> None:
-        """Record that the event at `index` removed these entities. The first key is the event's subject."""
+        """Move the traces of the entities that the event at `index` removed to the bounded archive.
+
+        The first key is the event's subject. If a late report could bring it back, its removal index is stored too.
+        """
         for key in keys:
             if (trace := self._active.pop(key, None)) is not None:
                 self._removed[key] = trace
@@ -176,6 +179,7 @@ REFERENCED_ENTITIES: Final[Mapping[type, Callable[[Any], tuple[Key, ...]]]] = {
 
 
 def _list_removed_with_instance(state: State, event: InstanceDeleted) -> tuple[Key, ...]:
+    """Return the instance and its unstarted runners. The other runners stay until they report their shutdown."""
     instance = state.instances.get(event.instance_id)
     runner_ids = instance.runner_ids if instance else ()
     unstarted_runners = (runner_id for runner_id in runner_ids if runner_id not in state.runners)
@@ -184,7 +188,7 @@ def _list_removed_with_instance(state: State, event: InstanceDeleted) -> tuple[K
 
 def _list_removed_with_node(state: State, event: NodeTimedOut) -> tuple[Key, ...]:
     downloads = (f"{event.node_id}/{model_id}" for model_id in state.downloads.get(event.node_id, ()))
-    return (("node", event.node_id), *(("download", model_id) for model_id in downloads))
+    return (("node", event.node_id), *(("download", name) for name in downloads))
 
 
 def _list_removed_by_runner_status(state: State, event: RunnerStatusUpdated) -> tuple[Key, ...]:
@@ -286,16 +290,16 @@ class InvariantChecker:
         self.install_snapshot(state)
 
     def install_snapshot(self, state: State) -> None:
-        """Continue from a snapshot, scanning it in full for preexisting violations."""
+        """Continue from a snapshot: resolve the violations that it no longer has, and open those that are new."""
         self._reverse_index = ReverseIndex(state)
         self._is_clock_set = False
         self._failure_streaks.install_snapshot(state)
-        violation_keys = scan_violations(state)
+        snapshot_violations = scan_violations(state)
         for key, violation in list(self._violations.items()):
-            if key not in violation_keys:
+            if key not in snapshot_violations:
                 self._resolve_violation(violation, state.index)
         for rule in CONVERGENCE_RULES:
-            for kind, entity_id in sorted(violation_keys):
+            for kind, entity_id in sorted(snapshot_violations):
                 if kind == rule.kind and (kind, entity_id) not in self._violations:
                     self._violations[kind, entity_id] = _Violation(rule, entity_id, state.index, None)
         for node_id in sorted(self._unjoined_nodes - state.nodes.keys()):
@@ -310,20 +314,25 @@ class InvariantChecker:
         return self._traces.find_longest()
 
     def before_apply(self, state: State, event: Event, index: int, at: datetime | None) -> AffectedEntities:
-        """Run safety checks against the state before an event, and return the entities to recheck after it."""
+        """Check an event against the state before it, and return the entities that `after_apply` must recheck."""
         event_type = type(event)
         hooks = _EVENT_HOOKS[event_type]
         if at is not None:
-            if not self._is_clock_set or event_type is TermStarted:
+            has_new_clock = not self._is_clock_set or event_type is TermStarted
+            if has_new_clock:
                 self._reset_deadlines(at)
             elif self._deadline_queue:
                 self.advance_time(state, at)
+
+        # Trace the event, and run the checks that judge the event itself.
         for key in hooks.referenced_entities(event):
             self._traces.add(key, index)
         violation = None if hooks.safety_check is None else hooks.safety_check(state, event)
         if violation is not None:
             self._report_safety_violation(violation, index)
         self._failure_streaks.observe(state, event, index, at)
+
+        # Collect what the event affects and removes, while the state still has it.
         if type(event) is RunnerStatusUpdated and is_routine_status_update(state, event):
             return NO_AFFECTED_ENTITIES
         affected_ids: list[tuple[ConvergenceRule, Iterable[str]]] = []
@@ -338,8 +347,8 @@ class InvariantChecker:
     def after_apply(
         self, state: State, affected: AffectedEntities, event: Event, index: int, at: datetime | None
     ) -> None:
-        """Recheck the convergence rules for the affected entities against the state after an event."""
-        if at is None and type(event) is RunnerStatusUpdated:
+        """Recheck the convergence rules for the `affected` entities after an event, and open or resolve violations."""
+        if at is None and type(event) is RunnerStatusUpdated:  # Without timestamps, the next status is the deadline.
             self._recheck_stale_runner(state, event)
         if affected is NO_AFFECTED_ENTITIES:
             return
@@ -370,14 +379,16 @@ class InvariantChecker:
             if deadline is None or deadline >= at:
                 break
             violation = self._deadline_queue.popleft()
-            if not violation.reported and self._violations.get(violation.key) is violation:
+            is_still_open = self._violations.get(violation.key) is violation  # Resolved ones stay in the queue.
+            if is_still_open and not violation.reported:
                 self._report_violation(state, violation)
 
     def finish(self, state: State) -> None:
         """Attach traces to active findings at the end of the log. Without timestamps, also report open violations."""
         self._failure_streaks.report_due()
         for violation in self._violations.values():
-            if not (self._timed or violation.reported or violation.resolving) and violation.rule.report_at_end:
+            is_due_at_end = not self._timed and violation.rule.report_at_end
+            if is_due_at_end and not violation.reported and not violation.resolving:
                 self._report_violation(state, violation)
             if violation.reported:
                 self.findings.active[violation.key].events = self._traces.get_trace(violation.entity)
@@ -385,6 +396,7 @@ class InvariantChecker:
             self.findings.active[_GHOST_NODE, node_id].events = self._traces.get_trace(("node", node_id))
 
     def _open_violation(self, state: State, violation: _Violation, event: Event, at: datetime | None) -> None:
+        """Track a new violation. Report it now if no healthy cluster produces it, and otherwise set its deadline."""
         self._violations[violation.key] = violation
         if violation.rule.is_immediate(state, event):
             self._report_violation(state, violation)
@@ -398,6 +410,7 @@ class InvariantChecker:
             self.findings.resolve(violation.key, index, self._traces.get_trace(violation.entity))
 
     def _report_violation(self, state: State, violation: _Violation) -> None:
+        """Add a finding for a violation, with its rule's explanation and remedy."""
         violation.reported = True
         rule = violation.rule
         context = ViolationContext(
@@ -408,7 +421,7 @@ class InvariantChecker:
         self.findings.add(Finding.from_diagnostic(violation.key, diagnostic, violation.since_index))
 
     def _recheck_stale_runner(self, state: State, event: RunnerStatusUpdated) -> None:
-        """Report a stale runner unless its next status is RunnerShuttingDown (logs without timestamps only)."""
+        """In an untimed log, report a runner without an instance or node, unless it is now shutting down."""
         violation = self._violations.get((_STALE_RUNNER, event.runner_id))
         if violation is not None and not violation.reported and event.runner_id in state.runners:
             violation.resolving = isinstance(event.runner_status, RunnerShuttingDown)
@@ -423,7 +436,7 @@ class InvariantChecker:
             violation.deadline = at + CONVERGENCE_TIMEOUT
 
     def _check_membership(self, state: State, event: MembershipEvent, index: int) -> None:
-        """Report a ghost node when late facts revive a node that has not joined; resolve it on a join or timeout.
+        """Report a "ghost" node, which entered the state through facts without a join. A join or timeout resolves it.
 
         Not used for upstream exo logs, which have no join event and introduce every node through its facts.
         """
@@ -431,7 +444,7 @@ class InvariantChecker:
         if not isinstance(event, NodeGatheredInfo):
             if node_id in self._unjoined_nodes:
                 self._resolve_ghost_node(node_id, index)
-        elif state.nodes[node_id].since_index == index:
+        elif state.nodes[node_id].since_index == index:  # This event created the node's entry.
             self._unjoined_nodes.add(node_id)
             context = ViolationContext(state, node_id, event, index, self._traces.get_removal_index)
             diagnostic = Diagnostic(explain_ghost_node_facts(context), RESTART_NODE_REMEDY)

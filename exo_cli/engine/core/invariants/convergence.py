@@ -74,7 +74,7 @@ def format_failure(location: str, error: str | None) -> str:
 
 
 def explain_stale_runner(context: ViolationContext) -> str:
-    """Explain how a runner came to exist without its instance or node."""
+    """Explain how a runner came to exist without its instance or node: by a late status, or by outliving them."""
     runner = context.state.runners[context.id]
     match context.event:
         case RunnerStatusUpdated():
@@ -87,7 +87,9 @@ def explain_stale_runner(context: ViolationContext) -> str:
             cause = "its node was lost"
         case _:
             cause = f"its {'instance' if context.state.instance_of_runner(context.id) is None else 'node'} was removed"
-    if runner.since_index > context.index:
+
+    has_reported_since = runner.since_index > context.index
+    if has_reported_since:
         history = f"{_describe_last_status(context, runner)}, after {cause}"
     elif isinstance(runner.status, RunnerFailed):
         history = f"{_describe_last_status(context, runner)}, {cause}"
@@ -104,6 +106,7 @@ def _describe_last_status(context: ViolationContext, runner: Runner) -> str:
 
 
 def _describe_late_status(context: ViolationContext, event: RunnerStatusUpdated) -> str:
+    """Say why a runner should not have sent this status: it had shut down, or its node or instance is gone."""
     status_type = event.runner_status.type
     state = context.state
     if (shutdown_index := context.get_removal_index(("runner", context.id))) is not None:
@@ -269,9 +272,9 @@ def scan_violations(state: State) -> set[tuple[str, str]]:
 def _get_added_or_removed_runner(
     reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated
 ) -> Iterable[str]:
-    # A status update affects placement only if it adds or removes the runner.
-    is_update = event.runner_id in state.runners and type(event.runner_status) is not RunnerShutdown
-    return () if is_update else (event.runner_id,)
+    """Return the event's runner if the status adds it to the state or removes it, and otherwise nothing."""
+    stays_in_state = event.runner_id in state.runners and type(event.runner_status) is not RunnerShutdown
+    return () if stays_in_state else (event.runner_id,)
 
 
 def _get_shutting_down_runner(reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
@@ -295,6 +298,7 @@ def _get_node_runners(reverse_index: ReverseIndex, state: State, event: Membersh
 
 
 def _get_failed_runner_tasks(reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
+    """Return the tasks of the runner's instance if the runner was or becomes failed, and otherwise nothing."""
     runner = state.runners.get(event.runner_id)
     had_failed = runner is not None and type(runner.status) is RunnerFailed
     if not had_failed and type(event.runner_status) is not RunnerFailed:
@@ -330,6 +334,7 @@ def _get_lost_node_and_neighbors(reverse_index: ReverseIndex, state: State, even
 
 
 def _restrict_to_new_nodes(get_affected_ids: AffectedIdsFn) -> AffectedIdsFn:
+    """Wrap `get_affected_ids` so that it returns nothing for an event whose node is already a member."""
     return lambda reverse_index, state, event: (
         () if event.node_id in state.nodes else get_affected_ids(reverse_index, state, event)
     )
@@ -347,7 +352,7 @@ _RUNNERS_AFFECTED_BY_PLACEMENT: Mapping[type[Event], AffectedIdsFn] = {
 # Rule predicates; each also holds for an entity that is absent from the state
 
 
-def _has_valid_placement(state: State, runner_id: str) -> bool:
+def _has_instance_and_node(state: State, runner_id: str) -> bool:
     if runner_id not in state.runners:
         return True
     shard = state.shard_of_runner(runner_id)
@@ -356,17 +361,17 @@ def _has_valid_placement(state: State, runner_id: str) -> bool:
 
 def _is_not_shutting_down(state: State, runner_id: str) -> bool:
     runner = state.runners.get(runner_id)
-    return runner is None or type(runner.status) is not RunnerShuttingDown or not _has_valid_placement(state, runner_id)
+    if runner is None or type(runner.status) is not RunnerShuttingDown:
+        return True
+    return not _has_instance_and_node(state, runner_id)  # The `stale_runner` rule reports such a runner instead.
 
 
 def _can_task_progress(state: State, task_id: str) -> bool:
+    """Return False only for an active generation task whose instance is gone or has a failed runner."""
     task = state.tasks.get(task_id)
-    return (
-        task is None
-        or task.task_status not in ACTIVE_TASK_STATUSES
-        or type(task) not in GENERATION_TYPES
-        or (task.instance_id in state.instances and find_failed_runner(state, task.instance_id) is None)
-    )
+    if task is None or task.task_status not in ACTIVE_TASK_STATUSES or type(task) not in GENERATION_TYPES:
+        return True
+    return task.instance_id in state.instances and find_failed_runner(state, task.instance_id) is None
 
 
 def _download_has_node(state: State, download_id: str) -> bool:
@@ -392,7 +397,11 @@ def _is_task_for_unknown_instance(state: State, event: Event) -> bool:
 
 
 def _build_process_rule(kind: str, condition_kind: ConditionKind) -> ConvergenceRule:
-    """Build the rule that no node reports a runner's process as differing from the state. Nodes debounce reports."""
+    """Build a rule that a runner violates while its node reports a condition of `condition_kind` about it.
+
+    Such a condition says that the node's processes and the state disagree. Nodes already debounce these reports, so the
+    violation is reported without a deadline.
+    """
 
     def find_conditions(state: State) -> dict[str, Condition]:
         return {condition.subject: condition for condition in state.conditions if condition.kind is condition_kind}
@@ -423,7 +432,7 @@ CONVERGENCE_RULES = (
         entity_type="runner",
         affected_ids={RunnerStatusUpdated: _get_added_or_removed_runner, **_RUNNERS_AFFECTED_BY_PLACEMENT},
         all_ids=lambda state: state.runners,
-        holds=_has_valid_placement,
+        holds=_has_instance_and_node,
         is_immediate=_is_status_without_instance,
         explain=explain_stale_runner,
         remedy="exo runners forget {id}",

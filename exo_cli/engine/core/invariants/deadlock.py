@@ -1,6 +1,7 @@
 """Detect instances that are not serving and cannot make progress.
 
-The check runs only at the current end of the log, because most earlier waits are transient.
+The check runs only at the current end of the log, because most earlier waits are transient. A log that is not `timed`
+has no timestamps. It comes from upstream exo, and is judged by upstream's planner rules.
 """
 
 from collections.abc import Iterator
@@ -36,7 +37,8 @@ def _find_deadlocks(state: State, at: datetime | None, *, timed: bool) -> Iterat
     for instance in state.instances.values():
         runners = [state.runners[runner_id] for runner_id in instance.runner_ids if runner_id in state.runners]
         wait_times = [at - runner.since for runner in runners if at and runner.since]
-        if timed and min(wait_times, default=CONVERGENCE_TIMEOUT) < CONVERGENCE_TIMEOUT:
+        has_changed_recently = any(wait_time < CONVERGENCE_TIMEOUT for wait_time in wait_times)
+        if timed and has_changed_recently:
             continue
         if is_stuck(state, instance, at, upstream=not timed):
             since_index = max((runner.since_index for runner in runners), default=state.index)
@@ -47,7 +49,7 @@ def _find_deadlocks(state: State, at: datetime | None, *, timed: bool) -> Iterat
 
 
 def _explain_deadlock(state: State, instance: Instance, at: datetime | None, timed: bool) -> str:
-    """Describe the partial restart that caused a deadlock, or else what each rank is waiting for."""
+    """Explain a stuck instance: by a partial restart, else by what its runners wait for, else by their statuses."""
     reason = None if timed else _explain_partial_restart(state, instance)
     if reason is not None:
         return f"instance {instance.instance_id} is not serving: {reason}"
@@ -66,16 +68,22 @@ def _explain_deadlock(state: State, instance: Instance, at: datetime | None, tim
 
 
 def _explain_partial_restart(state: State, instance: Instance) -> str | None:
-    """Describe a rank that restarted while a peer kept running, which upstream exo's planner cannot recover from."""
+    """Describe a rank that failed and restarted while a peer kept running, or return None if there is none.
+
+    Upstream exo's planner cannot recover from that.
+    """
     failures = state.failures.get(instance.instance_id)
-    restarted_runner = state.runners.get(failures.runner_id) if failures is not None else None
-    if failures is None or restarted_runner is None or restarted_runner.since_index <= failures.last_index:
+    if failures is None:
+        return None
+    failed_runner = state.runners.get(failures.runner_id)
+    has_restarted = failed_runner is not None and failed_runner.since_index > failures.last_index
+    if not has_restarted:
         return None
     for runner_id in instance.runner_ids:
         runner = state.runners.get(runner_id)
         if runner is None or isinstance(runner.status, RunnerIdle):
             continue
-        if runner.since_index < failures.last_index:
+        if runner.since_index < failures.last_index:  # Its status has not changed since before the failure.
             failure_text = format_failure(f" at record {failures.last_index}", failures.last_error)
             peer_text = f"{runner_id} did not: it has been {runner.status.type} since record {runner.since_index}"
             return f"{failures.runner_id} {failure_text} and restarted, but {peer_text}"

@@ -1,4 +1,4 @@
-"""The invariant that no runner stays ready through five consecutive failures of its own."""
+"""The invariant that no runner stays ready after five requests in a row (a streak) have failed through its fault."""
 
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -30,14 +30,18 @@ class _Streak:
 
 
 class FailureStreaks:
-    """Reports rank 0 of an instance that keeps serving after the failures, until it answers or stops serving."""
+    """Tracks each instance's streak of failed requests, and reports its rank 0 if it keeps serving regardless."""
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
         self._streaks: dict[str, _Streak] = {}
 
     def observe(self, state: State, event: Event, index: int, at: datetime | None) -> None:
-        """Extend or end an instance's streak for an event, before the event is applied to `state`."""
+        """Update the streaks for an event, before the event is applied to `state`.
+
+        A failed task extends its instance's streak. A completed task, the instance's deletion or a runner that stops
+        serving ends it.
+        """
         if self._streaks and at is not None:
             self.report_due(at)
         if type(event) is TaskStatusUpdated and event.task_id in state.tasks:
@@ -58,11 +62,12 @@ class FailureStreaks:
                 self._end(instance_id, state.index)
 
     def report_due(self, at: datetime | None = None) -> None:
-        """Report the full streaks whose deadline is before `at`, or all of them at the end of the log."""
+        """Report each streak that has reached the limit and its deadline. Without `at`, deadlines are ignored."""
         for streak in self._streaks.values():
             if streak.is_reported or len(streak.indexes) < MAX_CONSECUTIVE_FAILURES:
                 continue
-            if at is None or (streak.deadline is not None and streak.deadline < at):
+            is_due = at is None or (streak.deadline is not None and streak.deadline < at)
+            if is_due:
                 streak.is_reported = True
                 cause = (
                     f"runner {streak.runner_id} stayed ready after it failed {len(streak.indexes)} requests in a row"
@@ -74,8 +79,9 @@ class FailureStreaks:
     def _add_failure(
         self, state: State, instance_id: str, event: TaskStatusUpdated, index: int, at: datetime | None
     ) -> None:
+        """Add a failed task to its instance's streak, if the instance still serves and its runner was at fault."""
         instance = state.instances.get(instance_id)
-        if instance is None or not is_serving(state, instance) or not _is_own_failure(state, instance, event):
+        if instance is None or not is_serving(state, instance) or not _is_runner_fault(state, instance, event):
             return
         streak = self._streaks.setdefault(instance_id, _Streak(instance.runner_ids[0]))
         if len(streak.indexes) < MAX_CONSECUTIVE_FAILURES:
@@ -87,7 +93,7 @@ class FailureStreaks:
             self._findings.resolve((FAILING_RUNNER, streak.runner_id), index, [*streak.indexes, index])
 
 
-def _is_own_failure(state: State, instance: Instance, event: TaskStatusUpdated) -> bool:
+def _is_runner_fault(state: State, instance: Instance, event: TaskStatusUpdated) -> bool:
     """Return whether a task failed through its runner's fault.
 
     Before protocol 6, no runner checked itself or marked a failure, so any unexplained engine error counts.

@@ -68,7 +68,7 @@ class Finding:
     def from_diagnostic(
         cls, key: Key, diagnostic: Diagnostic, index: int, until_index: int | None = None, events: Iterable[int] = ()
     ) -> Self:
-        """Build the finding of a kind and entity ID that begins at `index`."""
+        """Build a finding that begins at record `index`. `key` is its kind and entity ID."""
         remedy, look = split_remedy(diagnostic.remedy)
         return cls(*key, index, diagnostic.cause, remedy, until_index, list(events), look)
 
@@ -91,7 +91,7 @@ class Finding:
 
 
 def split_remedy(hint: str) -> tuple[str, str | None]:
-    """Return a finding's `remedy` and `look`: a lone command, or advice and the command that goes with it."""
+    """Split a hint into a finding's `(remedy, look)`: `(advice, command)` if it has advice, else `(command, None)`."""
     command, advice = split_hint(hint)
     return (advice, command or None) if advice else (command, None)
 

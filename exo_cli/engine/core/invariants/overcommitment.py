@@ -12,22 +12,22 @@ _POOL_NAMES = {RAM: "RAM", NODE_LIMIT: "memory under --max-memory"}
 
 
 def explain_overcommitment(state: State, instance: Instance) -> str | None:
-    """Name the pools that a new instance exceeds, given the state before its creation, or return None.
+    """Describe the memory pools that a new instance overcommits, or return None if the log proves no such fault.
 
-    Only recorded reservations and reported budgets count. An instance without a placement, as in format 1 and upstream
-    logs, may have been forced.
+    `state` is the state before its creation. Only recorded reservations and reported budgets count. A forced instance
+    is exempt, and so is one without a placement (format 1 and upstream logs), which may have been forced.
     """
     if instance.placement is None or instance.placement.force or not _has_recorded_reservations(instance):
         return None
-    others = {
+    coexisting = {
         instance_id: other
         for instance_id, other in state.instances.items()
-        if _has_recorded_reservations(other) and not _is_moved_by(other, instance)
+        if _has_recorded_reservations(other) and not _is_replaced_in_same_batch(other, instance)
     }
     faults = [
         _describe(state, excess)
-        for excess in find_overcommitments(replace(state, instances=others), instance)
-        if _is_certain(state, instance, excess)
+        for excess in find_overcommitments(replace(state, instances=coexisting), instance)
+        if _is_master_at_fault(state, instance, excess)
     ]
     return f"instance {instance.instance_id} was placed without --force, but {'; '.join(faults)}" if faults else None
 
@@ -36,23 +36,24 @@ def _has_recorded_reservations(instance: Instance) -> bool:
     return all(shard.memory_bytes is not None for shard in instance.shards)
 
 
-def _is_moved_by(old: Instance, new: Instance) -> bool:
+def _is_replaced_in_same_batch(old: Instance, new: Instance) -> bool:
     """Return whether the batch that creates `new` also deletes `old`.
 
-    The rescheduler does that, and sets `original_shards`. A drain keeps both instances for a while, and clears them.
-    The next record would not tell as reliably, because a torn write can lose the deletion.
+    The rescheduler does that, and it sets `original_shards`. A drain, which keeps both instances for a while, clears
+    that field. Looking for the deletion in the next record would be unreliable, because a torn write can lose it.
     """
     return new.replaces == old.instance_id and new.placement is not None and new.placement.original_shards is not None
 
 
-def _is_certain(state: State, instance: Instance, excess: Overcommitment) -> bool:
+def _is_master_at_fault(state: State, instance: Instance, excess: Overcommitment) -> bool:
     """Return whether the log has enough facts to blame an overcommitment on the master."""
     facts = state.nodes[excess.node_id].facts
     if facts.host is None and facts.model_memory_bytes is None:
         return False  # The node's free memory excludes what its runners use, and that is unknown.
     if facts.host is None and "mlx_cuda" in facts.backends:
-        return False  # The log does not say which instances were on the card, and which in RAM.
-    # A resumed instance is still loaded, so other programs taking memory during the pause is not the master's fault.
+        return False  # The log does not say which instances were on the GPU, and which in RAM.
+    # A resumed instance stayed loaded during its pause. Unless other instances have reserved part of the pool, other
+    # programs took the memory, which is not the master's fault.
     return not instance.is_resumed or excess.reserved_bytes > 0
 
 

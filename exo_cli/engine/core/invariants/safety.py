@@ -26,7 +26,7 @@ _OTHER_LOG_REMEDY = Hint("exo node list", "replay another node's log: its copy m
 
 
 def _check_runner_transition(state: State, event: RunnerStatusUpdated) -> SafetyViolation | None:
-    """Reject an invalid status transition within one attempt, or a status from an earlier attempt."""
+    """Return a violation for an invalid status transition within one attempt (process), or for an older attempt."""
     runner = state.runners.get(event.runner_id)
     if runner is None:
         return None
@@ -35,12 +35,12 @@ def _check_runner_transition(state: State, event: RunnerStatusUpdated) -> Safety
     if runner.attempt == event.attempt or runner.attempt is None or event.attempt is None:
         if is_valid_transition(old_status, new_status) or runner.status == event.runner_status:
             return None
-        # Without attempt numbers, this transition is the only sign of a restart.
+        # Without attempt numbers, Failed -> Idle is the only sign of a restart, so it is allowed.
         if event.attempt is None and type(runner.status) is RunnerFailed and type(event.runner_status) is RunnerIdle:
             return None
         kind = "illegal_transition"
         reason = f"{new_status} cannot follow {old_status} in one attempt"
-    elif event.attempt > runner.attempt:
+    elif event.attempt > runner.attempt:  # A new process may report any status.
         return None
     else:
         reason = f"{new_status} of attempt {event.attempt} came after {old_status} of attempt {runner.attempt}"
@@ -50,6 +50,7 @@ def _check_runner_transition(state: State, event: RunnerStatusUpdated) -> Safety
 
 
 def _check_task_transition(state: State, event: TaskStatusUpdated) -> SafetyViolation | None:
+    """Return a violation if a finished task becomes active again."""
     task = state.tasks.get(event.task_id)
     if task is None or task.task_status in ACTIVE_TASK_STATUSES or event.task_status not in ACTIVE_TASK_STATUSES:
         return None
@@ -58,6 +59,7 @@ def _check_task_transition(state: State, event: TaskStatusUpdated) -> SafetyViol
 
 
 def _check_new_instance(state: State, event: InstanceCreated) -> SafetyViolation | None:
+    """Return a violation if a new instance reuses the ID of a live one, or overcommits memory."""
     instance_id = event.instance.instance_id
     entity = ("instance", instance_id)
     remedy = f"exo delete {quote(instance_id)}"
@@ -89,7 +91,10 @@ def check_record_order(state: State, record: Record) -> list[Finding]:
 
 
 def make_gap_finding(index: int, last_index: int, description: str) -> Finding:
-    """Build an `index_gap` finding for a log that jumps from `last_index` to `index`."""
+    """Build an `index_gap` finding for a log that jumps from `last_index` (-1 at its start) to `index`.
+
+    `description` says what was found there, such as `record 7 appears`.
+    """
     expected = last_index + 1
     missing = f"record {expected} is" if index == expected + 1 else f"records {expected} to {index - 1} are"
     if index <= expected:

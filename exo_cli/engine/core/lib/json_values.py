@@ -46,7 +46,7 @@ def get_json_path(value: object, path: str) -> object:
     match value:
         case dict():
             mapping = cast("dict[str, object]", value)
-            for end in range(1, len(parts) + 1):
+            for end in range(1, len(parts) + 1):  # The shortest run of components that is a key wins.
                 key = ".".join(parts[:end])
                 if key in mapping:
                     return get_json_path(mapping[key], ".".join(parts[end:]))

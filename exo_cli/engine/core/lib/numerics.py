@@ -34,25 +34,31 @@ class Comparison(NamedTuple):
 
 
 def compare(rows: Iterable[tuple[Row, Row]], tolerance: Tolerance) -> Comparison:
-    """Compare pairs of actual and expected rows. A NaN, an infinity or a wrong length is an infinite error."""
-    worst = 0.0
+    """Return the worst error among (actual, expected) rows, and a reason if it exceeds the tolerance.
+
+    A NaN, an infinity or a wrong length is an infinite error.
+    """
+    worst_error = 0.0
     for actual, expected in rows:
         if len(actual) != len(expected):
             return Comparison(math.inf, f"{len(actual)} values instead of {len(expected)}")
         kept_actual, kept_expected = actual, expected
-        if not math.isfinite(sum(actual) + sum(expected)):  # Faster than testing each logit of a vocabulary.
+        may_have_non_finite = not math.isfinite(sum(actual) + sum(expected))  # Faster than testing every logit.
+        if may_have_non_finite:
             if tolerance.allows_masking:
                 kept_actual, kept_expected = _drop_masked(actual, expected)
             if reason := _explain_non_finite(kept_actual, kept_expected):
                 return Comparison(math.inf, reason)
         if kept_actual:
-            worst = max(worst, tolerance.metric.measure(kept_actual, kept_expected))
-    if worst <= tolerance.limit:
-        return Comparison(worst)
-    return Comparison(worst, f"{tolerance.metric.name} is {worst:.3g}, above the limit of {tolerance.limit:g}")
+            worst_error = max(worst_error, tolerance.metric.measure(kept_actual, kept_expected))
+    if worst_error <= tolerance.limit:
+        return Comparison(worst_error)
+    reason = f"{tolerance.metric.name} is {worst_error:.3g}, above the limit of {tolerance.limit:g}"
+    return Comparison(worst_error, reason)
 
 
 def _explain_non_finite(actual: Row, expected: Row) -> str | None:
+    """Say which row has a NaN, or else which has an infinity. Return None if all values are finite."""
     for side, row in (("reference", expected), ("result", actual)):
         if any(map(math.isnan, row)):
             return f"the {side} has a NaN"
@@ -63,6 +69,7 @@ def _explain_non_finite(actual: Row, expected: Row) -> str | None:
 
 
 def _drop_masked(actual: Row, expected: Row) -> tuple[Row, Row]:
+    """Return both rows without the masked positions, at which they have the same infinity."""
     kept = [index for index, value in enumerate(expected) if math.isfinite(value) or value != actual[index]]
     return [actual[index] for index in kept], [expected[index] for index in kept]
 

@@ -1,47 +1,67 @@
 """An upper bound on how deeply a JSON Schema compiler recurses when it follows `$ref`."""
 
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+
+class _RefUse(NamedTuple):
+    """One occurrence of `$ref` in a schema."""
+
+    ref: str
+    depth: int  # The number of objects around it.
+    base_id: int  # The `id()` of the object that sets its base URI: the root, or the nearest one with an `$id`.
+    enclosing_refs: tuple[str, ...]  # The references whose targets contain it.
 
 
 def max_ref_depth(schema: object) -> int:
-    """Bound the nesting that references add, given that a compiler expands each target at most once on a path."""
-    deepest_use: dict[tuple[int, str], int] = {}  # The greatest depth of each reference, by (base, reference).
-    for ref, depth, base, _ in _iter_refs(schema, {}):
-        deepest_use[base, ref] = max(depth, deepest_use.get((base, ref), 0))
-    # If any target is unknown, assume that all references form one chain.
-    total = sum(deepest_use.values())
-    targets = {ref: resolve_ref(schema, ref) for _, ref in deepest_use} | {"#": schema}
-    if None in targets.values() or any(base != id(schema) for base, _ in deepest_use):
-        return total
-    # A target has an edge to each reference inside it.
+    """Return an upper bound on the levels of nesting that following `$ref` adds to a schema.
+
+    A compiler expands each target at most once on a path, and each reference adds the depth at which it occurs.
+    """
+    max_depths: dict[tuple[int, str], int] = {}
+    for use in _iter_refs(schema, {}):
+        key = (use.base_id, use.ref)
+        max_depths[key] = max(use.depth, max_depths.get(key, 0))
+
+    # If any target is unknown, assume the worst: that all references form one chain.
+    single_chain_depth = sum(max_depths.values())
+    targets = {ref: resolve_ref(schema, ref) for _, ref in max_depths} | {"#": schema}
+    has_nested_base = any(base_id != id(schema) for base_id, _ in max_depths)
+    if None in targets.values() or has_nested_base:
+        return single_chain_depth
+
+    # Otherwise find the heaviest path from the root ("#"), where a target has an edge to each reference inside it.
     edges: dict[str, list[str]] = {ref: [] for ref in targets}
     refs_by_id = {id(target): ref for ref, target in targets.items()}
-    for ref, _, _, enclosing in _iter_refs(schema, refs_by_id):
-        for source in enclosing:
-            edges[source].append(ref)
-    weights = {"#": 0} | {ref: depth for (_, ref), depth in deepest_use.items()}
-    return min(total, _longest_path_bound(edges, weights, "#"))
+    for use in _iter_refs(schema, refs_by_id):
+        for source in use.enclosing_refs:
+            edges[source].append(use.ref)
+    weights = {"#": 0} | {ref: depth for (_, ref), depth in max_depths.items()}
+    return min(single_chain_depth, _longest_path_bound(edges, weights, "#"))
 
 
-def _iter_refs(schema: object, refs_by_id: Mapping[int, str]) -> Iterator[tuple[str, int, int, tuple[str, ...]]]:
-    """Yield each `$ref` with its depth, the ID of the object that sets its base URI, and the targets around it."""
+def _iter_refs(schema: object, refs_by_id: Mapping[int, str]) -> Iterator[_RefUse]:
+    """Yield each `$ref` in a schema. `refs_by_id` maps the `id()` of each known target to the reference to it."""
     stack: list[tuple[object, int, int, tuple[str, ...]]] = [(schema, 1, id(schema), ())]
     while stack:
-        value, depth, base, enclosing = stack.pop()
+        value, depth, base_id, enclosing_refs = stack.pop()
         if isinstance(value, list):
-            stack.extend((child, depth, base, enclosing) for child in value)
+            stack.extend((child, depth, base_id, enclosing_refs) for child in value)
         elif isinstance(value, dict):
             if isinstance(value.get("$id"), str) or isinstance(value.get("id"), str):
-                base = id(value)
+                base_id = id(value)
             if id(value) in refs_by_id:
-                enclosing = (*enclosing, refs_by_id[id(value)])
+                enclosing_refs = (*enclosing_refs, refs_by_id[id(value)])
             if isinstance(ref := value.get("$ref"), str):
-                yield ref, depth, base, enclosing
-            stack.extend((child, depth + 1, base, enclosing) for child in value.values())
+                yield _RefUse(ref, depth, base_id, enclosing_refs)
+            stack.extend((child, depth + 1, base_id, enclosing_refs) for child in value.values())
 
 
 def resolve_ref(schema: object, ref: str) -> object:
-    """Return the target of a local pointer made of unescaped object keys, or None for any other reference."""
+    """Return the target of a reference such as `#/$defs/item`, or None if it is missing or not supported.
+
+    External references, escaped keys (`%`, `~`) and pointers to or through arrays are not supported.
+    """
     uri, *keys = ref.split("/")
     if uri != "#" or "%" in ref or "~" in ref:
         return None
@@ -56,9 +76,9 @@ def _longest_path_bound(edges: Mapping[str, list[str]], weights: Mapping[str, in
     Removing the back edges of a depth-first search leaves a DAG. A simple path consists of paths in that DAG: one from
     the root, and at most one from each target of a back edge.
     """
-    heights: dict[str, int] = {}
+    heights: dict[str, int] = {}  # The weight of the heaviest DAG path from each finished node.
     visited = {root}
-    starts = {root}
+    path_starts = {root}
     stack = [(root, iter(edges[root]))]
     while stack:
         node, children = stack[-1]
@@ -69,8 +89,8 @@ def _longest_path_bound(edges: Mapping[str, list[str]], weights: Mapping[str, in
                 break
             is_back_edge = child != node and child not in heights
             if is_back_edge:
-                starts.add(child)
+                path_starts.add(child)
         else:  # All children are visited, so the node's height is known.
             heights[node] = weights[node] + max((heights.get(child, 0) for child in edges[node]), default=0)
             stack.pop()
-    return sum(heights[node] for node in starts)
+    return sum(heights[node] for node in path_starts)

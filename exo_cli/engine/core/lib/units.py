@@ -61,7 +61,7 @@ def format_bytes(value: object) -> str:
 def format_bit_rate(bytes_per_second: float) -> str:
     """Format a throughput in the units of network links, e.g. `940 Mbit/s`."""
     megabits = bytes_per_second * 8 / 1e6
-    if megabits < 0.9995:
+    if megabits < 0.9995:  # The thresholds are where three digits would round up to 1000.
         return f"{megabits * 1000:.3g} kbit/s"
     return f"{megabits:.3g} Mbit/s" if megabits < 999.5 else f"{megabits / 1000:.3g} Gbit/s"
 

@@ -12,11 +12,11 @@ def validate(card: ModelCard, n_nodes: int) -> str | None:
     """Return an error message if the model's layers cannot be split across `n_nodes`, otherwise None."""
     if n_nodes < 2:
         return "tensor parallelism requires at least two nodes"
-    if card.tensor_sizes is None:
+    if card.tensor_sizes is None:  # The card does not list the possible node counts, so require an even split.
         return _find_uneven_dimension(card, n_nodes)
     if n_nodes in card.tensor_sizes:
         return None
-    if card.tensor_units:
+    if card.tensor_units:  # Shares may be uneven, so only the number of units limits the node count.
         limit = max(card.tensor_sizes, default=1)
         return f"{card.model_id} has too few heads or quantization groups for {n_nodes} nodes (at most {limit})"
     reason = _find_uneven_dimension(card, n_nodes) or f"{card.model_id} cannot be split evenly across {n_nodes} nodes"
@@ -37,6 +37,8 @@ def _find_uneven_dimension(card: ModelCard, n_nodes: int) -> str | None:
         if size % n_nodes:
             description = f"{dimension} of {size}" if dimension.startswith(("a ", "an ")) else f"{size} {dimension}"
             return f"{card.model_id} has {description}, which cannot be split evenly across {n_nodes} nodes"
+
+    # A matrix that is split along its input dimension must be cut between quantization groups.
     if group_size := card.group_size:
         for input_dim in (card.n_heads * card.head_dim, card.inner_size or 0):
             if input_dim % (group_size * n_nodes):
