@@ -73,7 +73,7 @@ def _can_preload(library: Path) -> bool:
 
 @cache
 def _copy_to_memory(library: Path) -> Path:
-    """Return the path of an anonymous copy, which lives as long as this process and is shared by its children."""
+    """Copy a library into a memfd, and return a path to it that children can load while this process lives."""
     if sys.platform != "linux":
         return library
     content = library.read_bytes()

@@ -125,7 +125,7 @@ class RunnerLoop:
         return 0
 
     def _run_next_command(self) -> bool:
-        """Run one command, and return False if it is Stop."""
+        """Run one command, and return False if it is Stop. The loss of a rank is fatal unless a Disconnect is due."""
         try:
             entry = self._step_until_command()
             if isinstance(entry, Stop):
@@ -159,8 +159,8 @@ class RunnerLoop:
                 self._disconnect()
             case Generate():
                 self._start_request(entry)
-            case SkippedTask():
-                if self._worker is not None and self._assigned_setting.shard.rank == 0:
+            case SkippedTask():  # Its Done has been sent, but the other ranks still wait for the task.
+                if self._worker is not None and self._engine_config.shard.rank == 0:
                     self._engine.skip()
                     self._report_if_idle()
             case LimitCache():
@@ -183,6 +183,7 @@ class RunnerLoop:
                 raise RunnerCommandError(f"unexpected queued command {entry.type}")
 
     def _assign_shard(self, command: Assign) -> None:
+        """Create the engine for this runner's shard, and connect its interruption and failure hooks to the inbox."""
         shard = command.instance.shard_for_runner(command.runner_id)
         if shard is None or self._setting is not None:
             raise RunnerCommandError(f"{command.runner_id} has no shard in this instance, or is already assigned")
@@ -200,7 +201,7 @@ class RunnerLoop:
     def _connect(self, command: Connect) -> None:
         self._require_status(command, "RunnerIdle")
         self._report_status(RunnerConnecting())
-        setting = self._assigned_setting
+        setting = self._engine_config
         ring = command.ring
         setting.resources.ring_key = None if command.key is None else parse_secret(command.key)
         setting.resources.rdma_devices = command.rdma_devices
@@ -211,6 +212,7 @@ class RunnerLoop:
         self._report_status(RunnerConnected())
 
     def _disconnect(self) -> None:
+        """Leave the group of ranks and become idle. The engine keeps its weights for the next group."""
         if self._worker is None or not isinstance(self._engine, ReconnectableEngine):
             raise RunnerCommandError("this runner cannot join another group")
         self._ring_probe = None
@@ -221,15 +223,15 @@ class RunnerLoop:
 
     def _load_model(self, command: Load) -> None:
         """Load the shard and the files that go with it, reporting progress by layer."""
-        if self._assigned_setting.shard.world_size == 1:
+        if self._engine_config.shard.world_size == 1:
             self._require_status(command, "RunnerIdle", "RunnerConnected")
         else:
             self._require_status(command, "RunnerConnected")
-        resources = self._assigned_setting.resources
+        resources = self._engine_config.resources
         resources.draft_path = Path(command.draft_path) if command.draft_path else None
         resources.adapter_path = Path(command.adapter_path) if command.adapter_path else None
         resources.projector_path = Path(command.projector_path) if command.projector_path else None
-        total = len(self._assigned_setting.shard.layers)
+        total = len(self._engine_config.shard.layers)
         self._report_status(RunnerLoading(layers_loaded=0, total_layers=total))
         reported_layers = 0
 
@@ -251,7 +253,7 @@ class RunnerLoop:
         self._engine.warmup(self._inbox.is_stopping)
         self._worker = Worker(
             self._engine,
-            self._assigned_setting.shard.rank,
+            self._engine_config.shard.rank,
             self._inbox,
             self._writer,
             reports_prefill=self._reports_prefill,
@@ -271,7 +273,7 @@ class RunnerLoop:
         self._report_if_idle()
 
     def _limit_cache(self) -> None:
-        """Apply the latest limit, if it is new."""
+        """Apply the inbox's latest prefix cache limit, if it is new and the engine's cache can be resized."""
         limit = self._inbox.cache_limit
         if limit is None or limit is self._cache_limit:
             return
@@ -282,13 +284,13 @@ class RunnerLoop:
             self._report_memory()
 
     def _answer_ping(self) -> None:
-        """Send a Pong. The inbox's thread calls this."""
+        """Send a Pong with the state of the ring and of the engine's server, if any. The inbox's thread calls this."""
         probe = self._ring_probe
         engine = self._assigned_engine
         pong = Pong()
         if probe is not None and isinstance(engine, RingEngine):
-            rank = probe.find_unreachable_rank()
-            pong = Pong(awaits_ring=engine.awaits_ring, unreachable_rank=rank, redials=engine.redials)
+            unreachable_rank = probe.find_unreachable_rank()
+            pong = Pong(awaits_ring=engine.awaits_ring, unreachable_rank=unreachable_rank, redials=engine.redials)
         if self._status.type == "RunnerRunning" and isinstance(engine, ServerEngine) and not engine.poll_server():
             pong = pong.model_copy(update={"is_server_silent": True})
         self._writer.send(pong)
@@ -316,7 +318,7 @@ class RunnerLoop:
         return self._assigned_engine
 
     @property
-    def _assigned_setting(self) -> EngineConfig:
+    def _engine_config(self) -> EngineConfig:
         if self._setting is None:
             raise RunnerCommandError("command received before Assign")
         return self._setting
@@ -392,7 +394,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(CPU_DTYPE_FLAG, choices=CPU_DTYPES, help="weight dtype on a CPU")
     args = parser.parse_args(arguments)
     prefix_dir, prefix_bytes = args.prefixes or (None, 0)
-    prefix_path = prefix_dir and Path(prefix_dir)
+    prefix_path = prefix_dir and Path(prefix_dir)  # None without the flag.
     cache = args.cache or _default_cache()
     return _run_runner(RunnerOptions(cache, args.trusts_code, prefix_path, int(prefix_bytes), args.cpu_dtype))
 

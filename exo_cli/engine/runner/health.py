@@ -32,15 +32,16 @@ class HealthJudge:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether no request may start, because the engine might then never be alone."""
+        """Whether a suspect failure is unresolved. No request may start then, so that the engine drains for a check."""
         return bool(self._held) or self._has_invalid_output
 
     def report(self, done: Done, error: Exception | None) -> None:
         """Send a task's result, or hold it back if its `error` may mean that the engine is broken.
 
         Such an error makes a health check due. A result with `INVALID_OUTPUT` does too, but is sent at once.
-        Shortages are counted until a request succeeds.
+        Failures for lack of a resource such as memory (shortages) are counted until a request succeeds.
         """
+        # `_engine` is None where no check can run: on other ranks, and for an engine that has none.
         if self._engine is None or error is None or not is_suspect(error):
             has_succeeded = done.reason in {"stop", "length"} and (done.usage.tokens or done.embeddings)
             if has_succeeded:
@@ -48,8 +49,8 @@ class HealthJudge:
             self._send(done)
             return
         self._is_check_due = True
-        if done.code == INVALID_OUTPUT:  # It must not be resumed, and the tokens of other requests prove nothing.
-            self._has_invalid_output = True
+        if done.code == INVALID_OUTPUT:  # Holding it back could get its invalid text resumed on another runner.
+            self._has_invalid_output = True  # Only a check clears this: tokens of other requests prove nothing.
             self._send(done)
             return
         self._held.append(done)
@@ -70,10 +71,10 @@ class HealthJudge:
             self._send(done)
 
     def check_if_due(self, cancelled: Cancelled) -> None:
-        """Check the engine after a suspect failure. No task may be running.
+        """After a suspect failure, check the engine and send the held-back results. No task may be running.
 
         Raises:
-            HealthCheckError: The engine does not work.
+            HealthCheckError: The check failed, or `MAX_SHORTAGES` requests in a row ran out of a resource.
             GroupLostError: A rank was lost.
         """
         if self._engine is None or not self._is_check_due:

@@ -120,7 +120,7 @@ def _check_tokenizer(folder: Path, *, trusts_code: bool) -> None:
 
 
 def _run_check(check: Callable[[], None]) -> int:
-    """Return the exit code that a runner would have for the error that `check` raises, or 0."""
+    """Run `check` and return 0. On an EngineError, print it and return a runner's exit code for it."""
     from exo_cli.engine.inference.mlx.device import detect_backends
 
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
@@ -160,6 +160,7 @@ def run_quantize(source: str, target: str, bits: str = "") -> int:
 
 
 def _run_model_job(job: Callable[[], object]) -> int:
+    """Run `job` and return 0, or print its error and return 1. The process exits early if its parent dies."""
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
     try:
         job()

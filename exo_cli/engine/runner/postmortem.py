@@ -75,13 +75,13 @@ class Postmortem:
         file, a failed health check, and the cause already in `status`.
         """
         message = status.error_message or ""
-        # Only a reported exit code counts: a library may exit with any.
+        # Use the exit code that the runner reported, not the process's: a library may exit with any code.
         is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
         status = _add_exit_status(status, exit_code)
         if not is_permanent and _NETWORK_ERROR.search(message):
             return status.model_copy(update={"is_network_error": True, "cause": None})
-        if status.cause is None and (killed := self._explain_kill(status)):
-            return killed
+        if status.cause is None and (kill_status := self._explain_kill(status)):
+            return kill_status
         cause = find_stated_cause(message)
         if cause is None and (fault := await self._find_file_fault()):
             fields = {"cause": fault.cause, "path": str(fault.path), "error_message": f"{fault}: {message}"}
@@ -92,7 +92,7 @@ class Postmortem:
         return status.model_copy(update={"cause": cause, "is_permanent": is_permanent or None})
 
     def _explain_kill(self, status: RunnerFailed) -> RunnerFailed | None:
-        """Name the cause if the runner, or its engine's server, was killed from outside."""
+        """Return `status` with the cause if the runner or its engine's server was killed from outside, or else None."""
         match = _KILL_SIGNAL.search(status.error_message or "")
         signal_number = int(match[1]) if match else None
         if signal_number not in EXTERNAL_SIGNALS:

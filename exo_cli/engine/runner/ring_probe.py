@@ -35,12 +35,12 @@ class RingProbe:
         """`ring` has every rank's `host:port`. Each rank dials the next one, or in a star rank 0 dials all others."""
         ports = [int(address.rpartition(":")[2]) for address in ring]
         if is_star:
-            dialed = list(range(1, len(ring))) if rank == 0 else []
-            self._caller = 0
+            dialed_ranks = list(range(1, len(ring))) if rank == 0 else []
+            self._caller = 0  # The rank that dials this one.
         else:
-            dialed = [(rank + 1) % len(ring)]
+            dialed_ranks = [(rank + 1) % len(ring)]
             self._caller = (rank - 1) % len(ring)
-        self._dialed_ports = {other: ports[other] for other in dialed}
+        self._dialed_ports = {other: ports[other] for other in dialed_ranks}
         self._own_port = ports[rank]
         self._connections: set[Connection] = set()
         self._reached: set[int] = set()
@@ -55,7 +55,7 @@ class RingProbe:
             is_connected = any(connection.remote_port == port for connection in self._connections)
             if is_connected:
                 self._reached.add(rank)
-            elif rank in self._reached:
+            elif rank in self._reached:  # It was connected before.
                 return rank
             if any(connection.remote_port == port for connection in stuck):
                 return rank
@@ -84,17 +84,19 @@ def _read_counters(libc: ctypes.CDLL, fd: int) -> tuple[bool, int] | None:
     option, layout = (_MACOS_OPTION, _MACOS_INFO) if is_macos else (_LINUX_OPTION, _LINUX_INFO)
     info = ctypes.create_string_buffer(layout.size)
     size = ctypes.c_uint32(layout.size)
-    if libc.getsockopt(fd, socket.IPPROTO_TCP, option, info, ctypes.byref(size)) or size.value < layout.size:
+    has_failed = libc.getsockopt(fd, socket.IPPROTO_TCP, option, info, ctypes.byref(size)) != 0
+    if has_failed or size.value < layout.size:
         return None
     if is_macos:
-        state, window, buffered, sent, retransmitted = layout.unpack(info.raw)
+        state, send_window, buffered_bytes, sent_bytes, retransmitted_bytes = layout.unpack(info.raw)
         if state != _MACOS_ESTABLISHED:
             return None
-        return bool(window and buffered), sent - retransmitted
+        has_unacknowledged = send_window > 0 and buffered_bytes > 0
+        return has_unacknowledged, sent_bytes - retransmitted_bytes
     state, n_probes, n_unacknowledged, acknowledged = layout.unpack(info.raw)
     if state != _LINUX_ESTABLISHED:
         return None
-    # Data that cannot leave, because of a closed window or a local firewall, is probed for and not retransmitted.
+    # If data cannot leave, because of a closed window or a local firewall, the only sign is unanswered probes.
     has_unacknowledged = n_unacknowledged > 0 or n_probes > 1
     return has_unacknowledged, acknowledged
 

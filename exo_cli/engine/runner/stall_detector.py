@@ -50,7 +50,10 @@ class StallDetector:
         self._was_decoding = False
 
     def update(self, liveness: Liveness, activity: Activity, *, is_group_intact: bool = True) -> Stall | None:
-        """Add a sample, and return the stall if there is one. A group is intact while all its nodes are heard."""
+        """Add a sample, and return the first stall found, or None.
+
+        `is_group_intact` means that the instance's other nodes send heartbeats, and that all its ranks are connected.
+        """
         stalls = (
             self._check_suspended(activity),
             self._check_unresponsive(liveness, activity),
@@ -70,29 +73,32 @@ class StallDetector:
         return Stall(activity.suspension, seconds, should_kill=seconds >= SUSPENDED_KILL_SECONDS)
 
     def _check_unresponsive(self, liveness: Liveness, activity: Activity) -> Stall | None:
-        """Find a runner, or its engine's server, that neither answers nor works.
+        """Detect a runner, or its engine's server, that neither answers pings nor works.
 
         Native code can keep a healthy runner from answering, but only while it uses a CPU, disk or GPU.
         """
         if liveness.pong is None:
             is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_disk_io
-            is_silent = not is_active and not self._may_await_device(liveness)
-        elif liveness.pong.is_server_silent:  # The runner itself uses some CPU.
+            is_unresponsive = not is_active and not self._may_await_device(liveness)
+        elif liveness.pong.is_server_silent:  # The runner itself uses some CPU, so busy means a quarter of a core.
             is_busy = activity.cpu_seconds >= SAMPLE_SECONDS / 4 or activity.has_disk_io
-            is_silent = not is_busy and liveness.n_reports == self._n_reports
+            is_unresponsive = not is_busy and liveness.n_reports == self._n_reports
         else:
-            is_silent = False
-        seconds = self._unresponsive_seconds + SAMPLE_SECONDS if is_silent else 0.0
+            is_unresponsive = False
+        seconds = self._unresponsive_seconds + SAMPLE_SECONDS if is_unresponsive else 0.0
         self._unresponsive_seconds = seconds
         if seconds < UNRESPONSIVE_SECONDS:
             return None
-        # A load may be waiting for a disk to spin up, and would only wait again.
+        # Never kill during setup: a load may be waiting for a disk to spin up, and a restart would only wait again.
         should_kill = seconds >= UNRESPONSIVE_KILL_SECONDS and not liveness.is_setting_up
         subject = "process" if liveness.pong is None else "engine's server"
         return Stall(f"its {subject} neither runs nor responds", seconds, should_kill)
 
     def _check_ring(self, liveness: Liveness, *, is_group_intact: bool) -> Stall | None:
-        """Find a rank that the runner's data does not reach. Time in which a node is not heard is an outage instead."""
+        """Detect a neighboring rank that has not acknowledged the runner's data for too long.
+
+        Time in which the group is not intact, as when a node's heartbeats stop, counts as an outage and not as a stall.
+        """
         pong = liveness.pong
         if pong is None:
             return None
@@ -103,7 +109,8 @@ class StallDetector:
         else:
             self._unreachable_seconds = 0.0
             self._outage_seconds += SAMPLE_SECONDS
-        # After an outage, TCP's backoff can last as long again. A ring that redials has none, and needs no restart.
+        # After an outage, TCP's backoff can last as long again, so that time is excused. An engine that reconnects by
+        # itself (`redials`) has no backoff, and is never killed for this.
         backoff_seconds = 0.0 if pong.redials else self._outage_seconds
         seconds = self._unreachable_seconds - backoff_seconds
         if seconds < UNREACHABLE_SECONDS:
@@ -112,10 +119,14 @@ class StallDetector:
         return Stall("no data gets through", seconds, should_kill, pong.unreachable_rank)
 
     def _check_inactive(self, liveness: Liveness, activity: Activity) -> Stall | None:
-        """Find a deadlock or a hung system call. An engine may have reasons to wait, so only the watchdog kills."""
+        """Detect a runner that has work but uses no CPU or disk, as in a deadlock or a hung system call.
+
+        An engine may have reasons to wait, so this stall is only reported. Killing is left to the watchdog's timeouts.
+        """
         is_excused = liveness.phase is None or self._may_await_rank(liveness) or self._may_await_device(liveness)
         self._inactive_seconds += SAMPLE_SECONDS
         self._inactive_cpu_seconds += activity.cpu_seconds
+        # Average the CPU time over the whole inactive period, and over at least `INACTIVE_SECONDS`.
         is_computing = self._inactive_cpu_seconds > IDLE_CPU_SHARE * max(self._inactive_seconds, INACTIVE_SECONDS)
         has_reported = liveness.n_reports != self._n_reports
         is_active = is_computing or activity.is_runnable or activity.has_disk_io or has_reported
@@ -126,7 +137,10 @@ class StallDetector:
         return Stall(f"it uses no CPU or disk while {liveness.phase}", self._inactive_seconds)
 
     def _check_spinning(self, liveness: Liveness, activity: Activity) -> Stall | None:
-        """Find an endless loop, or a driver that polls a hung GPU. Only samples with half a core's work count."""
+        """Detect a decode step that computes far longer than any before it: an endless loop, or polling of a hung GPU.
+
+        Only samples with half a core's work and no disk I/O count. There is no verdict until one step has been timed.
+        """
         is_decoding = liveness.phase == "decoding"
         has_reported = liveness.n_reports != self._n_reports
         has_finished_step = has_reported and is_decoding and self._was_decoding
@@ -143,8 +157,9 @@ class StallDetector:
         return Stall("it computes, but decodes no token", self._spinning_seconds)
 
     def _may_await_rank(self, liveness: Liveness) -> bool:
+        """Return whether the runner may be waiting for another rank. In a split, assume so unless it denies that."""
         return self._is_split and (liveness.pong is None or liveness.pong.awaits_ring is not False)
 
     def _may_await_device(self, liveness: Liveness) -> bool:
-        """Return whether a GPU may be at work for a long time, which a decode step never takes."""
+        """Return whether the runner may be in a long wait for its GPU. A decode step is too short for one."""
         return not self._computes_on_cpu and liveness.phase not in {None, "decoding"}

@@ -81,6 +81,7 @@ class PipeReader:
         if self._remaining_bytes is None:
             with trio.CancelScope() as self._receive_scope:
                 return await self._stream.receive_some(CHUNK_BYTES)
+        # The child has exited, before this call or during the wait.
         return self._read_remaining()
 
     def on_child_exit(self) -> None:
@@ -148,7 +149,7 @@ class OutputTail:
         *lines, partial_line = (self._partial_line + chunk).replace(b"\r", b"\n").split(b"\n")
         max_line_bytes = 4 * TAIL_LINE_CHARACTERS  # A character has up to four bytes.
         self._partial_line = partial_line[-max_line_bytes:]
-        recent_lines = lines[-4 * TAIL_LINES :]
+        recent_lines = lines[-4 * TAIL_LINES :]  # More than the tail keeps, since blank ones are dropped.
         self._lines.extend(line for line in map(_sanitize_line, recent_lines) if line)
 
     @property
@@ -193,9 +194,9 @@ class ProcessHost:
         stall_timeouts: StallTimeouts | None = None,
         package: Package | None = None,
     ) -> None:
-        """Runners write `<runner id>.log` into `log_dir`; `environment()` is added to this process's own.
+        """Runners write `<runner id>.log` into `log_dir`, and get `environment()` on top of this process's variables.
 
-        It is called for each runner, in a thread, because a cleaner may have removed the files that it names.
+        `environment` is called for each runner, in a thread, because a cleaner may have removed files that it names.
         No runner starts once `package` has changed, because it would be of another build than this process.
         """
         self._log_dir = log_dir
@@ -230,7 +231,7 @@ class ProcessHost:
         final_status = await runner.final_status()
         if isinstance(final_status, RunnerFailed):
             first_line = f"runner failed: {final_status.error_message}".partition("\n")[0]
-            with closing(log):  # A runner that is killed says nothing itself.
+            with closing(log):  # Log the cause, which a killed runner cannot do itself.
                 log.write(f"{first_line}\n".encode())
         await on_report(StatusReport(status=final_status))
 
@@ -297,16 +298,19 @@ class RunnerSupervisor:
         await self._exited.wait()
 
     def ping(self) -> Liveness | None:
-        """Return the signs of life since the last call, or None if reports are unread or the runner is stopping."""
+        """Return the runner's current liveness, and send a new Ping if it has answered the last one.
+
+        Return None if the runner is stopping, or if the node is behind with its reports, which may show progress.
+        """
         if self._is_handling_reports or self._stopping.is_set():
             return None
-        self._postmortem.sample()
+        self._postmortem.sample()  # Keeps the system's OOM kill counts recent.
         liveness = self._watchdog.liveness
         has_answered_last_ping = liveness.pong is not None
         if has_answered_last_ping:
             with suppress(trio.WouldBlock, trio.BrokenResourceError):
                 self._outbox.send_nowait(Ping())
-                self._watchdog.on_command(Ping())  # A full pipe may keep it from being written.
+                self._watchdog.on_command(Ping())  # Count it as sent, even if a full pipe keeps it queued.
         return liveness
 
     def fail(self, error: str) -> None:
@@ -356,6 +360,7 @@ class RunnerSupervisor:
         self._exited.set()
 
     async def _write_commands(self) -> None:
+        """Write queued commands to the runner's stdin, showing each to the watchdog first."""
         assert self._stdin is not None, "started with pipes"
         with self._commands:
             try:
@@ -444,6 +449,7 @@ class RunnerSupervisor:
                 os.killpg(self.pid, signal.SIGKILL)
 
     async def _clean_up(self) -> None:
+        """Kill and reap the process if it is still alive, and close its pipes and log, even when cancelled."""
         self._kill_process_group()
         with trio.move_on_after(self._shutdown_timeouts.kill_seconds, shield=True):
             await self._process.wait()

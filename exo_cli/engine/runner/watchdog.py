@@ -91,7 +91,7 @@ class Watchdog:
     def __init__(self, timeouts: StallTimeouts) -> None:
         self._timeouts = timeouts
         self._pending_setup: type[RunnerCommand] | None = None
-        self._tasks: dict[str, None] = {}
+        self._tasks: dict[str, None] = {}  # An ordered set of task IDs, oldest first.
         self._decoding: set[str] = set()
         self._is_ready = self._awaiting_accept = False
         self._is_follower = self._is_rpc_server = False
@@ -107,7 +107,7 @@ class Watchdog:
         return Liveness(phase, self._pending_setup is not None, self._n_reports, self._pong)
 
     def on_command(self, command: RunnerCommand) -> None:
-        """Record the work or the answer that a command makes the runner owe."""
+        """Record what the runner must do in response to a command: a setup phase, a Pong or a task."""
         if isinstance(command, Assign):
             shard = command.instance.shard_for_runner(command.runner_id)
             # Other ranks report no steps. If one of them stalls, rank 0 stalls too.
@@ -118,13 +118,13 @@ class Watchdog:
         elif isinstance(command, Ping):
             self._pong = None
         elif isinstance(command, Generate):
-            # Every ready rank reports RunnerRunning at once, which exposes one that was suspended while idle.
+            # An idle rank should report RunnerRunning at once. A short timeout exposes one that was suspended.
             if self._is_ready and not self._tasks:
                 self._awaiting_accept = True
             self._tasks[command.task_id] = None
 
     def on_report(self, report: Report) -> None:
-        """Record a report as progress, except a Pong, or a Done for a task that may only have been queued."""
+        """Update the outstanding work, and reset the stall timer if the report shows progress. A Pong does not."""
         if isinstance(report, Pong):
             self._pong = report
             return
@@ -132,7 +132,7 @@ class Watchdog:
             is_oldest_task = report.task_id == next(iter(self._tasks), None)
             self._tasks.pop(report.task_id, None)
             self._decoding.discard(report.task_id)
-            if not is_oldest_task:
+            if not is_oldest_task:  # It may only have been queued, so its end shows no progress.
                 return
         self._silent_seconds = 0.0
         self._n_reports += 1
@@ -147,7 +147,7 @@ class Watchdog:
                     self._pending_setup = None
 
     def tick(self, seconds: float) -> str | None:
-        """Advance the timer and return an error message on timeout."""
+        """Advance the stall timer by `seconds`. Return an error message if the phase has timed out, or else None."""
         phase, limit = self._phase_and_timeout()
         if phase is None:
             self._silent_seconds = 0.0

@@ -84,8 +84,8 @@ class EngineFailure:
 
 
 @dataclass(frozen=True, slots=True)
-class _RequestSlot:
-    """The position of a request among the commands. Which request takes it is decided when a seat is free."""
+class _RequestPlaceholder:
+    """The position of a request among the commands. The fair queue decides which request, once the batch has room."""
 
 
 InboxEntry = RunnerCommand | SkippedTask | MalformedCommand | EngineFailure
@@ -96,22 +96,22 @@ class Inbox:
 
     The thread acts immediately on Cancel, Ping and LimitThreads, on Stop and Disconnect (which cancel all earlier
     commands) and on EOF (which exits the process). When the queue is full, rank 0 rejects a request of the client that
-    has the most.
+    has the most. A task is open from its arrival until `finish`. A *seat* is a place in the engine's running batch.
     """
 
     def __init__(self, descriptor: int, send_done: Callable[[Done], None]) -> None:
         """Read commands from `descriptor`. The reader thread calls `send_done` for rejected or cancelled requests."""
         self._descriptor = descriptor
         self._send_done = send_done
-        self._entries: queue.SimpleQueue[InboxEntry | _RequestSlot] = queue.SimpleQueue()
-        self._peeked: InboxEntry | _RequestSlot | None = None
-        self._cancel_flags: dict[str, bool] = {}
+        self._entries: queue.SimpleQueue[InboxEntry | _RequestPlaceholder] = queue.SimpleQueue()
+        self._peeked: InboxEntry | _RequestPlaceholder | None = None
+        self._open_tasks: dict[str, bool] = {}  # Whether each one has been cancelled.
         self._waiting = FairQueue[Generate]()
         self._skipped = deque[SkippedTask]()
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self.is_disconnecting = False
-        self.may_reject = True
+        self.may_reject = True  # Only rank 0 may drop a waiting task. The other ranks follow its decisions.
         self.cache_limit: LimitCache | None = None
         self.on_ping: Callable[[], None] = lambda: None
 
@@ -122,7 +122,7 @@ class Inbox:
         """Block for the next entry. A request that was cancelled or rejected is returned as a `SkippedTask`."""
         entry = self._peeked or self._entries.get()
         self._peeked = None
-        if not isinstance(entry, _RequestSlot):
+        if not isinstance(entry, _RequestPlaceholder):
             return entry
         with self._lock:
             return self._skipped.popleft() if self._skipped else self._waiting.seat_next()
@@ -130,18 +130,19 @@ class Inbox:
     def has_request(self, n_free_seats: int, n_spare_seats: int) -> bool:
         """Return whether the next entry can be handled during a batch. This never blocks.
 
-        That is a request that gets a seat, or an entry that needs none: a skipped task or a cache limit.
+        That is a request that gets a seat in the batch, or an entry that needs none: a skipped task or a cache limit.
+        `n_spare_seats` lie beyond the batch limit, and are only for clients that have no request running.
         """
         if self._peeked is None:
             with suppress(queue.Empty):
                 self._peeked = self._entries.get_nowait()
-        if not isinstance(self._peeked, _RequestSlot):
+        if not isinstance(self._peeked, _RequestPlaceholder):
             return isinstance(self._peeked, SkippedTask | LimitCache)
         with self._lock:
             return bool(self._skipped) or self._waiting.can_seat(n_free_seats, n_spare_seats)
 
     def is_idle(self) -> bool:
-        return not self._cancel_flags
+        return not self._open_tasks
 
     def is_stopping(self) -> bool:
         """Return whether Stop or Disconnect has arrived, cancelling all earlier commands."""
@@ -149,7 +150,7 @@ class Inbox:
 
     def is_cancelled(self, task_id: str) -> bool:
         """Return whether a task was cancelled or the runner is stopping."""
-        return self.is_stopping() or self._cancel_flags.get(task_id, False)
+        return self.is_stopping() or self._open_tasks.get(task_id, False)
 
     def fail(self, error: Exception) -> None:
         """Queue a fatal error, from any thread."""
@@ -157,7 +158,7 @@ class Inbox:
 
     def finish(self, task_id: str) -> None:
         with self._lock:
-            self._cancel_flags.pop(task_id, None)
+            self._open_tasks.pop(task_id, None)
             self._waiting.remove(task_id)
 
     def _read_commands(self) -> None:
@@ -204,34 +205,34 @@ class Inbox:
     def _cancel(self, task_id: str) -> None:
         """Cancel a queued task immediately, or flag a running task to stop at its next step."""
         with self._lock:
-            is_waiting = self.may_reject and task_id in self._waiting
-            if is_waiting:
-                self._withdraw(task_id)
-            elif task_id in self._cancel_flags:
-                self._cancel_flags[task_id] = True
-        if is_waiting:
+            can_withdraw = self.may_reject and task_id in self._waiting
+            if can_withdraw:
+                self._withdraw_waiting_task(task_id)
+            elif task_id in self._open_tasks:
+                self._open_tasks[task_id] = True  # Flag it as cancelled.
+        if can_withdraw:
             self._send_done(Done(task_id=task_id, reason="cancelled"))
 
     def _admit_request(self, command: Generate) -> None:
         """Queue a request, unless its task is already open. If the queue overflows, reject one request as busy."""
         with self._lock:
-            if command.task_id in self._cancel_flags:
+            if command.task_id in self._open_tasks:
                 return
-            self._cancel_flags[command.task_id] = False
+            self._open_tasks[command.task_id] = False  # Not cancelled.
             client_id = command.params.client_id if command.params else ()
             self._waiting.add(command.task_id, client_id, command)
             is_full = self.may_reject and len(self._waiting) > MAX_WAITING_TASKS
             rejected_id = self._waiting.select_excess() if is_full else None
             if rejected_id:
-                self._withdraw(rejected_id)
+                self._withdraw_waiting_task(rejected_id)
         if rejected_id:
             error = f"the runner's queue is full ({MAX_WAITING_TASKS} tasks waiting), and this client has its share"
             self._send_done(Done(task_id=rejected_id, reason="error", code="busy", error=error))
-        self._entries.put(_RequestSlot())
+        self._entries.put(_RequestPlaceholder())
 
-    def _withdraw(self, task_id: str) -> None:
+    def _withdraw_waiting_task(self, task_id: str) -> None:
         """Remove a waiting task, whose slot is then skipped. The caller holds the lock."""
-        del self._cancel_flags[task_id]
+        del self._open_tasks[task_id]
         self._waiting.remove(task_id)
         self._skipped.append(SkippedTask(task_id))
 
@@ -241,8 +242,8 @@ class Inbox:
 
     def _handle_malformed_line(self, line: bytes, error: ValidationError) -> None:
         """Reject a malformed request. Any other malformed command is a bug in the node and fails the runner."""
-        first = error.errors(include_url=False, include_input=False)[0]
-        message = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+        first_error = error.errors(include_url=False, include_input=False)[0]
+        message = f"{'.'.join(map(str, first_error['loc']))}: {first_error['msg']}"
         try:
             fields = cast("dict[str, object]", json.loads(line))
             if fields["type"] == "Generate":
@@ -308,19 +309,19 @@ class Worker:
         self._inbox = inbox
         self._writer = writer
         self._judge = HealthJudge(engine, rank, writer.send)
-        self._digests: dict[str, str] = {}
+        self._running_digests: dict[str, str] = {}
         self._report_seconds: float = getattr(engine, "report_seconds", 0.0)
         self._has_server = isinstance(engine, ServerEngine)
-        self._next_report = 0.0
+        self._next_report_at = 0.0
         self.prompt_tokens = self.cached_tokens = 0
 
     @property
     def n_running(self) -> int:
-        return len(self._digests)
+        return len(self._running_digests)
 
     def can_admit(self) -> bool:
         """Return whether the inbox's next entry can be handled while tasks are running."""
-        if self._judge.is_in_doubt:
+        if self._judge.is_in_doubt:  # A health check is waiting for the running tasks to end.
             return False
         n_free_seats = self._engine.max_concurrent_requests - self.n_running
         return self._inbox.has_request(n_free_seats, getattr(self._engine, "spare_seats", 0))
@@ -331,14 +332,14 @@ class Worker:
         Raises:
             GroupLostError: a rank was lost; the task's Done has been sent.
         """
-        self._digests[command.task_id] = ""  # This marks the task as running.
-        self._next_report = 0.0
+        self._running_digests[command.task_id] = ""  # This marks the task as running.
+        self._next_report_at = 0.0
         try:
-            if command.params is None:
+            if command.params is None:  # Only rank 0 receives them.
                 self._follow_rank0()
                 self._finish_task(command.task_id, GenerationResult("stop"))
                 return
-            self._digests[command.task_id] = _prompt_digest(command.params)
+            self._running_digests[command.task_id] = _prompt_digest(command.params)
             if self._rank != 0:
                 raise EngineError("only rank 0 accepts request parameters", "wrong_rank")
             with convert_panics():
@@ -350,7 +351,7 @@ class Worker:
         self._check_health()
 
     def step(self) -> None:
-        """Run one engine step, or several quick decode steps, and send the outputs of all tasks as one frame.
+        """Run one engine step, or decode steps until a report is due, and send the outputs of all tasks as one frame.
 
         Raises:
             GroupLostError: a rank was lost; every task's Done has been sent.
@@ -359,14 +360,14 @@ class Worker:
             with convert_panics():
                 outputs: list[tuple[str, EngineOutput]] = []
                 try:
-                    is_quick = self._step_engine(outputs)
-                    while is_quick and time.monotonic() < self._next_report:
-                        is_quick = self._step_engine(outputs)
+                    may_continue = self._step_engine(outputs)
+                    while may_continue and time.monotonic() < self._next_report_at:
+                        may_continue = self._step_engine(outputs)
                 finally:
                     self._send_outputs(outputs)
         except Exception as error:
             # The error is not specific to one task, so fail them all.
-            for task_id in list(self._digests):
+            for task_id in list(self._running_digests):
                 self._finish_task(task_id, error)
             if isinstance(error, GroupLostError):
                 self._judge.release()
@@ -374,23 +375,24 @@ class Worker:
         self._check_health()
 
     def _check_health(self) -> None:
-        if not self._digests:
+        if not self._running_digests:
             self._judge.check_if_due(self._inbox.is_stopping)
 
     def _step_engine(self, outputs: list[tuple[str, EngineOutput]]) -> bool:
-        """Append a step's outputs. Return whether they are only tokens, and the next step will be as quick.
+        """Run one engine step and append its outputs. Return whether another step may run before they are sent.
 
-        It will if every task has decoded, or if a step only collects what a server has computed meanwhile.
+        That requires outputs that are only tokens, and a next step that will be quick: either every running task has
+        just decoded, so none is prefilling, or a step only collects what a server has computed meanwhile.
         """
-        latest = list(self._engine.step())
-        outputs.extend(latest)
-        if not all(isinstance(output, TextDelta) and output.tokens for _, output in latest):
+        step_outputs = list(self._engine.step())
+        outputs.extend(step_outputs)
+        if not all(isinstance(output, TextDelta) and output.tokens for _, output in step_outputs):
             return False
-        return self._has_server or {task_id for task_id, _ in latest} == set(self._digests)
+        return self._has_server or {task_id for task_id, _ in step_outputs} == set(self._running_digests)
 
     def _is_cancelled(self, task_id: str) -> bool:
         # After a failed step the engine may still hold tasks that have already been reported as failed.
-        return task_id not in self._digests or self._inbox.is_cancelled(task_id)
+        return task_id not in self._running_digests or self._inbox.is_cancelled(task_id)
 
     def _follow_rank0(self) -> None:
         if self._rank == 0:
@@ -414,7 +416,7 @@ class Worker:
             else:
                 results.append((task_id, output))
         if self._inbox.is_stopping():
-            # Stopping flushes partial stop strings and tool calls as text, but the response may resume elsewhere.
+            # Drop the text: a stopping engine flushes partial stop strings and tool calls, but the task may resume.
             texts = []
             results = [
                 (task_id, replace(result, reason="cancelled") if isinstance(result, GenerationResult) else result)
@@ -423,15 +425,15 @@ class Worker:
         if texts or images:
             self._writer.send(Step(texts=tuple(texts), images=tuple(images)))
             has_tokens = any(text.tokens for text in texts)
-            self._next_report = time.monotonic() + self._report_seconds if has_tokens else 0.0
-            if has_tokens:
+            self._next_report_at = time.monotonic() + self._report_seconds if has_tokens else 0.0
+            if has_tokens:  # The engine works, so send the failures that were held back as suspect.
                 self._judge.release()
         self._send_results(results)
 
     def _send_results(self, results: list[tuple[str, GenerationResult | Exception]]) -> None:
         for task_id, result in results:
             # A step that fails after a task has finished reports that task twice.
-            if task_id in self._digests:
+            if task_id in self._running_digests:
                 self._finish_task(task_id, result)
             else:
                 self._judge.note_late_output(result)
@@ -444,10 +446,10 @@ class Worker:
             code = result.code if isinstance(result, EngineError) else DEFAULT_ERROR_CODE
             result = GenerationResult("error", error=format_exception(result), code=code)
         has_run_prefill = result.usage.tokens or result.usage.first_token_seconds is not None
-        if has_run_prefill:  # A request that only counts tokens is no cache miss.
+        if has_run_prefill:  # A request that only counts tokens must not appear as a cache miss.
             self.prompt_tokens += result.usage.prompt_tokens
             self.cached_tokens += result.usage.cached_tokens
-        digest = self._digests.pop(task_id)
+        digest = self._running_digests.pop(task_id)
         self._inbox.finish(task_id)
         self._judge.report(
             Done(
@@ -491,7 +493,7 @@ def format_exception(error: BaseException) -> str:
 
 
 def select_exit_code(error: BaseException) -> int:
-    """Return the exit code for a fatal error: 1, unless it is permanent. I/O and memory errors may pass."""
+    """Return a permanent exit code if a retry would repeat a fatal error, or else 1, as for I/O and memory errors."""
     cause = error.__cause__
     is_transient = isinstance(cause, OSError | MemoryError) or _RESOURCE_ERROR.search(str(cause))
     if is_transient or not isinstance(error, EngineError):

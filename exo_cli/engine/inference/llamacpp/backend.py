@@ -92,8 +92,8 @@ class Backend(ABC):
         """
         if not (images := payload.get("images")):
             return self.client.tokenize(payload["prompt"], add_special_tokens=add_special_tokens)
-        first, *pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
-        tokens = self.client.tokenize(first, add_special_tokens=add_special_tokens)
+        first_text, *pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
+        tokens = self.client.tokenize(first_text, add_special_tokens=add_special_tokens)
         image_indexes, texts = pieces[::2], pieces[1::2]
         for index, text in zip(image_indexes, texts, strict=True):
             image = images[int(index)]
@@ -103,7 +103,7 @@ class Backend(ABC):
         return tokens
 
     def spell_prompt(self, payload: Payload, tokens: Sequence[int]) -> list[int | str]:
-        """Return the prompt for some of a payload's tokens, with a marker for each image."""
+        """Turn tokens from `tokenize` back into a prompt, in which one marker replaces each image's tokens."""
         markers = {
             _identify_image(image): format_marker(index) for index, image in enumerate(payload.get("images", ()))
         }
@@ -117,7 +117,7 @@ class Backend(ABC):
 
         def on_event(event: dict[str, Any]) -> bool:
             if "error" in event:
-                # A small request might still succeed, but the plan is too large.
+                # Running out of GPU memory fails the runner: a small request might succeed, but the plan is too large.
                 if cause := find_gpu_shortage(str(event["error"].get("message")), self._read_log()):
                     raise GroupLostError(f"llama.cpp: {cause}")
                 on_chunk(event)
@@ -133,7 +133,7 @@ class Backend(ABC):
         return self.client.call("/completion", self._to_request(payload | options))
 
     def _to_request(self, payload: Payload) -> Payload:
-        """Put any images into the prompt, which can then hold only text."""
+        """Return the body for `/completion`. With images, the prompt becomes one text and a list of image data."""
         request = payload | {"chat_parser": _NO_CHAT_PARSER}
         if images := request.pop("images", None):
             pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
@@ -147,7 +147,7 @@ class Backend(ABC):
         return {"prompt_string": text, "multimodal_data": images}
 
     def _join_prompt(self, parts: Sequence[int | str]) -> str:
-        """Spell out a prompt's tokens, except for a BOS that the server adds to every text."""
+        """Decode a prompt of token IDs and texts into one text. Omit a leading BOS, which the server adds again."""
         added_tokens = self.client.tokenize("", add_special_tokens=True)
         starts_with_bos = added_tokens[:1] == [parts[0]]
         if starts_with_bos:
@@ -159,7 +159,8 @@ class Backend(ABC):
     def _count_image_tokens(self, image: str) -> int:
         """Return how many tokens an image takes, and cache that.
 
-        The tokenizer takes no images, but the server rejects an oversized prompt with its exact length.
+        The tokenizer takes no images. So send the image with a whole context of padding: the server rejects that
+        prompt, and its error has the exact length.
         """
         key = _identify_image(image)
         if (count := self._image_tokens.get(key)) is not None:
@@ -170,7 +171,8 @@ class Backend(ABC):
         error = self.client.call("/completion", {"prompt": prompt, "n_predict": 1}).get("error", {})
         if "n_prompt_tokens" not in error:
             raise EngineError(f"llama.cpp cannot read the image: {error.get('message')}", "bad_request")
-        count = int(error["n_prompt_tokens"]) - n_padding - len(self.client.tokenize("", add_special_tokens=True))
+        n_added_tokens = len(self.client.tokenize("", add_special_tokens=True))
+        count = int(error["n_prompt_tokens"]) - n_padding - n_added_tokens
         if len(self._image_tokens) >= _MAX_COUNTED_IMAGES:
             self._image_tokens.clear()
         self._image_tokens[key] = count
@@ -178,6 +180,7 @@ class Backend(ABC):
 
 
 def _identify_image(image: str) -> int:
+    """Return a negative pseudo-token that is derived from an image's content, and is never `_IMAGE_TOKEN`."""
     return _IMAGE_TOKEN - 1 - int.from_bytes(hashlib.sha256(image.encode()).digest()[:7])
 
 

@@ -24,8 +24,9 @@ _TOKEN_BYTES, _HEADER_BYTES = 32, 4096
 
 
 def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, files: Sequence[Path]) -> SlotPool:
-    """Return the pool of a server that has loaded `files`. The card needs a GGUF layout."""
-    settings, plan = backend.settings, backend.settings.plan
+    """Return the slot pool, with its RAM and disk tiers, for a server that has loaded `files`. Needs a GGUF layout."""
+    settings = backend.settings
+    plan = settings.plan
     memory = GgufMemory.for_plan(config.instance, card, plan)
 
     def count_bytes(n_tokens: int) -> int:
@@ -35,27 +36,31 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
 
     is_trimmable = memory.layout.is_trimmable
     copy_speedup = _SPLIT_COPY_SPEEDUP if settings.remote_layers else _COPY_SPEEDUP
+    # Two bugs of older builds, with sliding windows and with recurrent states. `CacheShape` describes them.
     rewinds_alone = backend.saves_expired_cells and any(spec.window for spec in memory.layout.specs)
     aborts_on_repeat = backend.aborts_on_repeat and any(spec.state_size for spec in memory.layout.specs)
     shape = CacheShape(
         plan.n_slots, plan.cache_tokens, is_trimmable, count_bytes, copy_speedup, rewinds_alone, aborts_on_repeat
     )
+
     if not backend.has_slot_files:
         cause = "this llama-server cannot save a slot beside an image projector or a draft model"
         log_note("llama.cpp manages the prefix cache by itself", cause)
         if config.prefixes_folder is not None:
             report_fallback(FallbackKind.SAVED_PREFIXES, cause, Hint.advice("update llama.cpp"))
         return SlotPool(SlotTable(shape, 0), None)
+
     disk = None
     if config.prefixes_folder is not None:
-        mode = [backend.client.call("/props").get("build_info"), settings.cache_type]
+        state_format = [backend.client.call("/props").get("build_info"), settings.cache_type]
         if _has_long_rope(settings.model_path):
-            mode.append(plan.cache_tokens)
-        directory = config.prefixes_folder / fingerprint_server(files, mode)
+            state_format.append(plan.cache_tokens)
+        directory = config.prefixes_folder / fingerprint_server(files, state_format)
         disk = DiskStates(CacheFiles(directory, config.prefixes_bytes), is_trimmable=is_trimmable)
-    # The plan also reserves RAM for checkpoints that the server is configured not to keep.
-    n_checkpoints = plan.n_slots * (plan.n_checkpoints - settings.n_server_checkpoints)
-    limit_bytes = plan.prompt_cache_bytes + n_checkpoints * memory.checkpoint_bytes(settings.context_tokens)
+
+    # Saved states may also use the RAM that the plan reserves for checkpoints which the server does not keep.
+    n_unused_checkpoints = plan.n_slots * (plan.n_checkpoints - settings.n_server_checkpoints)
+    limit_bytes = plan.prompt_cache_bytes + n_unused_checkpoints * memory.checkpoint_bytes(settings.context_tokens)
     slot_files = SlotFiles(backend.client, backend.folder, is_trimmable=is_trimmable)
     return SlotPool(SlotTable(shape, limit_bytes, has_disk=disk is not None), slot_files, disk)
 

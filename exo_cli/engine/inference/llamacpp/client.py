@@ -36,14 +36,14 @@ class ServerClient:
             except BlockingIOError:
                 return False
             except OSError:
-                pass
+                pass  # A broken connection counts as an answer.
             self.close()
         try:
             probe = self._probe = socket.socket(socket.AF_UNIX)
             probe.setblocking(False)
             probe.connect(str(self._socket_path))
             probe.send(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-        except OSError:  # Requests fail by themselves then.
+        except OSError:  # An unreachable server is reported by the requests that fail on it.
             self.close()
         return True
 
@@ -60,7 +60,7 @@ class ServerClient:
             return _parse_object(response.read())
 
     def stream(self, route: str, body: Mapping[str, object], on_event: Callable[[dict[str, Any]], bool]) -> None:
-        """Pass each event to `on_event` until that returns True, which it must do for the last.
+        """POST `body`, and pass each server-sent event to `on_event` until that returns True, as it must for the last.
 
         On return the server has cancelled the request, so that the next one can have its slot and KV cache.
         """
@@ -98,6 +98,7 @@ class ServerClient:
     def _request(
         self, route: str, body: Mapping[str, object] | None
     ) -> Iterator[tuple[http.client.HTTPResponse, socket.socket]]:
+        """POST `body`, or else GET, on a new connection. Yield the response and the socket, for hanging up early."""
         data = None if body is None else json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
         try:
             with (

@@ -64,12 +64,15 @@ class Completion:
         self._guide: Guide | None = None
         self._may_lose_logprobs = "n_probs" in payload and backend.settings.speculates
         self._avoids_drafts = False
-        # The server cannot start a grammar midway.
-        may_restart = self._penalties or self._may_lose_logprobs
-        if "grammar" in payload and (may_restart or "grammar_prefix" in payload or not backend.enforces_grammars):
+
+        # A `Guide` enforces the grammar here if the server has no grammars, or would have to start one midway.
+        may_start_midway = self._penalties or self._may_lose_logprobs or "grammar_prefix" in payload
+        if "grammar" in payload and (may_start_midway or not backend.enforces_grammars):
             grammar = self._payload.pop("grammar")
             prefix = self._payload.pop("grammar_prefix", "")
             self._guide = Guide(backend.vocabulary, grammar, prefix)
+
+        # The prompt, to which the output is appended.
         self._tokens = list(self._payload.pop("prompt_tokens", None) or backend.tokenize(payload))
         self._prompt_length = len(self._tokens)
         self._room = backend.settings.context_tokens - self._prompt_length
@@ -77,9 +80,14 @@ class Completion:
         self._token_counts = Counter[int]()
         self._draft_counts = Counter[str]()
         self._stream_draft_counts = Counter[str]()
-        self._n_tokens = self._n_requests = self._n_retries = self._n_repeats = 0
-        self._n_tokens_before_stream = self._n_requested = self._sent_length = self._held_length = self._chunk_end = 0
-        self._has_output = self._is_finished = self._must_pause = self._must_resample = self._must_verify = False
+        self._n_tokens = self._n_tokens_before_stream = 0  # Output tokens: in all, and before the current request.
+        self._n_repeats = 0  # The length of the run of equal tokens that ends the output.
+        self._n_requests = self._n_empty_requests = self._request_max_tokens = 0
+        self._sent_length = 0  # The length of the latest request's prompt.
+        self._single_token_prompt_length = 0  # Set by `_build_request` if it asks for one token, and otherwise 0.
+        self._chunk_end = 0  # Where the latest partial prefill ended.
+        self._has_output = self._is_finished = False
+        self._must_pause = self._must_resample = self._must_verify_logits = False
 
     def run(self, generated: Sequence[GeneratedToken] = ()) -> None:
         """Send requests until the completion ends, continuing after any tokens already `generated`."""
@@ -92,44 +100,49 @@ class Completion:
             if self._must_pause:
                 self._must_pause = False
                 self._gate.pause(self._prefill)
-                self._is_finished = self._on_chunk({})
+                self._is_finished = self._on_chunk({})  # An empty chunk lets the callback notice a cancellation.
             elif self._n_tokens >= self._max_tokens:
                 self._finish("length", self._n_tokens)
             elif self._must_resample:
                 self._resample_character()
             elif self._reserve():
                 self._stream()
-            if self._must_verify:
+            if self._must_verify_logits:
                 self._verify_logits()
 
     def _verify_logits(self) -> None:
-        """Raise EngineError if the logits after the output so far are not finite."""
-        self._must_verify = False
-        self._n_requested = 1
+        """Sample one more token with its logprob, and raise EngineError if that is not finite."""
+        self._must_verify_logits = False
+        self._request_max_tokens = 1
         request = self._build_request() | {"n_probs": 1}
         request.pop("grammar", None)
         for entry in self._backend.sample_token(request).get("completion_probabilities", ()):
+            # After a repeated token, the text that was already sent is invalid too.
             check_logprob(entry, INVALID_OUTPUT if self._n_repeats > 1 else "generation_failed")
 
     def _reserve(self) -> bool:
         """Set the next request's token limit, and wait until the KV cache has room for it. False means cancelled."""
         context_tokens = self._backend.settings.context_tokens
         remaining = self._max_tokens - self._n_tokens
+        # Output is reserved in fixed steps, but all at once under a server grammar, which cannot restart midway.
         step_tokens = remaining if "grammar" in self._payload else count_step_tokens(context_tokens)
         request_tokens = _UNDRAFTED_TOKENS if self._avoids_drafts else step_tokens
-        if self._penalties:  # Each token changes them.
+        if self._penalties:  # The penalties change with each token.
             request_tokens = 1
         # The server withholds an incomplete character, so a request that got no further must ask for more.
-        self._n_requested = min(remaining, request_tokens * (1 + self._n_retries))
+        self._request_max_tokens = min(remaining, request_tokens * (1 + self._n_empty_requests))
         left_in_step = step_tokens - self._n_tokens % step_tokens
-        n_reserved = max(self._n_requested, min(remaining, left_in_step))
+        n_reserved = max(self._request_max_tokens, min(remaining, left_in_step))
         if not self._lease.reserve(self._tokens, min(context_tokens, len(self._tokens) + n_reserved)):
             self._is_finished = True
             self._on_chunk({})
         return not self._is_finished
 
     def _stream(self) -> None:
-        """Prefill up to the next stop or the end of a chunk, or else generate."""
+        """Send one request: a prefill up to the next stop or chunk end, if any remains, or else one that generates.
+
+        A stop is a prompt position at which the slot may be saved. Nothing is sent if the prefill must pause first.
+        """
         self._gate.enter(self._prefill)
         stop = self._lease.find_stop()
         chunk_end = self._find_chunk_end()
@@ -149,7 +162,7 @@ class Completion:
             self._n_requests += 1
 
     def _find_chunk_end(self) -> int | None:
-        """Return where the next chunk of a prompt ends, or None if the rest fits in one. Also set `_must_pause`."""
+        """Return where the prompt's next chunk ends, or None to send all the rest. The gate may set `_must_pause`."""
         if not self._prefill.is_chunked or self._prefill.is_done:
             return None
         position = max(self._lease.claim.position, self._chunk_end)
@@ -167,13 +180,14 @@ class Completion:
         self._chunk_end = end
 
     def _build_request(self) -> Payload:
-        """Return the request that continues the output so far, with updated penalties and seed. Record its length."""
-        request = self._payload | self._lease.request_fields | {"n_predict": self._n_requested}
-        is_repeat = self._held_length == len(self._tokens)
-        self._held_length = len(self._tokens) if self._n_requested == 1 else 0
+        """Return the request that continues the output so far, with penalties as logit biases and a fresh seed."""
+        request = self._payload | self._lease.request_fields | {"n_predict": self._request_max_tokens}
+        # Record this prompt's length, and compare it with that of the previous request.
+        repeats_slot_content = self._single_token_prompt_length == len(self._tokens)
+        self._single_token_prompt_length = len(self._tokens) if self._request_max_tokens == 1 else 0
         self._sent_length = len(self._tokens)
         request["prompt"] = self._tokens.copy()
-        if self._payload.get("images"):
+        if self._payload.get("images"):  # `_tokens` has only placeholders for them.
             request["prompt"] = [*self._payload["prompt"], *self._tokens[self._prompt_length :]]
         if self._penalties:
             presence, frequency = self._penalties
@@ -187,19 +201,21 @@ class Completion:
             request["seed"] = derive_seed(request["seed"], self._n_requests)
         if self._n_requests:
             # Build 9222 aborts if a recurrent slot holds exactly the prompt, as it does after a request for one token.
-            request["cache_prompt"] = not (is_repeat and self._backend.aborts_on_repeat)
+            request["cache_prompt"] = not (repeats_slot_content and self._backend.aborts_on_repeat)
         return request
 
     def _forward_progress(self, chunk: Chunk) -> bool:
-        """Pass on an error, or the progress through the whole prompt. Return True to stop the stream."""
+        """Pass on an error, or prefill progress relative to the whole prompt. Return True to stop the stream."""
         if "error" in chunk:
             self._on_chunk(chunk)
             self._is_finished = True
         elif (progress := chunk.get("prompt_progress")) is not None:
             processed = int(progress["processed"])
             self._lease.record_progress(int(progress["cache"]), processed)
-            total = int(progress["total"]) + len(self._tokens) - self._sent_length
-            report = {"total": total - self._n_tokens, "cache": self._lease.cached_tokens, "processed": processed}
+            # The request may lack the end of the prompt, or may include output.
+            n_unsent = len(self._tokens) - self._sent_length
+            prompt_tokens = int(progress["total"]) + n_unsent - self._n_tokens
+            report = {"total": prompt_tokens, "cache": self._lease.cached_tokens, "processed": processed}
             self._is_finished = self._on_chunk({} if self._has_output else {"prompt_progress": report})
             if self._prefill.is_chunked and processed < self._chunk_end - MIN_PREFIX_TOKENS:
                 # The server has lost the earlier chunks, and might do so every time.
@@ -217,60 +233,69 @@ class Completion:
         [choice] = chunk["choices"]
         timings = chunk["timings"]
         self._stream_draft_counts = Counter({name: timings.get(name, 0) for name in _DRAFT_COUNTS})
-        n_tokens = self._n_tokens_before_stream + timings["predicted_n"] - self._n_tokens
+        n_new_tokens = self._n_tokens_before_stream + timings["predicted_n"] - self._n_tokens
         if choice["finish_reason"] is not None:
-            self._end_stream(choice["finish_reason"], n_tokens)
+            self._end_stream(choice["finish_reason"], n_new_tokens)
             return True
+
         token = parse_token_id(chunk)
         text = choice["text"]
         logprobs = (choice.get("logprobs") or {}).get("content", ())
-        if self._may_lose_logprobs and not logprobs:
+        if self._may_lose_logprobs and not logprobs:  # It was a draft token, so sample it again without drafts.
             self._must_resample = self._avoids_drafts = True
             return True
-        # The server reports only the last token of a character that has several. With speculation, some builds count
-        # all accepted tokens at the first.
-        if n_tokens <= 1 or text.isascii() or self._backend.client.token_bytes([token]) == [text.encode()]:
-            n_tokens = 1
-        if self._guide is not None and not self._guide.accept(token, text, n_tokens):
+        # The count exceeds 1 for a multi-token character, whose last token alone is reported, and in builds that count
+        # all accepted draft tokens at the first. Correct the latter, in which `token` alone spells the text.
+        if n_new_tokens <= 1 or text.isascii() or self._backend.client.token_bytes([token]) == [text.encode()]:
+            n_new_tokens = 1
+        if self._guide is not None and not self._guide.accept(token, text, n_new_tokens):
             self._must_resample = True
             if self._guide.ends_at(token):
                 self._finish("stop", self._n_tokens + 1)
             return True
-        self._record_text(token, text, n_tokens)
+        self._record_text(token, text, n_new_tokens)
         self._emit(text, token, logprobs)
-        return self._is_finished or self._interrupt_repetition()
+        return self._is_finished or self._stop_if_repeating()
 
-    def _interrupt_repetition(self) -> bool:
-        """Return True to stop the stream and verify the logits, unless the server could not continue afterwards."""
+    def _stop_if_repeating(self) -> bool:
+        """Return True to stop the stream and check for NaN logits, if a token keeps repeating and a resume is safe."""
         can_continue = "grammar" not in self._payload and not self._backend.aborts_on_repeat
-        self._must_verify = self._n_repeats == _SUSPECT_REPEATS and can_continue
-        return self._must_verify
+        self._must_verify_logits = self._n_repeats == _SUSPECT_REPEATS and can_continue
+        return self._must_verify_logits
 
     def _end_stream(self, reason: str, n_withheld: int) -> None:
-        """Handle the end of a request, whose last `n_withheld` tokens came without text."""
+        """Handle the end of a request: resample, leave the next request to `run`, or finish the completion.
+
+        The request's last `n_withheld` tokens came without text. Raises EngineError if the grammar is left incomplete.
+        """
         n_tokens = self._n_tokens + n_withheld
-        is_step_end = reason == "length" and n_tokens - self._n_tokens_before_stream >= self._n_requested
-        if self._guide is not None and n_withheld:  # That is part of a character, or another EOS token.
+        hit_request_limit = reason == "length" and n_tokens - self._n_tokens_before_stream >= self._request_max_tokens
+        if self._guide is not None and n_withheld:  # They are part of a character, or another EOS token.
             self._must_resample = True
-        elif is_step_end and n_tokens < self._max_tokens:
+        elif hit_request_limit and n_tokens < self._max_tokens:
             has_progressed = self._n_tokens != self._n_tokens_before_stream
-            self._n_retries = 0 if has_progressed else self._n_retries + 1
+            self._n_empty_requests = 0 if has_progressed else self._n_empty_requests + 1
         elif self._guide is not None and reason != "length":
             raise EngineError("cannot enforce the JSON schema: the model ended its response early")
         else:
             self._is_finished = True
             # An empty output, or one of a single repeated token, may come from NaN logits.
             is_degenerate = self._n_repeats == self._n_tokens and (reason != "length" or self._n_tokens > 1)
-            self._must_verify = is_degenerate and (self._n_tokens > 0 or not self._backend.aborts_on_repeat)
+            # After an empty output, the check would repeat the prompt, on which some builds abort.
+            can_verify = self._n_tokens > 0 or not self._backend.aborts_on_repeat
+            self._must_verify_logits = is_degenerate and can_verify
             self._send({"finish_reason": reason}, n_tokens)
 
     def _resample_character(self) -> None:
-        """Sample allowed tokens until they end in a whole character, which a stream must start from."""
+        """Sample one token per request, under any grammar's mask, until the tokens form a whole UTF-8 character.
+
+        A stream can only start at a character boundary. Raises EngineError if the grammar allows no token.
+        """
         guide = self._guide
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         text = ""
         self._must_resample = False
-        self._n_retries = 0
+        self._n_empty_requests = 0
         while self._n_tokens < self._max_tokens and self._reserve():
             request = self._build_request()
             if guide is not None:
@@ -282,6 +307,7 @@ class Completion:
                 return
             self._lease.claim.sent_tokens = self._sent_length
             token = response["tokens"][0]
+            # Under the mask, the grammar rejects a token only if that is EOS, or if no token is allowed.
             is_end = response["stop_type"] == "eos" if guide is None else not guide.accept(token, "", 1)
             if is_end:
                 if guide is not None and not guide.is_accepting:
@@ -313,15 +339,17 @@ class Completion:
             self._finish("stop", self._n_tokens + 1)
 
     def _finish(self, reason: str, n_tokens: int) -> None:
-        """End the stream. An empty chunk stands in for EOS, so that a final special token is not taken for that."""
+        """End the completion and send its finish reason. For a stop, `n_tokens` includes an EOS token."""
         self._is_finished = True
         if reason != "length":
+            # An empty chunk stands in for EOS, so that the callback does not take a final special token for EOS.
             should_stop = self._send({}, self._n_tokens)
             if should_stop:
                 return
         self._send({"finish_reason": reason}, n_tokens)
 
     def _send(self, choice: Mapping[str, object], n_tokens: int, token: int = -1) -> bool:
+        """Pass `choice` to the callback as a chunk with cumulative counts. Return True if the callback says to stop."""
         counts = {name: self._draft_counts[name] + self._stream_draft_counts[name] for name in _DRAFT_COUNTS}
         choices = [{"text": "", "finish_reason": None, **choice}]
         return self._on_chunk({"choices": choices, "timings": {"predicted_n": n_tokens, **counts}, "tokens": [token]})

@@ -1,4 +1,8 @@
-"""The disk tier of `--save-prefixes`: each state is a file, beside a small one that lists its tokens."""
+"""The disk tier of `--save-prefixes`: each saved slot state is a file, beside a small one that lists its tokens.
+
+An entry is named after its token file. An *anchor* is a state at which other conversations branch off. A *step* is the
+state after one request, which the conversation's next request replaces.
+"""
 
 import hashlib
 import json
@@ -37,60 +41,64 @@ class DiskStates:
                 self._entries[name] = PrefixEntry(tokens, is_trimmable, {}, len(tokens))
 
     def load(self, prompt: Sequence[int], cached_tokens: int) -> SavedState | None:
-        """Return the best state for a prompt, if reading it is quicker than prefilling after `cached_tokens`."""
+        """Read the best state for a prompt, or return None if prefilling after `cached_tokens` is about as quick."""
         while True:
             index = find_best_entry(list(self._entries.values()), prompt, cached_tokens, RESTORE_SPEEDUP)
             if index is None:
                 return None
             name = list(self._entries)[index]
-            if (data := self._files.read(_name_state(name))) is not None:
-                self._files.touch([name, _name_state(name)])
+            if (data := self._files.read(_state_file_name(name))) is not None:
+                self._files.touch([name, _state_file_name(name)])
                 kind = StateKind.ANCHOR if name.startswith(_ANCHOR) else StateKind.STEP
                 return SavedState(self._entries[name], data, kind)
-            self._delete(name)
+            self._delete(name)  # Its state file is missing or damaged, so try the next best.
 
     def is_due(self, tokens: list[int], kind: StateKind) -> bool:
-        """Whether the state after `tokens` adds enough to those on disk."""
+        """Whether the state after `tokens` should be written: enough of its tokens are not yet served from disk."""
         if kind is StateKind.INTERVAL:
             return False
         # Forget the states that the size limit has deleted.
         self._entries = {
-            name: entry for name, entry in self._entries.items() if self._files.contains(_name_state(name))
+            name: entry for name, entry in self._entries.items() if self._files.contains(_state_file_name(name))
         }
         next_prompt = [*tokens, 0]  # `match_prompt` never counts the last token.
-        covered = max((match_prompt(entry, next_prompt) for entry in self._entries.values()), default=0)
-        # Without the anchor at a turn's end, a template that rewrites the turn would lose all since the one before.
-        min_tokens = 0 if kind is StateKind.ANCHOR and not self._is_trimmable else len(tokens) // _GROWTH_DIVISOR
-        return len(tokens) - covered >= max(MIN_PREFIX_TOKENS, min_tokens)
+        covered_tokens = max((match_prompt(entry, next_prompt) for entry in self._entries.values()), default=0)
+        # If a template rewrites a turn, a cache that cannot be trimmed falls back to the last anchor, so each counts.
+        is_essential = kind is StateKind.ANCHOR and not self._is_trimmable
+        min_new_tokens = 0 if is_essential else len(tokens) // _GROWTH_DIVISOR
+        return len(tokens) - covered_tokens >= max(MIN_PREFIX_TOKENS, min_new_tokens)
 
     def store(self, state: SavedState) -> None:
-        """Write a state in the background if it is due, and delete all but the last of its earlier steps."""
+        """Write a state in the background if it `is_due`. Of its conversation's earlier steps, keep only the last."""
         tokens = state.entry.tokens
         if len(state.data) > self._files.limit_bytes or not self.is_due(tokens, state.kind):
             return
         if not self._files.wait_for_room(time.monotonic() + _MAX_WAIT_SECONDS):
             return
-        prefixes = [
+
+        prefix_names = [
             name
-            for name, entry in sorted(self._entries.items(), key=lambda item: len(item[1].tokens))
+            for name, entry in self._entries.items()
             if common_prefix_length(entry.tokens, tokens) == len(entry.tokens)
         ]
-        earlier_steps = [name for name in prefixes if name.startswith(_STEP)]
+        prefix_names.sort(key=lambda name: len(self._entries[name].tokens))
+        earlier_steps = [name for name in prefix_names if name.startswith(_STEP)]
         for name in earlier_steps[:-1]:
             self._delete(name)
-            prefixes.remove(name)
-        packed = array("q", tokens).tobytes()
+            prefix_names.remove(name)
+
+        packed_tokens = array("q", tokens).tobytes()
         label = _ANCHOR if state.kind is StateKind.ANCHOR else _STEP
-        name = f"{label}-{len(tokens)}-{hashlib.sha256(packed).hexdigest()[:32]}"
-        # Earlier steps keep their age, so that they make room for this one.
-        anchors = [prefix for prefix in prefixes if prefix.startswith(_ANCHOR)]
+        name = f"{label}-{len(tokens)}-{hashlib.sha256(packed_tokens).hexdigest()[:32]}"
+        # Mark the anchors and the new files as recently used. Earlier steps keep their age, so they are evicted first.
+        anchors = [prefix for prefix in prefix_names if prefix.startswith(_ANCHOR)]
         used_files = list[str]()
         for used in (*anchors, name):
-            used_files += [used, _name_state(used)]
+            used_files += [used, _state_file_name(used)]
         times = self._files.touch(used_files)
-        tokens_used_at_ns, used_at_ns = times[-2:]
-        self._files.write(name, [memoryview(packed)], tokens_used_at_ns)
-        self._files.write(_name_state(name), [memoryview(state.data)], used_at_ns)
+        tokens_used_at_ns, state_used_at_ns = times[-2:]
+        self._files.write(name, [memoryview(packed_tokens)], tokens_used_at_ns)
+        self._files.write(_state_file_name(name), [memoryview(state.data)], state_used_at_ns)
         self._entries[name] = state.entry
 
     def discard(self, state: SavedState) -> None:
@@ -104,9 +112,9 @@ class DiskStates:
 
     def _delete(self, name: str) -> None:
         del self._entries[name]
-        self._files.delete([name, _name_state(name)])
+        self._files.delete([name, _state_file_name(name)])
 
 
-def _name_state(name: str) -> str:
+def _state_file_name(name: str) -> str:
     """Return the name of the state whose tokens are in the file `name`."""
     return f"{_STATE}-{name.partition('-')[2]}"

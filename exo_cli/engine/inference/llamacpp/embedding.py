@@ -41,11 +41,11 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
         return self._backend
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """Run one batch, which gives the vector size."""
+        """Create the input encoder and the scheduler, run one batch to learn the vector size, and check health."""
         card = self._config.instance.model_card
         is_reranker = card.supports("rerank")
         has_cache = bool(card.gguf_layout and card.gguf_layout.has_cache)
-        # The server keeps a position of a cache free for output.
+        # If the model has a KV cache, the server keeps one position of it free for output.
         max_tokens = self._context_tokens - 1 if has_cache else self._context_tokens
         try:
             self._encoder = _ServerInputEncoder(self._server, max_tokens, is_reranker=is_reranker)
@@ -80,7 +80,7 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
 
     def _forward(self, inputs: Sequence[TokenizedInput]) -> Array:
         """Return a row per input: its vector, or the logit of its relevance."""
-        if inputs[0].query is None:
+        if inputs[0].query is None:  # Only reranking has queries.
             body = {"input": [item.token_ids for item in inputs]}
             return _read_column(_call(self._server.client, "/v1/embeddings", body)["data"], "embedding")
         scores = []
@@ -95,7 +95,8 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
         scores = _read_column(response["results"], "relevance_score")[:, None]
         if not self._config.instance.model_card.family.startswith("qwen3"):
             return scores
-        probs = np.clip(scores, _MIN_PROBABILITY, 1 - _MIN_PROBABILITY)  # llama.cpp has applied a softmax to these.
+        # For Qwen3, llama.cpp returns softmax probabilities, so convert them back.
+        probs = np.clip(scores, _MIN_PROBABILITY, 1 - _MIN_PROBABILITY)
         logits: Array = np.log(probs / (1 - probs))
         return logits
 
@@ -104,6 +105,7 @@ class _ServerInputEncoder(InputEncoder):
     """Tokenizes with the server. Its route for reranking takes only text, so a pair is truncated as text."""
 
     def __init__(self, backend: Backend, max_tokens: int, *, is_reranker: bool) -> None:
+        """Probe the server for the tokens that it adds to an input. `_room` is what remains for the text."""
         self._client = client = backend.client
         # Find the special tokens around a text by tokenizing one with and without them.
         text_ids = client.tokenize("a")
@@ -117,7 +119,7 @@ class _ServerInputEncoder(InputEncoder):
             usage = _call(client, "/rerank", {"query": "a", "documents": ["a"]})["usage"]
             self._n_added_tokens = usage["prompt_tokens"] - 2 * len(text_ids)
         self._room = self._max_tokens - self._n_added_tokens
-        if self._n_added_tokens > _MAX_SEPARATOR_TOKENS:
+        if self._n_added_tokens > _MAX_SEPARATOR_TOKENS:  # The model has a reranking template.
             self._room -= _TEMPLATE_MARGIN_TOKENS
         self._check_room(self._room)
 
@@ -136,6 +138,7 @@ class _ServerInputEncoder(InputEncoder):
             n_query = self._count_tokens(query)
             document = self._cut(document, self._room - n_query)
             n_document = self._count_tokens(document)
+        # The server gets the texts, so only the number of token IDs matters.
         placeholders = [0] * (self._n_added_tokens + n_query + n_document)
         return TokenizedInput(placeholders, [], is_truncated, query=query, document=document)
 
@@ -148,7 +151,7 @@ class _ServerInputEncoder(InputEncoder):
         return len(_call(self._client, "/tokenize", {"content": text, "parse_special": False})["tokens"])
 
     def _cut(self, text: str, max_tokens: int) -> str:
-        """Return a long prefix that has at most `max_tokens`."""
+        """Truncate `text` to at most `max_tokens` tokens, by a binary search over its length."""
         if self._count_tokens(text) <= max_tokens:
             return text
         lengths = range(1, len(text))

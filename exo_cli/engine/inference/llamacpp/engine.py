@@ -74,7 +74,7 @@ class LlamaCppEngine:
         self._plan = setting.shard.offload or default_plan(setting.instance, setting.shard, has_gpu=False)
         self._backend: Backend | None = None
         self._slots: SlotPool | None = None
-        self._loss: GroupLostError | None = None
+        self._loss_error: GroupLostError | None = None
         self._tunnels: dict[int, Tunnel] = {}
         self._open_resources = ExitStack()
         self._mapped_files = MappedFiles((), self._open_resources)
@@ -102,8 +102,10 @@ class LlamaCppEngine:
             return count_cache_bytes(instance, self._config.shard, plan)
         # A card from before format 5 has no layout.
         float16_bytes = instance.model_card.kv_bytes(plan.cache_tokens, len(self._config.shard.layers), 2)
-        # A quantized block of 32 values has a 16-bit scale.
-        return float16_bytes * (2 * instance.kv_bits + 1) // 32 if instance.kv_bits else float16_bytes
+        if not instance.kv_bits:
+            return float16_bytes
+        # A block of 32 values has a 16-bit scale, so a value takes kv_bits + 1/2 bits instead of 16.
+        return float16_bytes * (2 * instance.kv_bits + 1) // 32
 
     @property
     def child_pid(self) -> int | None:
@@ -123,7 +125,7 @@ class LlamaCppEngine:
             self._slots.set_spare_bytes(spare_bytes[0])
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Open a tunnel to each other rank. The last comes first, since it listens only while all are connecting."""
+        """Open a tunnel to each other rank, from the last down: the last listens only while all are connecting."""
         resources = self._config.resources
         for other in reversed(range(1, len(ring))):
             tunnel = open_tunnel(ring, rank, other, resources.ring_key, resources.is_interrupted)
@@ -138,15 +140,18 @@ class LlamaCppEngine:
         shard = self._config.shard
         headers = read_gguf_headers(model_path)
         metadata = TokenizerMetadata(model_path)
-        parts = [*headers, *self._list_companions(model_path)]
+        files = [*headers, *self._list_companion_files(model_path)]
         card = config.instance.model_card
         if card.gguf_layout is None:
             card = with_gguf_layout(card, list(headers.values()))
-        model_bytes = sum(part.stat().st_size for part in parts)
+        model_bytes = sum(file.stat().st_size for file in files)
+
         _, available_bytes = memory_bytes()
-        network, clients = self._relay_tunnels(program)
-        if model_bytes < available_bytes and not self._plan.mapped_bytes and not clients:
-            _prefetch_weights(parts, len(shard.layers), on_progress, cancelled)
+        network, rpc_clients = self._open_rpc_clients(program)
+        loads_all_weights_here = not self._plan.mapped_bytes and not rpc_clients
+        if loads_all_weights_here and model_bytes < available_bytes:
+            _prefetch_weights(files, len(shard.layers), on_progress, cancelled)
+
         settings = plan_settings(
             config.instance,
             shard,
@@ -156,23 +161,24 @@ class LlamaCppEngine:
             projector_path=config.resources.projector_path,
             has_gpu=sys.platform == "darwin" and not os.environ.get(CPU_ONLY_ENV),
             fits_in_ram=_count_ram_bytes(shard, model_bytes) < available_bytes,
-            rpc_endpoints=[client.endpoint for client in clients],
+            rpc_endpoints=[client.endpoint for client in rpc_clients],
         )
         if settings.maps_file:
-            self._mapped_files = MappedFiles(parts, self._open_resources)
+            self._mapped_files = MappedFiles(files, self._open_resources)
         if program:
             self._backend = ProgramBackend(settings, metadata, program, self._report_loss, network)
         else:
             self._backend = WheelBackend(settings, metadata)
-        remote_bytes = sum(count_weight_bytes(card, each.layers) for each in config.instance.shards[1:])
-        self._start_server(self._backend, clients, remote_bytes, on_progress, cancelled)
-        self._slots = create_slot_pool(self._backend, config, card, parts)
+        remote_bytes = sum(count_weight_bytes(card, remote.layers) for remote in config.instance.shards[1:])
+        self._start_server(self._backend, rpc_clients, remote_bytes, on_progress, cancelled)
+        self._slots = create_slot_pool(self._backend, config, card, files)
+
         note = f"{'llama-server' if program else 'llama.cpp'}, weights as stored"
-        if clients:
-            note += f"; {describe_transfer(clients)}"
+        if rpc_clients:
+            note += f"; {describe_transfer(rpc_clients)}"
         return LoadResult(model_bytes - remote_bytes, note, self._backend.device_bytes)
 
-    def _list_companions(self, model_path: Path) -> list[Path]:
+    def _list_companion_files(self, model_path: Path) -> list[Path]:
         """Return the files of any draft model and projector. Raises EngineError if they do not suit the model."""
         resources = self._config.resources
         files = list[Path]()
@@ -200,8 +206,9 @@ class LlamaCppEngine:
         n_layers = len(self._config.shard.layers)
 
         def poll() -> bool:
-            if self._loss is not None:
-                raise self._loss
+            """Raise any loss of a rank, report progress, and return whether the load is cancelled."""
+            if self._loss_error is not None:
+                raise self._loss_error
             if clients:  # Sending the other ranks' weights takes most of the time.
                 fraction = min(1, sum(client.weight_bytes for client in clients) / max(1, remote_bytes))
                 on_progress(int(fraction * n_layers), n_layers)
@@ -212,13 +219,13 @@ class LlamaCppEngine:
         except BaseException as error:
             with closing(self):
                 if isinstance(error, EngineError):
-                    defer_to_rank(clients, error, cancelled)
+                    defer_to_rank(clients, error, cancelled)  # If another rank's device failed, that rank reports it.
             raise
         for client in clients:
             client.finish_load()
 
-    def _relay_tunnels(self, program: Path | None) -> tuple[SharedNetwork | None, list[RpcClient]]:
-        """Return the network for llama-server and its client for each other rank, if the model is split."""
+    def _open_rpc_clients(self, program: Path | None) -> tuple[SharedNetwork | None, list[RpcClient]]:
+        """Return llama-server's private network and an RPC relay for each other rank, or (None, []) if not split."""
         if (n_ranks := self._config.shard.world_size) == 1:
             return None, []
         if program is None:
@@ -229,7 +236,7 @@ class LlamaCppEngine:
         return network, [resources.enter_context(closing(client)) for client in clients]
 
     def _report_loss(self, error: GroupLostError) -> None:
-        self._loss = error
+        self._loss_error = error
         self._outputs.put(("", error))
         self._config.resources.on_failure(error)
 
@@ -268,20 +275,20 @@ class LlamaCppEngine:
         prefill = Prefill(
             params.client_id, backend.settings.logical_batch_tokens, cancelled, may_pause=not params.benchmark
         )
-        is_divisible = slots.allows_chunks and not params.benchmark and not params.images
-        prefill.is_chunked = is_divisible and backend.settings.has_slow_batches
+        can_be_chunked = slots.allows_chunks and not params.benchmark and not params.images
+        prefill.is_chunked = can_be_chunked and backend.settings.has_slow_batches
         threading.Thread(
             target=self._run_request, args=(backend, slots, task_id, request, prefill), daemon=True
         ).start()
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Drain the output queue, waiting briefly if it is empty."""
+        """Yield the queued outputs. If there are none, wait briefly, and back off for the next call."""
         self._mapped_files.check()
         try:
             task_id, output = self._outputs.get(timeout=self._poll_seconds)
         except queue.Empty:
             self._poll_seconds = min(2 * self._poll_seconds, _POLL_SECONDS_RANGE[1])
-            # The server cannot cancel a request while it waits for a lost rank.
+            # When a split is stopping, end its requests here: the server cannot while it waits for a lost rank.
             while self._tunnels and self._running and self._config.resources.is_interrupted():
                 task_id, _ = self._running.popitem()
                 yield task_id, GenerationResult("cancelled")
@@ -312,7 +319,7 @@ class LlamaCppEngine:
         self._open_resources.close()
 
     def _run_request(self, backend: Backend, slots: SlotPool, task_id: str, request: Request, prefill: Prefill) -> None:
-        """Replay any checkpoint, generate the rest in a leased slot, and queue the outputs or the error."""
+        """Replay any interrupted response, generate the rest in a leased slot, and queue the outputs or the error."""
         queue_seconds = 0.0
         try:
             try:
@@ -337,7 +344,7 @@ class LlamaCppEngine:
             self._outputs.put((task_id, error))
 
     def _generate(self, backend: Backend, task_id: str, request: Request, lease: SlotLease, prefill: Prefill) -> None:
-        """Run a completion for each constraint that the response passes through."""
+        """Generate the response, starting a new completion whenever the grammar that the server enforces changes."""
 
         def on_chunk(chunk: Chunk) -> bool:
             try:
@@ -352,7 +359,7 @@ class LlamaCppEngine:
             try:
                 Completion(backend, lease, self._prefill_gate, prefill, payload, on_chunk).run(request.resumed_output)
             except (EngineError, ImportError):
-                if not request.drop_constraint():
+                if not request.drop_constraint():  # Go on if the request can do without its grammar.
                     raise
             if not request.must_resume:
                 return
@@ -366,20 +373,21 @@ def _find_program() -> Path | None:
 
 
 def _count_ram_bytes(shard: Shard, model_bytes: int) -> int:
+    """Return the shard's reservation outside its GPUs, or the whole model's size if it has none on a GPU."""
     if shard.devices and shard.memory_bytes:
         return shard.memory_bytes - sum(device.memory_bytes for device in shard.devices)
     return model_bytes
 
 
-def _prefetch_weights(parts: Sequence[Path], layers: int, on_progress: Progress, cancelled: Cancelled) -> None:
+def _prefetch_weights(files: Sequence[Path], n_layers: int, on_progress: Progress, cancelled: Cancelled) -> None:
     """Read the weights into the page cache, since the server's own load has no progress reports or cancellation."""
-    total = sum(part.stat().st_size for part in parts)
+    total_bytes = sum(file.stat().st_size for file in files)
     bytes_read = 0
     buffer = bytearray(_READ_BYTES)
-    for part in parts:
-        with part.open("rb", buffering=0) as source:
+    for file in files:
+        with file.open("rb", buffering=0) as source:
             while count := source.readinto(buffer):
                 if cancelled():
                     raise OperationCancelledError("load")
                 bytes_read += count
-                on_progress(bytes_read * layers // max(bytes_read, total), layers)
+                on_progress(bytes_read * n_layers // max(bytes_read, total_bytes), n_layers)

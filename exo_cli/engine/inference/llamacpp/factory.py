@@ -7,11 +7,11 @@ from exo_cli.engine.inference.llamacpp.rpc.engine import RpcServerEngine
 
 def create_engine(setting: EngineConfig, argument: str) -> Engine:
     """Return the engine for a shard's rank and its kind of model."""
-    if setting.shard.rank:
+    if setting.shard.rank != 0:
         return RpcServerEngine(setting)
     if setting.instance.model_card.supports("completion"):
         return LlamaCppEngine(setting, argument)
-    # It loads numpy, for which a text model has no memory reserved.
+    # Imported late, because it loads numpy, for which a text model has no memory reserved.
     from exo_cli.engine.inference.llamacpp.embedding import LlamaCppEmbeddingEngine
 
     return LlamaCppEmbeddingEngine(setting, argument)

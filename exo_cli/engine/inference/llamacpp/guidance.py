@@ -33,12 +33,12 @@ class Vocabulary:
         self.special_ids = frozenset[int]()
 
     def create_checker(self, grammar: str) -> TokenChecker:
-        """Compile a Lark grammar. Raises EngineError if it is rejected."""
+        """Compile a Lark grammar, fetching the vocabulary on the first call. Raises EngineError if it is rejected."""
         with self._lock:
             if self._factory is None:
                 self.pieces = self._client.token_bytes(range(self.metadata.vocab_size))
-                barred = (token for token, piece in enumerate(self.pieces) if _END_OF_TURN.fullmatch(piece))
-                self.special_ids = frozenset((*self.metadata.special_token_ids.values(), *barred))
+                end_ids = (token for token, piece in enumerate(self.pieces) if _END_OF_TURN.fullmatch(piece))
+                self.special_ids = frozenset((*self.metadata.special_token_ids.values(), *end_ids))
                 self._factory = TokenCheckerFactory(self.pieces, self.special_ids)
         return self._factory.create(grammar)
 
@@ -72,7 +72,11 @@ class Guide:
         return token in self._vocabulary.special_ids and self._checker.is_accepting
 
     def mask_biases(self, request: Mapping[str, Any]) -> list[tuple[int, float | bool]]:
-        """Ban the disallowed tokens, or boost the allowed ones if those are fewer. A penalty would scale the boost."""
+        """Return the request's `logit_bias` list, changed so that only tokens that the grammar allows are sampled.
+
+        A bias of False bans a token. If most tokens are banned, the allowed ones are boosted instead, unless a
+        repetition penalty would scale the boost.
+        """
         mask = self._checker.compute_mask()
         biases = dict(request["logit_bias"])
         if self._checker.is_accepting:

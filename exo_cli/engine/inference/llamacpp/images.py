@@ -25,7 +25,7 @@ def format_marker(index: int) -> str:
 
 
 def extract_images(params: ChatParams, *, has_projector: bool) -> tuple[ChatParams, list[str]]:
-    """Return the request with markers in place of its images, and those as upright PNG files in base64.
+    """Return the request with markers in place of its images, and the images as upright PNG files in base64.
 
     llama.cpp's own decoders ignore orientation and transparency, lack WebP, and also accept audio and video.
 
@@ -34,7 +34,8 @@ def extract_images(params: ChatParams, *, has_projector: bool) -> tuple[ChatPara
     """
     images = list[str]()
 
-    def add(image: InputImage) -> str:
+    def convert(image: InputImage) -> str:
+        """Add an image to `images` and return its marker. An optional one that fails becomes a note instead."""
         try:
             if not has_projector:
                 raise EngineError("this model reads only text: it has no image projector (mmproj file)", "unsupported")
@@ -46,7 +47,7 @@ def extract_images(params: ChatParams, *, has_projector: bool) -> tuple[ChatPara
         return format_marker(len(images) - 1)
 
     if params.images:
-        params = replace_images(params, add)
+        params = replace_images(params, convert)
     return params, images
 
 

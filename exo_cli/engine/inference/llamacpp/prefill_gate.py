@@ -27,9 +27,10 @@ _POLL_SECONDS = 0.01
 
 @dataclass(eq=False, slots=True)
 class Prefill:
-    """A request's progress. Its slice is the `n_batches` since `slice_start` in which other clients had work.
+    """A request's prefill progress. Its time slice is the `n_batches` since `slice_start` while other clients had work.
 
     If it `is_chunked`, it reports its progress between requests, while the server has none of its batches.
+    Once it `is_done`, the request is a stream that decodes.
     """
 
     client: ClientId
@@ -85,32 +86,38 @@ class PrefillGate:
         now = self._clock()
         with self._lock:
             is_contended = bool(self._list_others(prefill))
-        if not is_contended or prefill.slice_start is None:
+        if not is_contended or prefill.slice_start is None:  # A slice counts only while another client has work.
             prefill.slice_start = now
             prefill.n_batches = 0
             return False
         prefill.n_batches += 1
         prefill.batch_seconds = (now - prefill.slice_start) / prefill.n_batches
-        is_due = prefill.n_batches >= _MIN_SLICE_BATCHES and now - prefill.slice_start >= _MIN_SLICE_SECONDS
-        is_midway = prefill.is_chunked or processed < total - (_CANCEL_BATCHES + 1) * prefill.batch_tokens
-        return prefill.may_pause and is_due and is_midway
+        is_slice_over = prefill.n_batches >= _MIN_SLICE_BATCHES and now - prefill.slice_start >= _MIN_SLICE_SECONDS
+        can_stop_in_time = prefill.is_chunked or processed < total - (_CANCEL_BATCHES + 1) * prefill.batch_tokens
+        return prefill.may_pause and is_slice_over and can_stop_in_time
 
     def pause(self, prefill: Prefill) -> None:
-        """Block until it is this prefill's turn again. After a cancellation, the server runs one more batch."""
-        n_unreported = 0 if prefill.is_chunked else _CANCEL_BATCHES
-        n_running = 0 if prefill.is_chunked else 1
-        slice_seconds = (prefill.n_batches + n_unreported) * prefill.batch_seconds
+        """Block a prefill whose time slice is over until it may resume, or its request is cancelled.
+
+        Other clients' streams get until `_decode_until`, and their prompts until `_prompts_until`, both in proportion
+        to the slice. If not chunked, the slice includes batches that were not reported, and the server still runs one.
+        """
+        n_unreported_batches = 0 if prefill.is_chunked else _CANCEL_BATCHES
+        n_running_batches = 0 if prefill.is_chunked else 1
+        slice_seconds = (prefill.n_batches + n_unreported_batches) * prefill.batch_seconds
         prefill.slice_start = None
         with self._lock:
             self._paused.append(prefill)
-            slice_end = max(self._clock() + n_running * prefill.batch_seconds, self._decode_until)
+            slice_end = max(self._clock() + n_running_batches * prefill.batch_seconds, self._decode_until)
             self._decode_until = slice_end + DECODE_SECONDS_PER_PREFILL_SECOND * slice_seconds
             self._wait_seconds = _MAX_WAIT_SLICES * slice_seconds
             self._prompts_until = slice_end + self._wait_seconds
+
         while True:
             with self._lock:
                 if prefill.cancelled() or self._may_resume(prefill):
                     self._paused.remove(prefill)
+                    # The time for streams ends, and the next paused prefill starts its wait for this one.
                     self._decode_until = min(self._decode_until, self._clock())
                     self._prompts_until = self._clock() + self._wait_seconds
                     return
@@ -124,8 +131,8 @@ class PrefillGate:
             return True
         has_streams = any(other.is_done for other in others)
         has_prompts = any(not other.is_done and other not in self._paused for other in self._open)
-        is_waiting = (has_streams and now < self._decode_until) or (has_prompts and now < self._prompts_until)
-        return prefill is self._paused[0] and not is_waiting
+        is_others_turn = (has_streams and now < self._decode_until) or (has_prompts and now < self._prompts_until)
+        return prefill is self._paused[0] and not is_others_turn
 
     def _list_others(self, prefill: Prefill) -> list[Prefill]:
         return [other for other in self._open if other.client != prefill.client]

@@ -59,7 +59,7 @@ class ServerProcess:
         return True
 
     def wait_for_exit(self, seconds: float = _EXIT_SECONDS) -> bool:
-        """Return whether the server exits in time, once its last words are in the log."""
+        """Return whether the server exits within `seconds`. If so, also wait for its last output to reach `log`."""
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(seconds)
             self._reader.join(_EXIT_SECONDS / 5)
@@ -67,7 +67,7 @@ class ServerProcess:
         return False
 
     def supervise(self, on_exit: Callable[[GroupLostError], None]) -> None:
-        """End the load. Another thread calls `on_exit` if the server exits before `close`."""
+        """Mark the load as finished and clear its log. A thread calls `on_exit` on any exit before `close`."""
         self.log.clear()
         self._is_serving = True
         threading.Thread(target=self._report_exit, args=(on_exit,), daemon=True).start()
@@ -81,7 +81,7 @@ class ServerProcess:
         self._process.wait()
 
     def _read_log(self) -> None:
-        """Keep the last lines. Only those of the load go to the runner's log, since later ones may quote a request."""
+        """Read the server's output into `log`. Echo it to stderr only during the load: later it may quote requests."""
         assert self._process.stdout is not None, "started with a pipe"
         with self._process.stdout as pipe:
             while line := pipe.readline(_LOG_LINE_BYTES).decode(errors="replace"):
@@ -96,7 +96,7 @@ class ServerProcess:
             on_exit(self.loss_error())
 
     def loss_error(self) -> GroupLostError:
-        """Return the error for a server that has exited, with the cause that its exit code and log show."""
+        """Return the error for a server that has exited, with the cause. An exit on a signal is worded like a kill."""
         if self._process.returncode == 0:  # It handles SIGTERM and SIGINT, and has no other reason to end.
             return GroupLostError(f"{self._name} exited cleanly, as if it {describe_exit_code(-signal.SIGTERM)}")
         lines = list(self.log)

@@ -67,13 +67,18 @@ class ProgramBackend(Backend):
             self.settings = replace(self.settings, speculates=False)
             remedy = Hint.advice("update llama.cpp, or place the model with --draft none")
             report_fallback(FallbackKind.SPECULATION, f"{self._program} has no {LOOKUP_OPTION}", remedy)
-        self.saves_expired_cells = RECENT_BUILD_OPTION not in options
-        self.aborts_on_repeat = self.saves_expired_cells and self.settings.has_checkpoints
+
+        # Note the defects of older builds, which the slot table works around. `Backend` describes them.
+        is_old_build = RECENT_BUILD_OPTION not in options
+        self.saves_expired_cells = is_old_build
+        self.aborts_on_repeat = is_old_build and self.settings.has_checkpoints
         self.has_slot_files = has_slot_files(self.settings, options)
+
         arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]
         _check_options(self._program, arguments, options)
         if (draft_type := self.settings.draft_type) and draft_type not in help_text:
             raise _draft_error(self._program, draft_type)
+
         argv = build_command(self._program, "--host", str(self.folder.socket_path), *arguments)
         process = self._launch(self._network.wrap_command(argv), environment, cancelled)
         self._report_fallbacks(list(process.log))
@@ -83,7 +88,7 @@ class ProgramBackend(Backend):
     def _launch(self, argv: list[str], environment: Mapping[str, str], cancelled: Cancelled) -> ServerProcess:
         """Start the server and wait until it is healthy. Raises EngineError if it exits first.
 
-        One that exits with code 1 and no cause is started again, because it may exit before it logs the cause.
+        If it exits with code 1 and its log has no cause, launch it again: it may exit before it has logged the cause.
         """
         for _ in range(_LAUNCH_ATTEMPTS):
             self.folder.socket_path.unlink(missing_ok=True)  # A failed server leaves it, and the next could not bind.
@@ -91,7 +96,7 @@ class ProgramBackend(Backend):
             if process.wait_until(self._is_healthy, cancelled):
                 return process
             error = load_error(self.settings.file_names, list(process.log), process.describe_exit())
-            if not str(error).endswith(describe_exit_code(1)):
+            if not str(error).endswith(describe_exit_code(1)):  # The log has a cause, or the exit code differs.
                 break
         raise error
 
@@ -120,6 +125,7 @@ class ProgramBackend(Backend):
         return environment
 
     def _read_help(self, environment: Mapping[str, str]) -> str:
+        """Return the output of `--help`. Raises EngineError, which is permanent unless the program got SIGKILL."""
         try:
             result = subprocess.run(
                 build_command(self._program, "--help"),
@@ -153,7 +159,7 @@ def _draft_error(program: Path, missing: str) -> EngineError:
 
 
 def _check_options(program: Path, arguments: list[str], options: frozenset[str]) -> None:
-    """Raise EngineError if the build lacks an option that the plan needs."""
+    """Raise EngineError if the build's `options` lack a flag in `arguments`, or show that the build is too old."""
     missing = [argument for argument in arguments if argument.startswith("--") and argument not in options]
     has_version_marker = bool(options & VERSION_MARKERS)
     if missing and all(option.startswith("--spec-") for option in missing) and has_version_marker:

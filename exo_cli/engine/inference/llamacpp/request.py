@@ -69,13 +69,15 @@ _RANDOM_SEED_SENTINEL = 2**32 - 1
 class Request:
     """A generation request.
 
-    The server takes one grammar per completion. When the constraint changes, the completion is stopped and another one
-    resumes from the KV cache. `segment` holds the tokens since that change. The steps of a tool call are only checked
-    here until a token breaks one, so a valid call needs no restart, and keeps its speculation.
+    A *constraint* is the grammar that the output must follow at present. The server takes one grammar per completion.
+    When the constraint changes, the completion is stopped and another one resumes from the KV cache. `segment` holds
+    the tokens since that change. A `Step` is the constraint for one part of a tool call. It is only checked here until
+    a token violates it, so a valid call needs no restart, and keeps its speculation.
 
-    A checkpoint is prefilled, but the server cannot start its grammar or random generator midway. A segment that is
-    constrained, or sampled with the client's seed, is therefore decoded again and compared. If it differs, it is
-    prefilled after all, and the grammar can only validate the rest.
+    A *checkpoint* has the tokens of an interrupted response that this request resumes. They are prefilled, but the
+    server cannot start its grammar or random generator midway. A segment that is constrained, or sampled with the
+    client's seed, is therefore decoded again and compared. If it differs, it is prefilled after all, and the grammar
+    can only validate the rest.
     """
 
     def __init__(
@@ -98,6 +100,7 @@ class Request:
         self._sampling = _clamp_sampling(sampling, context_tokens, tokenizer_metadata.vocab_size)
         self._seed = resolve_seed(params)
         _validate_params(params, tokenizer_metadata.vocab_size)
+
         params, self._images = extract_images(params, has_projector=has_projector)
         self._rendered_params = params
         self._metadata = tokenizer_metadata
@@ -111,28 +114,32 @@ class Request:
             self._prompt = tokenizer_metadata.split_prompt(text, raw=bool(params.raw))
         else:
             self._prompt = list(prompt.content)
+        # Reject a huge prompt without tokenizing it, if even the longest tokens could not make it fit.
         characters = sum(len(part) for part in self._prompt if isinstance(part, str))
         if characters > max(LONG_PROMPT_CHARACTERS, context_tokens * tokenizer_metadata.max_token_characters):
             reason = f"the prompt has {characters} characters; the context length is {context_tokens} tokens"
             raise EngineError(reason, "context_overflow")
+
+        # The state of the response.
         self._special_tokens = tokenizer_metadata.special_tokens
         self._strip_leading_space = tokenizer_metadata.adds_space_prefix and not prompt.continues_text
+        # The arguments of `_emit_text` for a chunk that is held back because it may be EOS.
         self._pending_delta: tuple[str, Sequence[SampledTokenLogprob], int, int] | None = None
         self._logprobs = None if params.top_logprobs is None else LogprobBuffer()
         self._output_bytes: list[int] = []
         self._grammar: Grammar | None = None
-        self._broken_step: Step | None = None
+        self._violated_step: Step | None = None
         self._constraint = self._needed_constraint
         self._special_token_ids = tokenizer_metadata.special_token_ids
         self._output_texts: list[str] = []
-        self._resumed_tokens = 0
+        self._resumed_tokens = 0  # The output tokens that precede the current completion.
         self._spell_continuation = tokenizer_metadata.spell_continuation
         self.segment: list[GeneratedToken] = []
-        self._tokenized: list[int] = []
+        self._prompt_token_ids: list[int] = []
         self._segment_prompt: list[int | str] = []
-        self._unreported: list[GeneratedToken] = []
-        self._expected = deque[GeneratedToken]()
-        self._has_diverged = self._is_unconstrained = False
+        self._unreported_tokens: list[GeneratedToken] = []
+        self._expected = deque[GeneratedToken]()  # What the server should now decode again.
+        self._has_diverged = self._omits_server_grammar = False
         self._usage = Usage()
         self._draft_counts: list[tuple[int, int]] = []  # Drafted and accepted tokens of each completion.
         self._finish_reason: FinishReason | None = None
@@ -157,16 +164,19 @@ class Request:
 
     @property
     def _needed_constraint(self) -> Constraint | None:
-        """The constraint that the server has to enforce."""
+        """The constraint that the server has to enforce: the parser's, except for a step that was not violated."""
         constraint = self._parser.constraint
-        return None if isinstance(constraint, Step) and constraint is not self._broken_step else constraint
+        return None if isinstance(constraint, Step) and constraint is not self._violated_step else constraint
 
     def _enforce_step(self) -> bool:
-        """Have the server enforce the current step of a call. Return False if there is none, or it already does."""
+        """Mark the current step of a tool call as violated, so that the next completion has the server enforce it.
+
+        Return False if the output is not in such a step, or if the server already enforces it.
+        """
         step = self._parser.constraint
         if not isinstance(step, Step) or step is self._constraint:
             return False
-        self._broken_step = step
+        self._violated_step = step
         return True
 
     def drop_constraint(self) -> bool:
@@ -175,7 +185,7 @@ class Request:
 
     @convert_panics()
     def replay(self) -> list[ParsedOutput]:
-        """Restore the state in the request's checkpoint and return its output. This may finish the request."""
+        """Feed any checkpoint's tokens through the parser and return their output. This may finish the request."""
         checkpoint = self._params.checkpoint
         outputs = list[ParsedOutput]()
         if checkpoint is None or not checkpoint.tokens:
@@ -185,7 +195,7 @@ class Request:
             self._update_segment()
             logprobs = (token.logprob,) if token.logprob else ()
             outputs += self._emit_text(token.text, logprobs, self._usage.tokens + token.n_tokens, token.token_id)
-        self._unreported.clear()
+        self._unreported_tokens.clear()  # The checkpoint already has them.
         if self._usage.tokens == self._sampling.max_tokens:
             self._finish_reason = self._finish_reason or "length"
         elif checkpoint.prompt_tokens + self._usage.tokens > self._context_tokens:
@@ -193,7 +203,7 @@ class Request:
         return merge_replayed(outputs)
 
     def _update_segment(self) -> None:
-        """Start the first segment, or a new one if the constraint has changed."""
+        """Start the first segment, or a new one, whose prompt includes the output so far, if the constraint changed."""
         if not self._segment_prompt:
             validate_strict_tools(self._params.enabled_tools)
             if (schema := build_response_schema(self._params)) is not None:
@@ -207,13 +217,19 @@ class Request:
             self._segment_prompt = [*head, f"{last_text}{output}"]
         self._constraint = self._needed_constraint
         self._resumed_tokens = self._usage.tokens
-        tracked = None if isinstance(self._constraint, Step) else self._constraint  # The parser tracks a step.
-        self._grammar = None if tracked is None else create_byte_grammar(tracked, self._output_bytes)
+        if self._constraint is None or isinstance(self._constraint, Step):  # The parser itself checks a step.
+            self._grammar = None
+        else:
+            self._grammar = create_byte_grammar(self._constraint, self._output_bytes)
         self.segment = []
-        self._is_unconstrained = False
+        self._omits_server_grammar = False
 
-    def _continue_segment(self) -> list[int | str]:
-        """Return the tokens to prefill after the segment's prompt, or none if they must be decoded again."""
+    def _resume_segment(self) -> list[int | str]:
+        """Decide how the next completion gets past the segment's tokens, and return the prompt parts to append.
+
+        A constrained or seeded segment is decoded again and compared with `_expected`, so nothing is appended. Any
+        other segment, or one whose comparison has just failed, is prefilled, and the server then gets no grammar.
+        """
         has_diverged = self._has_diverged
         self._has_diverged = False
         is_seeded = self._params.sampling.seed is not None and bool(self._sampling.temperature)
@@ -221,7 +237,7 @@ class Request:
             self._expected = deque(self.segment)
             return []
         self._resumed_tokens = self._usage.tokens
-        self._is_unconstrained = True
+        self._omits_server_grammar = True
         return [part for token in self.segment for part in self._to_prompt_parts(token)]
 
     def _to_prompt_parts(self, token: GeneratedToken) -> Sequence[int | str]:
@@ -239,7 +255,7 @@ class Request:
 
     @convert_panics()
     def create_claim(self, backend: Backend) -> SlotClaim:
-        """Describe the prompt for the slot table."""
+        """Tokenize the prompt, and return its request for a slot, with the turn boundaries at which to cache it."""
 
         def encode(text: str) -> list[int]:
             parts = self._metadata.split_prompt(text.replace(BREAK, ZERO_WIDTH_SPACE) if self._images else text)
@@ -247,7 +263,7 @@ class Request:
 
         params = self._rendered_params
         tokens = backend.tokenize({"prompt": as_single_prompt(self._prompt), "images": self._images})
-        self._tokenized = tokens
+        self._prompt_token_ids = tokens
         self._prompt_tokens = len(tokens)
         boundaries = find_turn_boundaries(params, self._metadata, encode, len(tokens))
         starts_turn = not params.raw and params.messages[-1].role == "user"
@@ -267,8 +283,9 @@ class Request:
         self._draft_counts.append((0, 0))
         sampling = self._sampling
         self._pending_delta = None
-        is_stepwise = self._constraint is None and _has_occurrence_penalty(sampling)
-        prompt = self._segment_prompt + ([] if is_stepwise else self._continue_segment())
+        # Penalties must count the segment's tokens, so `Completion` then gets those as `resumed_output` instead.
+        omits_segment = self._constraint is None and _has_occurrence_penalty(sampling)
+        prompt = self._segment_prompt + ([] if omits_segment else self._resume_segment())
         payload: Payload = {
             "prompt": as_single_prompt(prompt),
             "logit_bias": self._params.logit_bias,
@@ -285,15 +302,15 @@ class Request:
             "return_progress": True,
             "timings_per_token": True,
         }
-        if self._tokenized and prompt == self._prompt:
-            payload["prompt_tokens"] = self._tokenized
+        if self._prompt_token_ids and prompt == self._prompt:
+            payload["prompt_tokens"] = self._prompt_token_ids  # Saves tokenizing the prompt again.
         if self._images:
             payload["images"] = self._images
         if self._params.benchmark:
             payload |= {"ignore_eos": True, "cache_prompt": False}
         if self._params.top_logprobs is not None:
             payload["n_probs"] = max(1, self._params.top_logprobs)
-        if self._constraint is not None and not self._is_unconstrained:
+        if self._constraint is not None and not self._omits_server_grammar:
             payload["grammar"] = to_llamacpp_grammar(self._constraint, self._special_token_ids)
             if isinstance(self._constraint, Step):
                 payload["grammar_prefix"] = self._parser.step_text
@@ -302,8 +319,8 @@ class Request:
         return payload
 
     def process_chunk(self, chunk: Chunk) -> Sequence[ParsedOutput]:
-        """Parse a server chunk into outputs. Raises EngineError for an error chunk."""
-        if self.must_resume:
+        """Parse a server chunk (an error, prefill progress or text) into outputs. Raises EngineError for an error."""
+        if self.must_resume:  # The chunk belongs to an obsolete completion.
             return ()
         if (error := chunk.get("error")) is not None:
             if self._usage.tokens and "n_prompt_tokens" in error:  # The output so far fills the context.
@@ -314,7 +331,7 @@ class Request:
             self._finish_reason = "cancelled"
             return ()
         if (progress := chunk.get("prompt_progress")) is not None:
-            should_report = self._params.report_prompt and not self._usage.prompt_tokens
+            reports_prompt_usage = self._params.report_prompt and not self._usage.prompt_tokens
             if not self._usage.tokens:
                 self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
             prefill = PrefillProgress(
@@ -322,7 +339,8 @@ class Request:
                 prompt_tokens=int(progress["total"]),
                 cached_tokens=int(progress["cache"]),
             )
-            return (TextDelta("", 0, prompt_usage=self._usage if should_report else None, prefill=prefill),)
+            return (TextDelta("", 0, prompt_usage=self._usage if reports_prompt_usage else None, prefill=prefill),)
+
         timings = chunk.get("timings") or {}
         if "draft_n" in timings:
             self._draft_counts[-1] = int(timings["draft_n"]), int(timings["draft_n_accepted"])
@@ -367,11 +385,11 @@ class Request:
         )
 
     def _process_choice(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:
-        """Emit a choice's text, delaying it by one chunk if it ends in a special token that may be EOS."""
+        """Emit a chunk's text and handle its finish reason. Text that may be EOS is held back until the next chunk."""
         pending = self._pending_delta
         self._pending_delta = None
         reason = choice.get("finish_reason")
-        if pending and reason in (None, "length"):  # It was not EOS.
+        if pending and reason in (None, "length"):  # The held-back token was not EOS.
             yield from self._emit_text(*pending)
         if reason is None:
             text = choice["text"]
@@ -383,71 +401,81 @@ class Request:
             return
         if reason != "length":
             # Drop the EOS token from both the text and the count.
-            text = pending[0] if pending else ""
-            eos_text = next(filter(text.endswith, self._special_tokens), "")
+            held_text = pending[0] if pending else ""
+            eos_text = next(filter(held_text.endswith, self._special_tokens), "")
             num_generated -= 1
-            yield from self._emit_text(text.removesuffix(eos_text), (), num_generated)
+            yield from self._emit_text(held_text.removesuffix(eos_text), (), num_generated)
         yield from self._end_response(reason, num_generated)
 
     def _end_response(self, reason: str, num_generated: int) -> Iterator[ParsedOutput]:
-        """Finish the request, unless the model has stopped inside a call that the server can still enforce."""
+        """Set the finish reason once the server has ended a completion.
+
+        If the model stopped inside a tool call, the request goes on instead, with the server enforcing that step.
+        Raises EngineError if a response that was resumed without its grammar stops before its JSON is complete.
+        """
         if self.is_finished:
             return
         is_truncated = reason == "length"
         if not is_truncated and self._enforce_step():
             return
         yield from self._emit_text("", (), num_generated)
-        if not is_truncated and self._is_unconstrained and self._grammar and not self._grammar.is_accepting:
+        if not is_truncated and self._omits_server_grammar and self._grammar and not self._grammar.is_accepting:
             raise EngineError("cannot enforce the JSON schema: the resumed response ended early")
         self._finish_reason = "length" if is_truncated else "stop"
 
     def _emit_text(
         self, text: str, token_logprobs: Sequence[SampledTokenLogprob], num_generated: int, token_id: int = -1
     ) -> Iterator[ParsedOutput]:
-        """Parse `text` and update usage, logprobs and stop conditions. `num_generated` is cumulative."""
+        """Parse `text`, yield its outputs, and update usage, logprobs and stop conditions.
+
+        `num_generated` is cumulative. Text that violates a step of a tool call is dropped, to be generated again under
+        that step's grammar. Only text with a `token_id` is recorded for a checkpoint.
+        """
         if not self._parser.allows(text) and self._enforce_step():
             return
-        tokens = max(0, num_generated - self._usage.tokens)
+        n_new_tokens = max(0, num_generated - self._usage.tokens)
         first_token_seconds = self._usage.first_token_seconds or time.perf_counter() - self._start_time
         self._usage = self._usage.model_copy(
-            update={"tokens": self._usage.tokens + tokens, "first_token_seconds": first_token_seconds}
+            update={"tokens": self._usage.tokens + n_new_tokens, "first_token_seconds": first_token_seconds}
         )
         self._output_texts.append(text)
         if self._params.checkpoint and token_id >= 0:
             logprob = token_logprobs[0] if token_logprobs else None
-            token = GeneratedToken(token_id, logprob, text, tokens)
+            token = GeneratedToken(token_id, logprob, text, n_new_tokens)
             self.segment.append(token)
-            self._unreported.append(token)
+            self._unreported_tokens.append(token)
         if text and self._strip_leading_space:
             text = text.removeprefix(" ")
             self._strip_leading_space = False
-        outputs = list(self._parser.feed(text, tokens))
+        outputs = list(self._parser.feed(text, n_new_tokens))
         logprobs = self._align_logprobs(token_logprobs, text)
         self._output_bytes += text.encode()
+        # The grammar counts only while it is still the current constraint.
         is_complete = self._parser.is_finished or (not self.must_resume and self._grammar and self._grammar.is_finished)
-        outputs = annotate_last_delta(outputs, tokens=tokens, logprobs=logprobs)
-        yield from self._report_tokens(outputs)
+        outputs = annotate_last_delta(outputs, tokens=n_new_tokens, logprobs=logprobs)
+        yield from self._attach_unreported_tokens(outputs)
         if is_complete:
             self._finish_reason = "stop"
         elif self.must_resume and self._usage.tokens >= (self._sampling.max_tokens or self._context_tokens):
             self._finish_reason = "length"
 
     def _align_logprobs(self, entries: Sequence[SampledTokenLogprob], text: str) -> tuple[SampledTokenLogprob, ...]:
-        """Return the logprobs of the tokens whose text the parser has released."""
+        """Buffer the logprobs of `text`, and return those of all tokens whose text the parser no longer holds back."""
         if self._logprobs is None:
             return ()
         for entry in entries:
             self._logprobs.push(entry, text)
         return self._logprobs.pop_ready(self._parser.buffered_characters)
 
-    def _report_tokens(self, outputs: list[ParsedOutput]) -> list[ParsedOutput]:
-        """Attach the unreported tokens to `outputs`, which adds them to the checkpoint.
+    def _attach_unreported_tokens(self, outputs: list[ParsedOutput]) -> list[ParsedOutput]:
+        """Attach the tokens that the client's checkpoint lacks to `outputs`, and return the outputs.
 
-        A grammar cannot resume midway, so its tokens wait until the client sees output. Until then, it can restart.
+        A grammar cannot resume midway. So under a grammar, tokens are withheld until an output is visible to the
+        client: until then, an interrupted segment can simply start over.
         """
-        if self._unreported and (self._grammar is None or any(map(is_visible, outputs))):
-            outputs = attach_tokens(outputs, *self._unreported)
-            self._unreported = []
+        if self._unreported_tokens and (self._grammar is None or any(map(is_visible, outputs))):
+            outputs = attach_tokens(outputs, *self._unreported_tokens)
+            self._unreported_tokens = []
         return outputs
 
     def _record_prompt_usage(self, prompt_tokens: int, cached_tokens: int) -> None:
@@ -462,9 +490,9 @@ class Request:
 
 
 def _prepare_text(text: str, n_images: int) -> str:
-    """Adapt a prompt's text to its images. Raises EngineError if the chat template has dropped one.
+    """Return a prompt's text, without `BREAK`s if it has images. Raises EngineError if the template dropped an image.
 
-    A prompt with images can hold no token IDs, so an invisible character breaks up quoted control tokens.
+    A prompt with images can hold no token IDs, so an invisible character breaks up quoted control tokens instead.
     """
     if not n_images:
         return text
@@ -474,8 +502,9 @@ def _prepare_text(text: str, n_images: int) -> str:
 
 
 def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) -> Sampling:
-    """Fit values into llama.cpp's int32 and float32. It also allocates `repetition_context` entries up front."""
+    """Clamp sampling values to what llama.cpp's int32 and float32 can hold, and to what it can run efficiently."""
     values = sampling.model_dump(exclude_none=True)
+    # The server allocates `repetition_context` entries up front.
     for name, limit in (("top_k", vocab_size), ("repetition_context", context_tokens), ("max_tokens", context_tokens)):
         if name in values:
             values[name] = min(values[name], limit)
@@ -493,7 +522,7 @@ def _has_occurrence_penalty(sampling: Sampling) -> bool:
 
 
 def _validate_params(params: ChatParams, vocab_size: int) -> None:
-    # llama.cpp silently ignores out-of-range token IDs.
+    """Raise EngineError for what the server cannot do. It would silently ignore out-of-range token IDs."""
     check_tokens("logit_bias", (token for token, _ in params.logit_bias), vocab_size)
     check_tokens("the prompt", params.prompt_token_ids or (), vocab_size)
     if params.prompt_logprobs is not None:

@@ -47,12 +47,12 @@ Logprobs = Sequence[SampledTokenLogprob]
 
 
 def run_trials(folder: Path, devices: Mapping[str, str]) -> Iterator[rpc.SelfTestTrial]:
-    """Yield a trial of each model on the CPU and on each device, given as its llama.cpp name by its ID."""
+    """Yield a trial of each test model on the CPU, and then on `devices`, which maps IDs to llama.cpp's names."""
     for model, n_experts in MODELS.items():
         file = folder / f"{MODEL_PREFIX}{model}.gguf"
         write_model(file, n_experts)
         references: dict[rpc.SelfTestMode, Logprobs] = {}
-        for device_id, name in {"cpu": None, **devices}.items():
+        for device_id, gpu_name in {"cpu": None, **devices}.items():
             trial: rpc.SelfTestTrial = {
                 "nodes": [],
                 "device": device_id,
@@ -64,11 +64,12 @@ def run_trials(folder: Path, devices: Mapping[str, str]) -> Iterator[rpc.SelfTes
                 "limit": LIMIT,
                 "mlx_lm_tokens_per_second": None,
             }
-            if name and len(references) < len(MODES):
+            has_references = len(references) >= len(MODES)
+            if gpu_name and not has_references:
                 trial["status"], trial["detail"] = "skipped", "the CPU gave no reference"
             else:
                 try:
-                    with _load_engine(file, device_id, name) as engine:
+                    with _load_engine(file, device_id, gpu_name) as engine:
                         _measure(engine, trial, references)
                 except EngineError as error:
                     trial["status"], trial["detail"] = "failed", str(error)
@@ -76,7 +77,7 @@ def run_trials(folder: Path, devices: Mapping[str, str]) -> Iterator[rpc.SelfTes
 
 
 def _measure(engine: Engine, trial: rpc.SelfTestTrial, references: dict[rpc.SelfTestMode, Logprobs]) -> None:
-    """Fill in a trial. The first one of a model supplies the `references`."""
+    """Record in `trial` the engine's logprob error in each mode, its decode speed, and any failure."""
     for mode in MODES:
         requests = [build_forced_request(prompt[:_MAX_PROMPT_TOKENS], mode) for prompt in PROMPTS[mode]]
         responses = _generate(engine, requests)
@@ -85,24 +86,25 @@ def _measure(engine: Engine, trial: rpc.SelfTestTrial, references: dict[rpc.Self
         logprobs = [entry for response, _ in responses for entry in response]
         if mode in references:
             rows = map(_align_top_logprobs, logprobs, references[mode])
-            trial["errors"][mode] = min(compare(rows, Tolerance(RMS, LIMIT)).error, 1e9)  # JSON has no infinity.
-        else:
+            rms_error = compare(rows, Tolerance(RMS, LIMIT)).error
+            trial["errors"][mode] = min(rms_error, 1e9)  # JSON has no infinity.
+        else:  # The first device, the CPU, supplies the reference.
             references[mode] = logprobs
     [(_, usage)] = _generate(engine, [build_speed_request()])
     decode_seconds = usage.seconds - (usage.first_token_seconds or 0)
     trial["tokens_per_second"] = (usage.tokens - 1) / max(1e-6, decode_seconds)
-    if wrong := [mode for mode, error in trial["errors"].items() if error > LIMIT]:
-        trial["status"], trial["detail"] = "failed", f"wrong logits: {', '.join(wrong)}"
+    if failed_modes := [mode for mode, error in trial["errors"].items() if error > LIMIT]:
+        trial["status"], trial["detail"] = "failed", f"wrong logits: {', '.join(failed_modes)}"
 
 
 def _align_top_logprobs(actual: SampledTokenLogprob, expected: SampledTokenLogprob) -> tuple[list[float], list[float]]:
-    """Pair the logprobs of the tokens in either list. One that a list lacks has at most that list's lowest value."""
+    """Return the actual and the expected top logprobs, aligned over the union of their tokens."""
     actual_top = {entry.token: entry.logprob for entry in actual.top}
     expected_top = {entry.token: entry.logprob for entry in expected.top}
     tokens = sorted(actual_top.keys() | expected_top.keys())
 
     def look_up(top: dict[int, float]) -> list[float]:
-        lowest = min(top.values(), default=np.nan)
+        lowest = min(top.values(), default=np.nan)  # An upper bound for the tokens that this list lacks.
         return [top.get(token, lowest) for token in tokens]
 
     return look_up(actual_top), look_up(expected_top)
@@ -110,9 +112,10 @@ def _align_top_logprobs(actual: SampledTokenLogprob, expected: SampledTokenLogpr
 
 @contextmanager
 def _load_engine(file: Path, device_id: str, llamacpp_name: str | None) -> Iterator[Engine]:
-    """Load a model with all its layers on one device, or on the CPU if that has no name."""
+    """Yield an engine that has the whole model on one device, or on the CPU if `llamacpp_name` is None."""
     card = card_from_headers(file.stem, list(read_gguf_headers(file).values()), path=str(file))
-    part = DeviceReservation(device_id=device_id, memory_bytes=0, n_layers=_N_LAYERS + 1, llamacpp_name=llamacpp_name)
+    n_layers = _N_LAYERS + 1  # llama.cpp counts the output head as a layer.
+    device = DeviceReservation(device_id=device_id, memory_bytes=0, n_layers=n_layers, llamacpp_name=llamacpp_name)
     n_slots = len(PROMPTS["batched"])
     shard = Shard(
         runner_id="self-test-0",
@@ -122,7 +125,7 @@ def _load_engine(file: Path, device_id: str, llamacpp_name: str | None) -> Itera
         start_layer=0,
         end_layer=_N_LAYERS,
         n_layers=_N_LAYERS,
-        devices=(part,) if llamacpp_name else (),
+        devices=(device,) if llamacpp_name else (),
         offload=OffloadPlan(
             cache_tokens=2 * CONTEXT_TOKENS, n_slots=n_slots, batch_tokens=_select_batch_tokens(llamacpp_name)
         ),
@@ -139,9 +142,9 @@ def _load_engine(file: Path, device_id: str, llamacpp_name: str | None) -> Itera
 
 
 def _select_batch_tokens(llamacpp_name: str | None) -> int:
-    """Return the batch size that placement uses, except on a software device.
+    """Return the GPU batch size that placement uses, or 8 for a GPU that is emulated in software.
 
-    That takes many minutes to compile the shaders for more than 8 tokens.
+    Such a device takes many minutes to compile the shaders for larger batches.
     """
     build = choose_build() if llamacpp_name else None
     is_software = build and any(device.is_software for device in build.devices if device.name == llamacpp_name)
@@ -187,14 +190,15 @@ def write_model(file: Path, n_experts: int) -> None:
     _add_vocabulary(writer)
     for name, shape in _list_shapes(n_experts):
         weight = rng.standard_normal(shape, np.float32)
-        if len(shape) == 1:
+        if len(shape) == 1:  # A norm.
             writer.add_tensor(f"{name}.weight", 1 + 0.1 * weight)
-        elif name.endswith("ffn_gate_inp"):
+        elif name.endswith("ffn_gate_inp"):  # The router, which scores expert i by hidden dimension i.
             writer.add_tensor(f"{name}.weight", 0.5 * np.eye(*shape, dtype=np.float32))
         else:
             if name == "token_embd":
                 # Each token marks its experts for the router by a wide margin, so that rounding cannot select others.
-                weight[:, :_N_EXPERTS] = 8 * (weight[:, :_N_EXPERTS].argsort() < _N_ACTIVE_EXPERTS)
+                is_active_expert = weight[:, :_N_EXPERTS].argsort() < _N_ACTIVE_EXPERTS
+                weight[:, :_N_EXPERTS] = 8 * is_active_expert
             else:  # Larger queries sharpen attention. If it were uniform, it would average a wrong key or value away.
                 weight *= (2 if name.endswith("attn_q") else 1) / np.sqrt(shape[-1])
             kind = gguf.GGMLQuantizationType.Q4_0 if ".ffn_" in name else gguf.GGMLQuantizationType.Q8_0
@@ -206,26 +210,27 @@ def write_model(file: Path, n_experts: int) -> None:
 
 
 def _list_shapes(n_experts: int) -> Iterator[tuple[str, tuple[int, ...]]]:
+    """Yield the GGUF name and shape of each tensor. With no experts, the feed-forward layers are dense."""
     square = (_HIDDEN_SIZE, _HIDDEN_SIZE)
     kv_shape = (_N_KV_HEADS * _HEAD_DIM, _HIDDEN_SIZE)
     yield from ((name, (VOCAB_SIZE, _HIDDEN_SIZE)) for name in ("token_embd", "output"))
     yield "output_norm", (_HIDDEN_SIZE,)
-    shapes: dict[str, tuple[int, ...]] = {
+    layer_shapes: dict[str, tuple[int, ...]] = {
         "attn_q": square,
         "attn_k": kv_shape,
         "attn_v": kv_shape,
         "attn_output": square,
     }
-    shapes |= dict.fromkeys(("attn_norm", "ffn_norm"), (_HIDDEN_SIZE,))
+    layer_shapes |= dict.fromkeys(("attn_norm", "ffn_norm"), (_HIDDEN_SIZE,))
     for name in ("ffn_gate", "ffn_up", "ffn_down"):
         if n_experts:
-            shapes[f"{name}_exps"] = (n_experts, *square)
+            layer_shapes[f"{name}_exps"] = (n_experts, *square)
         else:
-            shapes[name] = square
+            layer_shapes[name] = square
     if n_experts:
-        shapes["ffn_gate_inp"] = (n_experts, _HIDDEN_SIZE)
+        layer_shapes["ffn_gate_inp"] = (n_experts, _HIDDEN_SIZE)
     for layer in range(_N_LAYERS):
-        for name, shape in shapes.items():
+        for name, shape in layer_shapes.items():
             yield f"blk.{layer}.{name}", shape
 
 

@@ -33,7 +33,7 @@ _REMEDIES = {"unsupported_model": "; a newer llama.cpp may support it"}
 
 
 def load_error(subject: str, lines: Sequence[str], fallback: str) -> EngineError:
-    """Return the error for a failed load. Its code is permanent if the log shows that a retry cannot help."""
+    """Return a failed load's error, quoting the log or else `fallback`. Its code says whether a retry can help."""
     lines = [line for line in lines if not _INFO_LINE.match(line)]  # These quote the model's metadata.
     for code, pattern in (*_LOAD_FAILURES, ("load_failed", r"(?i)error|fail")):
         for line in lines:
@@ -44,7 +44,7 @@ def load_error(subject: str, lines: Sequence[str], fallback: str) -> EngineError
 
 
 def report_load_fallbacks(lines: Sequence[str], *, expects_gpu: bool, speculates: bool) -> None:
-    """Report what the log of a successful load says that the server does without."""
+    """Report a fallback if the log of a successful load shows that an expected GPU or speculation is not in use."""
     for kind, is_expected, pattern in (
         (FallbackKind.GPU, expects_gpu, _NO_GPU),
         (FallbackKind.SPECULATION, speculates, _NO_SPECULATION),
@@ -60,24 +60,24 @@ def count_buffer_bytes(lines: Sequence[str], devices: Sequence[str]) -> tuple[in
 
     A context may reserve its compute buffer several times, so only the largest counts. A mapped file does not count.
     """
-    totals = dict.fromkeys(devices, 0)
-    compute = dict.fromkeys(devices, 0)
+    other_bytes = dict.fromkeys(devices, 0)
+    compute_bytes = dict.fromkeys(devices, 0)
     for match in filter(None, map(_BUFFER.search, lines)):
         device = match[1]
         kind = match[2]
         size_bytes = int(float(match[3]) * (1 << 20))
-        if device in totals and kind == "compute buffer":
-            compute[device] = max(compute[device], size_bytes)
-        elif device in totals:
-            totals[device] += size_bytes
-    sizes = tuple(totals[device] + compute[device] for device in devices)
+        if device in other_bytes and kind == "compute buffer":
+            compute_bytes[device] = max(compute_bytes[device], size_bytes)
+        elif device in other_bytes:
+            other_bytes[device] += size_bytes
+    sizes = tuple(other_bytes[device] + compute_bytes[device] for device in devices)
     return sizes if any(sizes) else ()
 
 
 def find_gpu_shortage(message: str, lines: Sequence[str]) -> str | None:
-    """Return how a GPU ran out of memory, if that failed a request with this message and the server has survived it.
+    """Return the line of a request's error `message`, or of the log, that says that a GPU ran out of memory, or None.
 
-    Only the server's fixed messages count, because others may quote the request.
+    This is for a server that has survived. Only its fixed compute errors count, because others may quote the request.
     """
     if not message.startswith(("decode() failed", "Compute error")):
         return None

@@ -78,7 +78,11 @@ class ServerSettings:
 
     @property
     def device_layers(self) -> dict[str, int]:
-        """The layer count of each local and remote device. llama.cpp counts the output head on the last."""
+        """The layer count of each local device and then each remote one, as llama.cpp must be given them.
+
+        llama.cpp counts the output head as a layer of the last device. So in a split, the head's count goes to the last
+        remote device, although `tensor_override` keeps the head itself on rank 0.
+        """
         counts = dict(self.gpu_layers or {})
         if self.remote_layers:
             if counts and self.plan.has_gpu_head:
@@ -96,10 +100,11 @@ class ServerSettings:
 
     @property
     def logical_batch_tokens(self) -> int:
-        """The prompt tokens per step, for which streams wait.
+        """The value of `--batch-size`: the prompt tokens per server step, during which other streams wait.
 
-        One device runs the same batches either way, and the server does not wait for it between them. Several overlap
-        the batches of a step. llama.cpp aborts if it must split a bidirectional image or input.
+        It exceeds the physical batch only for several local GPUs, which overlap the batches of a step. One device would
+        gain nothing: it runs the same batches either way, and the server does not wait for it between them. A projector
+        or pooling rules it out too, because llama.cpp aborts if it must split a bidirectional image or input.
         """
         is_one_device = self.gpu_layers is not None and len(self.gpu_layers) < 2
         if is_one_device or self.projector_path or self.remote_layers or self.pooling:
@@ -113,16 +118,17 @@ class ServerSettings:
 
     @property
     def n_server_checkpoints(self) -> int:
-        """With room for saved states, the server needs only the checkpoint that takes back a rejected token."""
+        """The server's checkpoints per slot. If exo saves states itself, one is enough to undo a rejected token."""
         if self.has_checkpoints and self.plan.prompt_cache_bytes:
             return min(1, self.plan.n_checkpoints)
         return self.plan.n_checkpoints
 
     @property
     def tensor_override(self) -> str | None:
-        """The rules that keep experts in RAM, and in a split the output head on rank 0, so that no logits are sent."""
-        layers = "|".join(map(str, self.plan.cpu_expert_layers))
-        rules = [rf"^blk\.({layers})\.ffn_\w+_(ch)?exps\.=CPU"] if layers else []
+        """The `regex=device` rules that keep experts in RAM, and in a split the output head on rank 0, or None."""
+        expert_layers = "|".join(map(str, self.plan.cpu_expert_layers))
+        rules = [rf"^blk\.({expert_layers})\.ffn_\w+_(ch)?exps\.=CPU"] if expert_layers else []
+        # With the head on rank 0, no logits cross the network.
         if self.remote_layers and self.gpu_layers and self.plan.has_gpu_head:
             last_local = list(self.gpu_layers)[-1]
             rules.append(f"^output={last_local}")
@@ -144,7 +150,7 @@ def limit_spinning() -> None:
 
 
 def default_plan(instance: Instance, shard: Shard, *, has_gpu: bool) -> OffloadPlan:
-    """Return the plan for which releases before format 5 reserved memory.
+    """Return the plan for a shard that has none, to match the memory that releases before log format 5 reserved.
 
     Idle prompts move to a separate cache of one context length, because they slow every step in the unified cache.
     """
@@ -181,7 +187,8 @@ def plan_settings(
     layout = instance.model_card.gguf_layout
     remote_layers = tuple(count for other in instance.shards[1:] for _, count in list_served_devices(other))
     uses_all_devices = shard.offload is None and has_gpu
-    is_all_on_gpu = uses_all_devices or (sum(gpu_layers.values()) > shard.n_layers and not plan.cpu_expert_layers)
+    offloads_every_layer = sum(gpu_layers.values()) > shard.n_layers  # The output head counts as one more.
+    is_all_on_gpu = uses_all_devices or (offloads_every_layer and not plan.cpu_expert_layers)
     return ServerSettings(
         model_path=model_path,
         threads=threads,
@@ -231,7 +238,7 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
     plan = settings.plan
     prompt_cache_mib = -(-plan.prompt_cache_bytes >> 20)  # Rounded up.
     keeps_own_cache = not has_slot_files(settings, options)
-    values: dict[str, object] = {
+    values: dict[str, object] = {  # A flag whose value is None is omitted.
         "--model": settings.model_path,
         "--rpc": ",".join(settings.rpc_endpoints) or None,  # It must precede the options that name devices.
         "--threads": settings.threads,
@@ -248,7 +255,7 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--cache-ram": prompt_cache_mib if keeps_own_cache else 0,
         "--ctx-checkpoints": plan.n_checkpoints if keeps_own_cache else settings.n_server_checkpoints,
         "--override-tensor": settings.tensor_override,
-        EXPERT_CACHE_OPTION: plan.expert_cache_bytes >> 20 or None,
+        EXPERT_CACHE_OPTION: (plan.expert_cache_bytes >> 20) or None,
         "--mmproj": settings.projector_path,
         "--pooling": settings.pooling,
         "--log-verbosity": _select_log_level(settings, options),
@@ -285,19 +292,20 @@ def _select_log_level(settings: ServerSettings, options: Collection[str]) -> int
 
 
 def _device_values(settings: ServerSettings) -> dict[str, object]:
+    """Return the flags that put the layers on devices. If `gpu_layers` is None, llama.cpp spreads them itself."""
     if settings.gpu_layers is None:
         return {"--gpu-layers": ALL_LAYERS}
-    gpu_layers = settings.device_layers
+    device_layers = settings.device_layers
     return {
-        "--device": ",".join(gpu_layers) or "none",
-        "--gpu-layers": sum(gpu_layers.values()),
+        "--device": ",".join(device_layers) or "none",
+        "--gpu-layers": sum(device_layers.values()),
         "--split-mode": "layer",
-        "--tensor-split": ",".join(map(str, gpu_layers.values())) if len(gpu_layers) > 1 else None,
+        "--tensor-split": ",".join(map(str, device_layers.values())) if len(device_layers) > 1 else None,
     }
 
 
 def _speculation_values(settings: ServerSettings) -> dict[str, object]:
-    """Enable prompt lookup and any draft model or head. Only long matches and confident predictions become drafts."""
+    """Return the flags for prompt lookup and any draft model or head. Drafts need a long match or high confidence."""
     values: dict[str, object] = {
         "--spec-type": "ngram-simple",
         LOOKUP_OPTION: LOOKUP_NGRAM_TOKENS,
@@ -305,6 +313,7 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
     }
     if settings.draft_type is None:
         return values
+    draft_device = settings.first_device or "none"
     return values | {
         "--spec-type": f"ngram-simple,{settings.draft_type}",
         "--spec-draft-model": settings.draft_path,
@@ -312,6 +321,6 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
         "--spec-draft-p-min": settings.min_draft_probability,
         "--spec-draft-threads": settings.threads,
         "--spec-draft-threads-batch": settings.threads,
-        "--spec-draft-device": None if settings.gpu_layers is None else settings.first_device or "none",
+        "--spec-draft-device": None if settings.gpu_layers is None else draft_device,
         "--spec-draft-ngl": 0 if settings.gpu_layers == {} else ALL_LAYERS,
     }

@@ -61,7 +61,7 @@ class SlotFiles:
 
     @contextmanager
     def _create_file(self, size_bytes: int) -> Iterator[Path]:
-        """Yield the file that the server knows. If there is room, it is a link into shared memory."""
+        """Yield the temporary path of the server's slot file. If `size_bytes` fit, it links into shared memory."""
         file = self._folder.path / _FILE_NAME
         shared_file = self._folder.shared_memory_path
         try:
@@ -72,7 +72,7 @@ class SlotFiles:
                     os.close(os.open(shared_file, os.O_CREAT | os.O_EXCL, 0o600))
                     file.symlink_to(shared_file)
             yield file
-        except ConnectionError:
+        except ConnectionError:  # This OSError is about the server, not the file.
             raise
         except OSError as error:
             raise SlotFileError(f"{error.strerror or error} in {file.parent}") from error

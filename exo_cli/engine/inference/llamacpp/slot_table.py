@@ -2,7 +2,8 @@
 
 A slot holds one sequence in the server's KV cache, and a saved state is a copy of a slot. Full attention can continue
 from any prefix of either. Sliding windows and recurrent states can continue only from the end, so prefill stops to
-save a copy wherever a later prompt is likely to diverge.
+save a copy wherever a later prompt is likely to diverge. Those positions are *stops*, and a cache that needs none to
+rewind is *trimmable*. An *idle* slot holds a finished request's sequence. A *step* is one request of a conversation.
 """
 
 from collections.abc import Callable, Sequence
@@ -44,7 +45,7 @@ class StateKind(Enum):
 
 @dataclass(eq=False, slots=True)
 class SavedState:
-    """A copy of a slot. A demoted one does not keep an idle slot from being saved."""
+    """A copy of a slot. If it `is_demoted`, it is expendable: its RAM counts as free for saving an idle slot."""
 
     entry: PrefixEntry
     data: bytes | memoryview = field(repr=False)
@@ -131,8 +132,8 @@ class SlotTable:
     @property
     def free_tokens(self) -> int:
         """The KV cache that no running request may fill. Idle sequences give way."""
-        held = sum(max(claim.reserved_tokens, claim.inherited_tokens) for claim in self.running.values())
-        return self.shape.cache_tokens - held
+        committed_tokens = sum(max(claim.reserved_tokens, claim.inherited_tokens) for claim in self.running.values())
+        return self.shape.cache_tokens - committed_tokens
 
     def has_room(self, claim: SlotClaim) -> bool:
         return len(self.running) < self.shape.n_slots and claim.reserved_tokens <= self.free_tokens
@@ -143,23 +144,29 @@ class SlotTable:
         return max((match_prompt(entry, claim.tokens) for entry in entries), default=0)
 
     def follow(self, claim: SlotClaim) -> bool:
-        """Return whether a request should wait for a prefix that another is prefilling, and have that one save it."""
+        """Return whether `claim` should wait for a prefix that it shares with a running prefill (the leader).
+
+        If so, give the leader a stop at which it saves that prefix. Waiting is worthwhile if it gains enough reusable
+        tokens, compared with how many the leader has yet to prefill before the stop.
+        """
         if not claim.uses_cache or not any(leader.stops for leader in self.running.values()):
             return False
-        reusable = self.count_reusable(claim)
+        reusable_tokens = self.count_reusable(claim)
         for leader in self.running.values():
             if not leader.stops:
                 continue
-            shared = min(common_prefix_length(leader.tokens, claim.tokens), len(claim.tokens) - 1)
-            # The server is already on its way to the first stop.
+            shared_tokens = min(common_prefix_length(leader.tokens, claim.tokens), len(claim.tokens) - 1)
+            # The server is already on its way to the first stop, so no earlier one can be added.
             stop = min(leader.stops)
-            if stop < shared:
-                nearby = (position for position in leader.stops if 0 <= shared - position < self._min_stop_tokens)
-                stop = next(nearby, shared)
-            elif stop > shared and not self.shape.is_trimmable:
-                continue
-            gain = min(stop, shared) - reusable
-            is_worthwhile = gain >= self._min_stop_tokens and stop - leader.position <= _MAX_WAIT_RATIO * gain
+            if stop < shared_tokens:
+                # Prefer a planned stop just before the end of the shared prefix to a new one.
+                nearby = (planned for planned in leader.stops if 0 <= shared_tokens - planned < self._min_stop_tokens)
+                stop = next(nearby, shared_tokens)
+            elif stop > shared_tokens and not self.shape.is_trimmable:
+                continue  # A state saved there could not be cut back to the shared prefix.
+            gained_tokens = min(stop, shared_tokens) - reusable_tokens
+            wait_tokens = stop - leader.position
+            is_worthwhile = gained_tokens >= self._min_stop_tokens and wait_tokens <= _MAX_WAIT_RATIO * gained_tokens
             if is_worthwhile and stop < len(leader.tokens) and self._fits(stop):
                 leader.stops.setdefault(stop, StateKind.ANCHOR)
                 leader.awaited.add(stop)
@@ -167,32 +174,39 @@ class SlotTable:
         return False
 
     def assign(self, claim: SlotClaim) -> Assignment:
-        """Give a slot to a claim for which there is room. The caller passes what it then saves to `add`."""
-        may_abort = self._hide_unsafe_prefixes(claim)
-        slot, source, cached_tokens = self._choose_source(claim)
-        branch = self._find_branch(claim)
+        """Give `claim` a slot, plan its stops, and return the saves, erasures and restore that must come first.
+
+        Check `has_room` before. The caller performs these operations, and passes each state that it saves to `add`.
+        """
+        is_reuse_unsafe = self._hide_unsafe_prefixes(claim)
+        slot, state_to_restore, cached_tokens = self._choose_source(claim)
+        branch_position = self._find_branch(claim)
+
+        # Take over the slot. Save the idle sequence in it, unless this prompt continues that conversation.
         save = dict[int, PrefixEntry]()
         if (previous := self.idle.pop(slot, None)) is not None:
             claim.inherited_tokens = len(previous.tokens)
             if not _continues(claim.tokens, previous) and self._is_worth_saving(previous):
                 save[slot] = previous
-        if source is not None:
-            claim.inherited_tokens = len(source.entry.tokens)
+        if state_to_restore is not None:
+            claim.inherited_tokens = len(state_to_restore.entry.tokens)
         self.running[slot] = claim
         claim.position = cached_tokens
         self.refresh(claim)
+
         pending_bytes = sum(self.shape.count_bytes(len(entry.tokens)) for entry in save.values())
-        others, erase = self.clear_idle_slots(pending_bytes)
-        if may_abort and not cached_tokens:
-            erase.append(slot)
+        other_saves, erase = self.clear_idle_slots(pending_bytes)
+        if is_reuse_unsafe and not cached_tokens:
+            erase.append(slot)  # Otherwise the server might reuse a prefix that the table has hidden.
+
         if claim.uses_cache:
-            claim.stops = self._plan_stops(claim, branch)
-        if self.shape.aborts_on_repeat and source is None and cached_tokens:
-            # A stop there could send exactly the prompt that the slot or its checkpoint holds.
-            end = self._last_prompt_tokens[slot]
-            for position in range(end - _SERVER_CHECKPOINT_TOKENS, end + 1):
+            claim.stops = self._plan_stops(claim, branch_position)
+        if self.shape.aborts_on_repeat and state_to_restore is None and cached_tokens:
+            # A stop near the end of the slot's last prompt could send exactly what the slot or its checkpoint holds.
+            last_prompt_end = self._last_prompt_tokens[slot]
+            for position in range(last_prompt_end - _SERVER_CHECKPOINT_TOKENS, last_prompt_end + 1):
                 claim.stops.pop(position, None)
-        return Assignment(slot, others | save, erase, source, cached_tokens)
+        return Assignment(slot, other_saves | save, erase, state_to_restore, cached_tokens)
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> tuple[dict[int, PrefixEntry], list[int]] | None:
         """Grow a reservation. Return the idle slots to save and to erase for it, or None if there is no room."""
@@ -202,13 +216,14 @@ class SlotTable:
         return self.clear_idle_slots()
 
     def release(self, slot: int) -> None:
-        """Keep a finished request's sequence in its slot."""
+        """Mark a finished request's slot as idle, and record its tokens and the positions to which it can rewind."""
         claim = self.running.pop(slot)
+        # An unfinished prefill was last sent the prompt up to its next stop.
         self._last_prompt_tokens[slot] = claim.sent_tokens or min(claim.stops, default=len(claim.tokens))
         tokens = claim.tokens[: claim.position]
         checkpoints = dict[int, int]()
         if claim.sent_tokens:
-            # The last token may not have been decoded.
+            # The prefill finished. The last token may not have been decoded, so the position before it is usable too.
             tokens = claim.tokens
             server_checkpoint = max(0, claim.sent_tokens - _SERVER_CHECKPOINT_TOKENS)
             checkpoints = dict.fromkeys((server_checkpoint, len(tokens) - 1), 0)
@@ -218,11 +233,11 @@ class SlotTable:
         )
 
     def add(self, state: SavedState) -> None:
-        """Keep a state, in place of any that it covers. Call `evict` next."""
+        """Add a saved state, and drop those that it makes redundant. Call `evict` next."""
         self.saved = [old for old in self.saved if not _covers(state, old)]
         state.is_demoted = state.kind is StateKind.INTERVAL
         if state.is_demoted:
-            self.saved.insert(0, state)
+            self.saved.insert(0, state)  # First to be evicted.
         else:
             self.saved.append(state)
 
@@ -230,85 +245,96 @@ class SlotTable:
         self.saved = [other for other in self.saved if other is not state]
 
     def evict(self, incoming_bytes: int = 0) -> None:
-        """Drop states until they fit the limit, along with one of `incoming_bytes` if that can fit at all."""
-        limit_bytes = self.limit_bytes
-        if incoming_bytes <= limit_bytes:
-            limit_bytes -= incoming_bytes
+        """Drop saved states, in eviction order, until they fit the limit and leave room for `incoming_bytes`."""
+        budget_bytes = self.limit_bytes
+        if incoming_bytes <= budget_bytes:  # Make no room for a state that could never fit.
+            budget_bytes -= incoming_bytes
         self.saved = [state for state in self.saved if len(state.data) <= self.limit_bytes]
-        while self.saved_bytes > limit_bytes or len(self.saved) > _MAX_STATES:
+        while self.saved_bytes > budget_bytes or len(self.saved) > _MAX_STATES:
             del self.saved[0]
 
     def refresh(self, claim: SlotClaim) -> None:
-        """Reorder the saved states for eviction: a conversation's retired steps first, and those that it needs last.
+        """Reorder the saved states for eviction, given that `claim` is the latest step of its conversation.
 
-        It needs the best state for each turn boundary and for its end. All but two of its earlier steps are dropped.
+        The best states for its turn boundaries and for its end are needed, and are evicted last. Of its other earlier
+        steps, the two largest are demoted and evicted first, and the rest are dropped now.
         """
-        shared = {state: common_prefix_length(state.entry.tokens, claim.tokens) for state in self.saved}
+        shared_tokens = {state: common_prefix_length(state.entry.tokens, claim.tokens) for state in self.saved}
         needed = set[SavedState]()
         for position in (*claim.boundaries, len(claim.tokens)):
             limit = position + BOUNDARY_TOLERANCE_TOKENS
-            usable = {state: state.entry.usable_length(min(length, limit)) for state, length in shared.items()}
-            best = max(usable, key=lambda state: (usable[state], -len(state.data)), default=None)
-            if best is not None and usable[best] >= MIN_PREFIX_TOKENS:
+            served = {state: state.entry.usable_length(min(length, limit)) for state, length in shared_tokens.items()}
+            # The state that serves the most tokens, and of equals the smallest.
+            best = max(served, key=lambda state: (served[state], -len(state.data)), default=None)
+            if best is not None and served[best] >= MIN_PREFIX_TOKENS:
                 needed.add(best)
-        passed = [
+
+        earlier_steps = [
             state
-            for state, length in shared.items()
+            for state, length in shared_tokens.items()
             if length >= state.entry.prompt_length and state.kind is StateKind.STEP and state not in needed
         ]
-        # This prompt may be a side request, after which the conversation continues from its last step.
-        retired = sorted(passed, key=lambda state: len(state.data))[-2:]
-        for state in retired:
+        # Some stay, because this prompt may be a side request, after which the conversation continues from them.
+        demoted = sorted(earlier_steps, key=lambda state: len(state.data))[-2:]
+        for state in demoted:
             state.is_demoted = True
         for state in needed:
             state.is_demoted = False
-        others = [state for state in self.saved if state not in needed and state not in passed]
-        self.saved = [*retired, *others, *sorted(needed, key=lambda state: -len(state.entry.tokens))]
+        unrelated = [state for state in self.saved if state not in needed and state not in earlier_steps]
+        self.saved = [*demoted, *unrelated, *sorted(needed, key=lambda state: -len(state.entry.tokens))]
 
     def _hide_unsafe_prefixes(self, claim: SlotClaim) -> bool:
-        """Forget the prefixes of idle slots whose reuse would abort the server. Return whether any reuse could."""
+        """Forget the prefixes of idle slots whose reuse by `claim` would abort the server (see `CacheShape`).
+
+        Return whether any reuse could abort it at present. A slot that is assigned without a reuse must then be erased.
+        """
         may_rewind = not self.shape.rewinds_alone or len(self.running) + len(self.idle) <= 1
         for slot, entry in self.idle.items():
-            has_same_length = len(entry.tokens) - 1 <= len(claim.tokens) == self._last_prompt_tokens[slot]
-            is_repeat = has_same_length and common_prefix_length(entry.tokens, claim.tokens) >= len(entry.tokens) - 1
+            n_decoded = len(entry.tokens) - 1  # The last token may not be in the KV cache.
+            has_same_length = n_decoded <= len(claim.tokens) and len(claim.tokens) == self._last_prompt_tokens[slot]
+            is_repeat = has_same_length and common_prefix_length(entry.tokens, claim.tokens) >= n_decoded
             if self.shape.aborts_on_repeat and is_repeat:
                 self.idle[slot] = replace(entry, tokens=[], checkpoints={})
             elif not may_rewind:
-                self.idle[slot] = replace(entry, checkpoints={len(entry.tokens) - 1: 0})
+                self.idle[slot] = replace(entry, checkpoints={n_decoded: 0})  # Only its end stays usable.
         return self.shape.aborts_on_repeat or not may_rewind
 
     def _choose_source(self, claim: SlotClaim) -> tuple[int, SavedState | None, int]:
-        """Return a slot, any state to restore into it, and the tokens that the request then reuses."""
-        unused = (slot for slot in range(self.shape.n_slots) if slot not in self.running and slot not in self.idle)
-        spare_slot = next(iter((*unused, *self.idle)))  # An empty slot, or else the one that has been idle longest.
+        """Return the slot for `claim`, the saved state to restore into it or None, and the tokens that it reuses."""
+        empty_slots = (slot for slot in range(self.shape.n_slots) if slot not in self.running and slot not in self.idle)
+        spare_slot = next(iter((*empty_slots, *self.idle)))  # Without an empty slot, the one that was idle longest.
         if not claim.uses_cache:
             return spare_slot, None, 0
-        in_slots = {slot: match_prompt(entry, claim.tokens) for slot, entry in self.idle.items()}
-        slot = max(in_slots, key=in_slots.__getitem__, default=spare_slot)
-        cached_tokens = in_slots.get(slot, 0)
+        # Take the idle slot with the longest match.
+        tokens_by_slot = {slot: match_prompt(entry, claim.tokens) for slot, entry in self.idle.items()}
+        slot = max(tokens_by_slot, key=tokens_by_slot.__getitem__, default=spare_slot)
+        cached_tokens = tokens_by_slot.get(slot, 0)
         # Taking over a slot that cannot be saved would trade a whole conversation for a short prefix.
         if cached_tokens < MIN_PREFIX_TOKENS or self._would_lose(slot, cached_tokens):
             slot = spare_slot
-            cached_tokens = in_slots.get(spare_slot, 0)
+            cached_tokens = tokens_by_slot.get(spare_slot, 0)
+
+        # Restore a saved state into it only if that beats what the slot already holds.
         states = [state for state in self.saved if len(state.entry.tokens) <= self.free_tokens]
-        certain_tokens = cached_tokens
+        tokens_to_beat = cached_tokens
         needs_rewind = cached_tokens > 0 and cached_tokens < len(self.idle[slot].tokens) - 1
         if not self.shape.is_trimmable and needs_rewind:
             # Builds differ in which checkpoint they keep, so a state that serves as much is safer than a rewind.
             states = [state for state in states if match_prompt(state.entry, claim.tokens) >= cached_tokens]
-            certain_tokens = 0
+            tokens_to_beat = 0
         entries = [state.entry for state in states]
-        index = find_best_entry(entries, claim.tokens, certain_tokens, self.shape.copy_speedup)
+        index = find_best_entry(entries, claim.tokens, tokens_to_beat, self.shape.copy_speedup)
         if index is None:
             return slot, None, cached_tokens
         return slot, states[index], match_prompt(states[index].entry, claim.tokens)
 
     def _would_lose(self, slot: int, cached_tokens: int) -> bool:
+        """Whether reusing `cached_tokens` discards over half of an idle sequence that is too large to save in RAM."""
         length = len(self.idle[slot].tokens)
         return 2 * cached_tokens < length and not self._fits(length)
 
     def _find_branch(self, claim: SlotClaim) -> int:
-        """Return where a prompt leaves all known sequences, which finds shared text inside a message."""
+        """Return the most leading tokens that a prompt shares with a known sequence. They may end inside a message."""
         known = [entry.tokens for entry in (*self.idle.values(), *(state.entry for state in self.saved))]
         known += [other.tokens for other in self.running.values()]
         return max((common_prefix_length(tokens, claim.tokens) for tokens in known), default=0)
@@ -318,32 +344,36 @@ class SlotTable:
 
         A candidate must lie ahead, far enough from the saved states and the previous stop, and fit in RAM or on disk.
         """
-        last = len(claim.tokens) - 1
+        last_position = len(claim.tokens) - 1
         if self.shape.is_trimmable:
+            # Stop at the end of the system prompt, and before the last token.
             candidates = {claim.boundaries[0]: StateKind.ANCHOR} if len(claim.boundaries) > 1 else {}
-            candidates[last] = StateKind.STEP
+            candidates[last_position] = StateKind.STEP
         else:
+            # Stop where the prompt leaves the known sequences, and at each turn boundary.
             candidates = dict.fromkeys((branch, *claim.boundaries), StateKind.ANCHOR)
             if claim.boundaries and not claim.starts_turn:
                 candidates[claim.boundaries[-1]] = StateKind.STEP
         stops = dict[int, StateKind]()
-        previous = 0
+        previous_stop = 0
         for position, kind in sorted(candidates.items()):
             prefix = claim.tokens[: position + 1]
-            covered = max((previous, *(match_prompt(state.entry, prefix) for state in self.saved)))
-            is_far = position - covered >= max(self._min_stop_tokens, position // self.shape.copy_speedup)
-            if claim.position < position <= last and is_far and (self._has_disk or self._fits(position)):
+            covered_tokens = max((previous_stop, *(match_prompt(state.entry, prefix) for state in self.saved)))
+            is_far_enough = position - covered_tokens >= max(self._min_stop_tokens, position // self.shape.copy_speedup)
+            is_ahead = claim.position < position <= last_position
+            if is_ahead and is_far_enough and (self._has_disk or self._fits(position)):
                 stops[position] = kind
-                previous = position
+                previous_stop = position
         return dict.fromkeys(self._plan_intervals(claim), StateKind.INTERVAL) | stops
 
     def _plan_intervals(self, claim: SlotClaim) -> Sequence[int]:
         """Return evenly spaced stops within a new system prompt, as many as half of the unused RAM holds."""
 
         def is_affordable(positions: range) -> bool:
-            max_copied_tokens = _MAX_INTERVAL_COST * (claim.boundaries[0] - claim.position)
+            system_prompt_end = claim.boundaries[0]
+            max_copy_cost = _MAX_INTERVAL_COST * (system_prompt_end - claim.position)  # In tokens of prefill time.
             fits = 2 * sum(map(self.shape.count_bytes, positions)) <= self.limit_bytes - self.saved_bytes
-            return fits and sum(positions) // self.shape.copy_speedup <= max_copied_tokens
+            return fits and sum(positions) // self.shape.copy_speedup <= max_copy_cost
 
         return () if self.shape.is_trimmable else space_checkpoints(claim.position, claim.boundaries, is_affordable)
 
@@ -352,7 +382,8 @@ class SlotTable:
     ) -> tuple[dict[int, PrefixEntry], list[int]]:
         """Remove idle sequences, which slow every step. Return the entries to save by slot, and the slots to erase.
 
-        A sequence whose copy would evict a saved state stays, as long as the KV cache has room for it.
+        A sequence whose copy would evict a saved state stays, unless `is_forced` or the KV cache has no room for it.
+        `pending_bytes` is the size of other states that the caller is about to save.
         """
         save = dict[int, PrefixEntry]()
         erase = list[int]()
@@ -360,9 +391,9 @@ class SlotTable:
         spare_bytes = self.limit_bytes - pending_bytes - kept_bytes
         for slot, entry in list(self.idle.items()):
             size_bytes = self.shape.count_bytes(len(entry.tokens))
-            is_needless = not self._adds_prefix(entry)
-            is_in_the_way = is_forced or self._count_idle_tokens() > self.free_tokens
-            if not (is_needless or is_in_the_way or size_bytes <= spare_bytes):
+            is_redundant = not self._adds_prefix(entry)
+            must_go = is_forced or self._count_idle_tokens() > self.free_tokens
+            if not (is_redundant or must_go or size_bytes <= spare_bytes):
                 continue
             if self._is_worth_saving(entry):
                 save[slot] = entry
@@ -375,6 +406,7 @@ class SlotTable:
         return sum(len(entry.tokens) for entry in self.idle.values())
 
     def _adds_prefix(self, entry: PrefixEntry) -> bool:
+        """Whether an entry has enough tokens beyond what the saved states already serve."""
         covered = max((match_prompt(state.entry, entry.tokens) for state in self.saved), default=0)
         return len(entry.tokens) - covered >= MIN_PREFIX_TOKENS
 
@@ -393,13 +425,16 @@ def match_prompt(entry: PrefixEntry, prompt: Sequence[int]) -> int:
 def find_best_entry(
     entries: Sequence[PrefixEntry], prompt: Sequence[int], cached_tokens: int, copy_speedup: int
 ) -> int | None:
-    """Return the index of the entry whose restore saves the most time, if any beats `cached_tokens` at no cost."""
+    """Return the index of the entry whose restore saves the most prefill, or None if none saves enough.
+
+    `cached_tokens` are reusable without a restore. Restoring `copy_speedup` tokens costs as much as prefilling one.
+    """
     gains = [match_prompt(entry, prompt) - cached_tokens - len(entry.tokens) // copy_speedup for entry in entries]
     return gains.index(max(gains)) if max(gains, default=0) >= MIN_PREFIX_TOKENS else None
 
 
 def _continues(prompt: Sequence[int], entry: PrefixEntry) -> bool:
-    """Whether a prompt is the next step of an entry's conversation, so that it leaves only a response behind."""
+    """Whether a prompt continues an entry's conversation, so that at most the entry's response is discarded."""
     shared = common_prefix_length(entry.tokens, prompt)
     if shared < entry.prompt_length:
         return False
@@ -407,6 +442,7 @@ def _continues(prompt: Sequence[int], entry: PrefixEntry) -> bool:
 
 
 def _covers(new: SavedState, old: SavedState) -> bool:
+    """Whether `new` makes `old` redundant: it has the same tokens, or is a trimmable later step of `old`."""
     if new.entry.tokens == old.entry.tokens:
         return True
     return new.entry.is_trimmable and old.kind is StateKind.STEP and new.entry.supersedes(old.entry)

@@ -1,4 +1,8 @@
-"""Lease a server's slots to requests, and carry out the saves and restores that the `SlotTable` decides."""
+"""Lease a server's slots to requests, and carry out the saves and restores that the `SlotTable` decides.
+
+A `SlotClaim` is a request's prompt and KV cache reservation. Its `stops` are the positions at which its prefill pauses
+so that the slot can be saved. A cache is trimmable if it can be cut back to any prefix (full attention).
+"""
 
 import threading
 import time
@@ -35,10 +39,10 @@ class SlotPool:
 
     @property
     def allows_chunks(self) -> bool:
-        """Whether any prefix of a prompt is safe to send.
+        """Whether a prompt can be prefilled in chunks, by sending ever longer prefixes of it.
 
-        One that ends before what its slot holds would discard the rest, so that must be known. One that ends just
-        there makes some servers abort.
+        A prefix shorter than what its slot holds would discard the rest, so the pool must know each slot's content. A
+        prefix of exactly that length makes some servers abort.
         """
         return self.chooses_slots and not self._table.shape.aborts_on_repeat
 
@@ -56,14 +60,17 @@ class SlotPool:
             self._changed.release()
 
     def acquire(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool = False) -> int | None:
-        """Wait for a slot and fill it with the prompt's best prefix. Return None if cancelled."""
+        """Wait for a free slot, load the best cached prefix of the prompt into it, and return it. None if cancelled.
+
+        `is_resuming` marks a response that gave up its slot midway. It goes first, and saves no states during prefill.
+        """
         with self._changed:
             if not self._wait_for_turn(claim, cancelled, is_resuming=is_resuming):
                 return None
             if self._disk is not None and claim.uses_cache:
-                state = self._disk.load(claim.tokens, self._table.count_reusable(claim))
-                if state:
-                    self._table.add(state)
+                disk_state = self._disk.load(claim.tokens, self._table.count_reusable(claim))
+                if disk_state:
+                    self._table.add(disk_state)
             assignment = self._table.assign(claim)
             if is_resuming:
                 claim.stops.clear()
@@ -79,39 +86,41 @@ class SlotPool:
             return assignment.slot
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> bool:
-        """Let a running request fill more of the KV cache. Return False if there is no room."""
+        """Grow a running request's KV cache reservation, clearing idle slots for it. False means there is no room."""
         if reserved_tokens <= claim.reserved_tokens:
             return True
         with self._changed:
-            steps = self._table.extend(claim, reserved_tokens)
-            if steps is None:
+            clearing = self._table.extend(claim, reserved_tokens)
+            if clearing is None:
                 return False
-            save, erase = steps
-            self._clear(save, erase)
+            to_save, to_erase = clearing
+            self._clear(to_save, to_erase)
             return True
 
     def confirm(self, claim: SlotClaim, cached_tokens: int) -> None:
-        """Note what the server has reused. Some builds report a successful restore and then reuse nothing."""
-        claim.inherited_tokens = 0
-        state = self._restored.pop(claim, None)
-        if state and cached_tokens < claim.position - MIN_PREFIX_TOKENS:
+        """Discard the state restored for `claim` if the server's `cached_tokens` show that it was not reused."""
+        claim.inherited_tokens = 0  # The server has now trimmed what the slot held before.
+        restored = self._restored.pop(claim, None)
+        # Some builds report a successful restore and then reuse nothing.
+        if restored and cached_tokens < claim.position - MIN_PREFIX_TOKENS:
             with self._changed:
-                self._discard(state, f"llama.cpp reused {cached_tokens} of {claim.position} tokens")
+                self._discard(restored, f"llama.cpp reused {cached_tokens} of {claim.position} tokens")
 
     def find_stop(self, claim: SlotClaim) -> int | None:
-        """Return the position at which a prefill must stop next."""
-        if not claim.stops:  # Only a claim that has stops gains more.
+        """Return the next position at which the prefill must pause to save its slot, or None if there is none."""
+        if not claim.stops:  # This needs no lock: other threads add stops only to a claim that has some.
             return None
         with self._changed:
             return min(claim.stops)
 
     def reach_stop(self, claim: SlotClaim, slot: int, position: int) -> None:
-        """Save a slot that holds the first `position` tokens of its prompt, if anything needs that."""
+        """Handle a prefill that has paused at `position`: save its slot if needed, and wake the waiting requests."""
         with self._changed:
             kind = claim.stops.pop(position)
             tokens = claim.tokens[:position]
             claim.position = position
             is_trimmable = self._table.shape.is_trimmable
+            # Other prompts branch off here, the cache cannot be trimmed back to here later, or a request waits for it.
             is_needed = kind is StateKind.ANCHOR or not is_trimmable or position in claim.awaited
             if is_needed or (self._disk is not None and self._disk.is_due(tokens, kind)):
                 self._save(slot, PrefixEntry(tokens, is_trimmable, {}, position), kind)
@@ -131,13 +140,18 @@ class SlotPool:
             self._disk.close()
 
     def _wait_for_turn(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool) -> bool:
-        """Wait for any shared prefix, and then in line for room. A response that has begun goes first."""
+        """Wait until `claim` is first in line and the table has room for it. Return False if cancelled.
+
+        It joins the line only once no other request is prefilling a prefix that it can reuse (`SlotTable.follow`). A
+        resuming response goes to the front.
+        """
         while self._table.follow(claim) and not cancelled():
             self._changed.wait(_POLL_SECONDS)
         self._waiting.insert(0 if is_resuming else len(self._waiting), claim)
         try:
             while not cancelled():
-                if self._waiting[0] is claim and self._table.has_room(claim) and not self._table.follow(claim):
+                is_first = self._waiting[0] is claim
+                if is_first and self._table.has_room(claim) and not self._table.follow(claim):
                     return True
                 self._changed.wait(_POLL_SECONDS)
             return False
@@ -167,10 +181,11 @@ class SlotPool:
             log_note("a prefix was not kept", str(error))
             return
         # After a cancellation the server runs on for a few tokens, which only full attention can take back.
-        if n_tokens < MIN_PREFIX_TOKENS or (n_tokens > len(entry.tokens) and not entry.is_trimmable):
+        has_untrimmable_excess = n_tokens > len(entry.tokens) and not entry.is_trimmable
+        if n_tokens < MIN_PREFIX_TOKENS or has_untrimmable_excess:
             return
-        saved = PrefixEntry(entry.tokens[:n_tokens], entry.is_trimmable, {}, min(entry.prompt_length, n_tokens))
-        state = SavedState(saved, data, kind)
+        saved_entry = PrefixEntry(entry.tokens[:n_tokens], entry.is_trimmable, {}, min(entry.prompt_length, n_tokens))
+        state = SavedState(saved_entry, data, kind)
         self._table.add(state)
         self._table.evict()
         if self._disk is not None:
@@ -183,7 +198,8 @@ class SlotPool:
         failed restore is tried again once the other slots are empty.
         """
         error = self._try_restore(slot, state)
-        if error is not None and (self._table.idle or len(self._table.running) > 1):
+        are_other_slots_used = bool(self._table.idle) or len(self._table.running) > 1
+        if error is not None and are_other_slots_used:
             if not self._wait_until_alone(claim, cancelled):
                 claim.position = 0
                 return
@@ -206,7 +222,8 @@ class SlotPool:
         return None
 
     def _wait_until_alone(self, claim: SlotClaim, cancelled: Cancelled) -> bool:
-        """Wait for the other requests to finish, but about as long at most as prefilling would take."""
+        """Wait until all other running requests have finished or wait here too. False means cancelled or timed out."""
+        # Wait about as long as it would take to prefill the prefix instead.
         deadline = time.monotonic() + claim.position / _SLOW_PREFILL_TOKENS_PER_SECOND
         self._blocked.add(claim)
         try:
@@ -246,7 +263,7 @@ class SlotLease:
         return {"id_slot": self._slot} if self._pool.chooses_slots else {}
 
     def reserve(self, tokens: list[int], reserved_tokens: int) -> bool:
-        """Hold a slot for the prompt `tokens`, with that much KV cache. Return False if cancelled while waiting.
+        """Acquire or keep a slot for the prompt `tokens`, with `reserved_tokens` of KV cache. False means cancelled.
 
         A response that outgrows the free cache gives up its slot until there is room, so that others can finish.
         """
@@ -255,18 +272,19 @@ class SlotLease:
             self.claim.tokens = tokens
             return True
         self.close()
-        old = self.claim
+        previous = self.claim
         start = time.perf_counter()
-        self.claim = SlotClaim(tokens, reserved_tokens, old.boundaries, old.starts_turn, old.uses_cache)
+        self.claim = SlotClaim(tokens, reserved_tokens, previous.boundaries, previous.starts_turn, previous.uses_cache)
         self._slot = self._pool.acquire(self.claim, self._cancelled, is_resuming=is_resuming)
         if not is_resuming:
             self.queue_seconds = time.perf_counter() - start
         return self._slot is not None
 
     def record_progress(self, cached_tokens: int, processed_tokens: int) -> None:
+        """Record the server's prefill progress. Only the first report sets this lease's `cached_tokens`."""
         self._pool.confirm(self.claim, cached_tokens)
         self.claim.position = processed_tokens
-        self.claim.sent_tokens = 0
+        self.claim.sent_tokens = 0  # The server has not finished this prompt yet.
         if self.cached_tokens is None:
             self.cached_tokens = cached_tokens
 

@@ -17,9 +17,10 @@ _SOCKET_NAME = "s.sock"
 
 
 def _choose_folder() -> Path:
-    """Return a new path in the node's folder for sockets, which no cleaner empties, or else in /tmp.
+    """Return an unused folder path under the node's socket folder, which no cleaner empties, or else under /tmp.
 
-    The node's may be too long for a socket, or on a disk that is full or holds no sockets. llama.cpp splits at commas.
+    A trial bind shows whether the node's folder is usable: its path may be too long for a socket, and its disk may be
+    full or support no sockets. A path with a comma is unusable too, because llama.cpp splits it there.
     """
     name = secrets.token_hex(8)
     parent = os.environ.get(SOCKETS_VARIABLE)

@@ -44,19 +44,21 @@ class TokenizerMetadata:
         self.max_token_characters = max(map(len, tokens), default=0)
         self.special_token_ids = _find_special_tokens(tokens, token_types, eos_token_ids)
         self.special_tokens = tuple(self.special_token_ids)
-        source = _get_string(metadata, "tokenizer.chat_template")
-        tool_source = _get_string(metadata, "tokenizer.chat_template.tool_use")
+
+        template_source = _get_string(metadata, "tokenizer.chat_template")
+        tool_template = _get_string(metadata, "tokenizer.chat_template.tool_use")
         vocab = frozenset(tokens)
         self.first_byte_token = tokens.index("<0x00>") if "<0x00>" in vocab else None
-        self.reasoning_markers = detect_reasoning_markers(vocab.__contains__, source)
+        self.reasoning_markers = detect_reasoning_markers(vocab.__contains__, template_source)
         self.infill_format = detect_infill_format(vocab.__contains__)
         variables: dict[str, object] = {
             variable: tokens[ids_by_name[name]] for name, variable in _TEMPLATE_VARIABLES.items() if name in ids_by_name
         }
-        self.template = ChatTemplate(source, variables | thinking_defaults(vocab.__contains__), tool_source)
+        self.template = ChatTemplate(template_source, variables | thinking_defaults(vocab.__contains__), tool_template)
         if metadata.get("general.architecture") == "deepseek32" and not self.template.source:
             self.template = create_deepseek_template()
-        self.control_tokens = _build_control_tokens(tokens, token_types, variables, source + tool_source)
+        self.control_tokens = _build_control_tokens(tokens, token_types, variables, template_source + tool_template)
+
         self._character_ids = {token: token_id for token_id, token in enumerate(tokens) if len(token) == 1}
         self._is_byte_level = metadata.get("tokenizer.ggml.model") == BYTE_LEVEL
         self._bos_token = variables.get("bos_token")
@@ -65,26 +67,27 @@ class TokenizerMetadata:
         self.adds_space_prefix = is_sentencepiece and metadata.get("tokenizer.ggml.add_space_prefix") is not False
 
     def split_prompt(self, prompt: str, *, raw: bool = False) -> list[int | str]:
-        """Split a prompt at its `BREAK`s into token IDs and texts, which the server tokenizes one by one.
+        """Split a prompt into token IDs and texts, which the server tokenizes one by one. The last part is a text.
 
-        The last part is always a text.
+        A `BREAK` lies inside each control token that a message merely quotes. Splitting there keeps the server from
+        recognizing that token. Where a new text cannot start right at the break, its `head` is sent as token IDs.
         """
         first, *pieces = prompt.split(BREAK)
         parts = self.split_leading_special_token(first, raw=raw)
         for piece in pieces:
             if self.adds_space_prefix:
                 # The server puts a space before each text, so a text can start only at a space or a control token.
-                end = self.control_tokens.find(piece)
-                space = piece.find(" ", 0, max(0, end - 1))
+                control_start = self.control_tokens.find(piece)
+                space = piece.find(" ", 0, max(0, control_start - 1))
                 if space < 0:
-                    head, rest = piece[:end], piece[end:]
+                    head, rest = piece[:control_start], piece[control_start:]
                 else:
                     head, rest = piece[:space], piece[space + 1 :]
             else:
                 # Without any token ID, the server would take the texts for a batch of prompts.
-                length = 1 if len(parts) == 1 else 0
-                head = piece[:length]
-                rest = piece[length:]
+                head_length = 1 if len(parts) == 1 else 0
+                head = piece[:head_length]
+                rest = piece[head_length:]
             parts += [*self._spell(head), rest]
         return parts
 
@@ -96,11 +99,11 @@ class TokenizerMetadata:
         return [self.first_byte_token + byte for byte in text.encode()]
 
     def _spell(self, text: str) -> Iterator[int]:
-        """Yield a token for each character, or else for each of its bytes."""
+        """Tokenize `text` without the server: yield each character's token, or else the tokens of its bytes."""
         characters = text
         if self._is_byte_level:
             characters = text.encode().decode("latin-1").translate(_BYTE_TO_UNICODE)
-        for character in characters.replace(" ", "\u2581"):
+        for character in characters.replace(" ", "\u2581"):  # SentencePiece's symbol for a space.
             if character in self._character_ids:
                 yield self._character_ids[character]
             elif self.first_byte_token is not None:
@@ -149,6 +152,7 @@ def _find_special_tokens(tokens: list[str], token_types: list[int], eos_token_id
 def _build_control_tokens(
     tokens: list[str], token_types: list[int], variables: dict[str, object], template_source: str
 ) -> ControlTokens:
+    """Collect the tokens that the header declares as control tokens, and the candidates that may act as such."""
     types = dict(zip(tokens, token_types, strict=False))
     declared = [token for token in types if types[token] in (CONTROL, _UNKNOWN)]
     declared += map(str, variables.values())

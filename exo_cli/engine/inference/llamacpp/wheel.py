@@ -29,6 +29,7 @@ class WheelBackend(Backend):
     _server: "xllamacpp.Server | None" = None
 
     def start(self, cancelled: Cancelled) -> None:
+        """Start the server, which blocks until the model is loaded. Its stderr explains a failure or a fallback."""
         try:
             import xllamacpp
         except ImportError as error:
@@ -112,7 +113,8 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
     # llama.cpp ignores integrated GPUs if there are others.
     discrete = [device for device in devices if not device["is_integrated"]]
     names = [str(device["name"]) for device in discrete or devices]
-    if [name for name in names if name in gpu_layers] != list(gpu_layers):
+    planned_in_wheel_order = [name for name in names if name in gpu_layers]
+    if planned_in_wheel_order != list(gpu_layers):
         planned = ", then ".join(gpu_layers)
         available = ", ".join(names) or "none"
         reason = f"the xllamacpp wheel cannot use {planned}: its devices are {available}"
@@ -122,7 +124,7 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
         params.tensor_split = [float(gpu_layers.get(name, 0)) for name in names]
     else:
         params.split_mode = llama_split_mode.LLAMA_SPLIT_MODE_NONE
-        params.main_gpu = names.index(next(iter(gpu_layers))) if gpu_layers else -1
+        params.main_gpu = names.index(next(iter(gpu_layers))) if gpu_layers else -1  # -1 selects the CPU.
 
 
 def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSettings) -> None:
@@ -148,9 +150,9 @@ def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSet
 
 @contextmanager
 def _copy_stderr(file: Path) -> Iterator[None]:
-    """Also write stderr to a file. Unlike a thread, `tee` passes on the last words of a library that aborts."""
-    original = os.dup(2)
-    tee = subprocess.Popen(["tee", file], stdin=subprocess.PIPE, stdout=original)
+    """Copy file descriptor 2 to `file` too. Unlike a thread, `tee` keeps the last output of a library that aborts."""
+    original_stderr = os.dup(2)
+    tee = subprocess.Popen(["tee", file], stdin=subprocess.PIPE, stdout=original_stderr)
     assert tee.stdin is not None, "started with a pipe"
     with tee.stdin as pipe:
         os.dup2(pipe.fileno(), 2)
@@ -160,7 +162,7 @@ def _copy_stderr(file: Path) -> Iterator[None]:
         time.sleep(_LOG_DELAY_SECONDS)  # llama.cpp logs from another thread.
         raise
     finally:
-        os.dup2(original, 2)
-        os.close(original)
+        os.dup2(original_stderr, 2)
+        os.close(original_stderr)
         with suppress(subprocess.TimeoutExpired):  # A driver may keep a copy of the pipe.
             tee.wait(_TEE_EXIT_SECONDS)

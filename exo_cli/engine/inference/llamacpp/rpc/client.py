@@ -70,7 +70,7 @@ class RpcClient:
             self._tunnel.send(Frame.LOADED)
 
     def forward_load_error(self, error: EngineError) -> bool:
-        """If an error of llama-server's names one of this rank's buffers, send it to the rank and return True."""
+        """If llama-server's load error names a buffer on this rank, send the error to the rank and return True."""
         # "RPC0[host:port] buffer" becomes "a buffer".
         message, n_names = re.subn(rf"RPC\d*\[{re.escape(self.endpoint)}\]", "a", str(error))
         if n_names:
@@ -85,6 +85,8 @@ class RpcClient:
             close_socket(each)
 
     def _start_thread(self, relay: Callable[[], None]) -> None:
+        """Run `relay` on a thread. If the tunnel breaks, call `on_loss` after a grace period, unless closed by then."""
+
         def run() -> None:
             try:
                 relay()
@@ -116,28 +118,30 @@ class RpcClient:
             connection.close()
 
     def _relay_connection(self, reader: BufferedReader) -> None:
-        """Relay a connection's requests to the rank. The body of a large request goes in blocks, which can be cached.
+        """Relay one connection's RPC requests to the rank until it closes.
 
-        A token's inputs are many small requests, which share a frame with the next command.
+        A large request's first bytes are sent as they are, and the rest in blocks that the rank can cache. A token's
+        inputs are many small SET_TENSOR requests, so those are buffered and share a frame with the next command.
         """
-        held = bytearray()
+        buffered = bytearray()
         while True:
             header = read_local(reader, _REQUEST_HEADER.size)
             if len(header) != _REQUEST_HEADER.size:
                 return
             command, size = _REQUEST_HEADER.unpack(header)
-            n_plain = _UNCACHED_BYTES if size >= _MIN_CACHED_BYTES else size
-            held += header + read_local(reader, n_plain)
-            is_small_tensor = command == _SET_TENSOR and n_plain == size
-            if is_small_tensor and len(held) < READ_BYTES:
+            n_uncached = _UNCACHED_BYTES if size >= _MIN_CACHED_BYTES else size
+            buffered += header + read_local(reader, n_uncached)
+            is_small_tensor = command == _SET_TENSOR and n_uncached == size
+            if is_small_tensor and len(buffered) < READ_BYTES:
                 continue
-            self._tunnel.send(Frame.DATA, bytes(held))
-            held.clear()
+            self._tunnel.send(Frame.DATA, bytes(buffered))
+            buffered.clear()
             block_bytes = BLOCK_BYTES if self._is_loading else READ_BYTES
-            for block in read_blocks(reader, size - n_plain, block_bytes):
+            for block in read_blocks(reader, size - n_uncached, block_bytes):
                 self._send_block(block)
 
     def _send_block(self, block: bytes) -> None:
+        """Send a block of a request's body. During the load, send only its digest if the rank has it cached."""
         if not self._is_loading:
             self._tunnel.send(Frame.DATA, block)
             return
@@ -151,7 +155,7 @@ class RpcClient:
 
 
 def defer_to_rank(clients: Sequence[RpcClient], error: EngineError, cancelled: Cancelled) -> None:
-    """If a load failed on another rank's device, wait for that rank to report it. Raises OperationCancelledError."""
+    """If a load failed on another rank's device, let that rank report it first. Raises OperationCancelledError."""
     if any(client.forward_load_error(error) for client in clients):
         deadline = time.monotonic() + LOSS_GRACE_SECONDS
         while time.monotonic() < deadline:

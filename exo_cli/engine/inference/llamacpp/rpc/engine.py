@@ -62,15 +62,16 @@ class RpcServerEngine:
             raise
 
     def _load(self, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
+        """Start the RPC server, wait until it listens, and relay rank 0's weights to it. Raises EngineError."""
         if self._tunnel is None:
             raise EngineError("the rank has not joined its group", "no_ring")
         config = self._config
         card = self._config.instance.model_card
         n_layers = len(self._shard.layers)
         network = self._resources.enter_context(closing(open_network()))
-        with network.create_socket() as unused:
-            unused.bind((LOOPBACK, 0))
-            port = unused.getsockname()[1]
+        with network.create_socket() as probe:  # Find a free port.
+            probe.bind((LOOPBACK, 0))
+            port = probe.getsockname()[1]
         self._server = server = self._start_server(network, port)
 
         def is_listening() -> bool:
@@ -80,16 +81,18 @@ class RpcServerEngine:
 
         if not server.wait_until(is_listening, cancelled):
             raise load_error(card.model_id, list(server.log), server.describe_exit())
+
         cache = TensorCache(config.cache_folder.with_name("rpc-tensors"), card.model_id)
         relay = RpcRelay(self._tunnel, self._shard.rank, lambda: _connect(network, port), cache, self._fail)
         self._resources.callback(relay.close)
         expected_bytes = max(1, count_weight_bytes(card, self._shard.layers))
 
-        def has_ended() -> bool:
+        def poll_transfer() -> bool:
+            """Report progress, and return whether the transfer has finished or failed."""
             on_progress(min(n_layers, n_layers * relay.weight_bytes // expected_bytes), n_layers)
             return relay.loaded.is_set() or self._load_failure is not None
 
-        if not server.wait_until(has_ended, cancelled):
+        if not server.wait_until(poll_transfer, cancelled):
             raise load_error(card.model_id, list(server.log), server.describe_exit())
         failure = self._load_failure
         if isinstance(failure, ServerDisconnectedError):
@@ -97,6 +100,7 @@ class RpcServerEngine:
             raise load_error(card.model_id, list(server.log), server.describe_exit() if has_exited else str(failure))
         if failure is not None:
             raise failure
+
         self._is_loaded = True
         server.supervise(config.resources.on_failure)
         return LoadResult(relay.weight_bytes, "RPC server, weights as stored")
@@ -117,11 +121,11 @@ class RpcServerEngine:
         return self._resources.enter_context(closing(server))
 
     def _fail(self, error: EngineError) -> None:
-        """Keep the relay's first error for `load` to raise, or after the load, fail the runner."""
+        """Handle an error of the relay. During the load, keep the first for `load` to raise. Later, fail the runner."""
         if not self._is_loaded or self._server is None:
             self._load_failure = self._load_failure or error
         elif not isinstance(error, ServerDisconnectedError) or not self._server.wait_for_exit():
-            self._config.resources.on_failure(error)  # An exit is reported with its own cause.
+            self._config.resources.on_failure(error)  # If the server has exited, `supervise` reports that instead.
 
     def warmup(self, cancelled: Cancelled) -> None:
         """Do nothing: rank 0's warm-up runs this rank's layers too."""

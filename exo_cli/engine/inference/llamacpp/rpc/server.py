@@ -64,6 +64,7 @@ class RpcRelay:
         self._disconnect()
 
     def _run(self) -> None:
+        """Send rank 0 the digests of the cached blocks, then handle its frames until the tunnel closes or fails."""
         try:
             self._tunnel.send(Frame.INVENTORY, b"".join(self._cache.list_digests())[:MAX_PAYLOAD_BYTES])
             while True:
@@ -122,7 +123,7 @@ class RpcRelay:
             close_socket(connection)
 
     def _send_replies(self, connection: socket.socket) -> None:
-        """Send each reply's size, which the server writes separately, in one frame with the start of its body."""
+        """Relay the server's replies to rank 0. If the server closes the current connection, report a failure."""
         with open_reader(connection) as reader:
             while True:
                 header = read_local(reader, _REPLY_HEADER.size)
@@ -131,6 +132,7 @@ class RpcRelay:
                 (size,) = _REPLY_HEADER.unpack(header)
                 blocks = read_blocks(reader, size, READ_BYTES)
                 try:
+                    # The server writes the size separately. Send it in one frame with the start of the body.
                     self._tunnel.send(Frame.DATA, header + next(blocks, b""))
                     for block in blocks:
                         self._tunnel.send(Frame.DATA, block)

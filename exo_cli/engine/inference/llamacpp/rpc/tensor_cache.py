@@ -46,8 +46,9 @@ class TensorCache:
             os.utime(self._folder)
             folders = sorted(root.iterdir(), key=os.path.getmtime)
             self._evictable = [folder for folder in folders if folder != self._folder]
-            size = sum(map(_count_bytes, folders))
-            self._room_bytes = min(max_bytes, (size + shutil.disk_usage(root).free) // 2) - size
+            used_bytes = sum(map(_count_bytes, folders))
+            limit_bytes = min(max_bytes, (used_bytes + shutil.disk_usage(root).free) // 2)
+            self._room_bytes = limit_bytes - used_bytes
         except OSError as error:
             self._stop_storing(str(error))
 
@@ -57,7 +58,7 @@ class TensorCache:
         return []
 
     def read(self, digest: bytes) -> bytes | None:
-        """Return a block, or None if it is missing or damaged. The folder is then emptied, so a retry succeeds."""
+        """Return a block. If it is missing or damaged, delete the model's folder so that a retry works; return None."""
         self._used.add(digest.hex())
         with suppress(OSError):
             block = (self._folder / digest.hex()).read_bytes()
@@ -67,7 +68,7 @@ class TensorCache:
         return None
 
     def store(self, digest: bytes, block: bytes) -> None:
-        """Keep a block if there is room."""
+        """Write a block, evicting other models to make room. Without room, or on an error, stop storing blocks."""
         while self._room_bytes < len(block) and self._evictable:
             self._room_bytes += _evict(self._evictable.pop(0))
         if self._room_bytes < len(block):
@@ -89,7 +90,7 @@ class TensorCache:
         self._is_full = True
 
     def close(self) -> None:
-        """End the load. If it ran out of room, delete what it did not use, such as the layers of an earlier split."""
+        """Release the folder's lock. If storing had to stop, first delete the blocks that this load did not use."""
         if (lock := self._lock) is None:
             return
         self._lock = None
@@ -97,7 +98,7 @@ class TensorCache:
             if self._is_full:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 for file in self._folder.iterdir():
-                    if file.name not in self._used:
+                    if file.name not in self._used:  # Such as the layers of an earlier split.
                         file.unlink()
         os.close(lock)
 

@@ -65,7 +65,7 @@ class Tunnel:
     def send(self, kind: Frame, payload: bytes = b"") -> None:
         header = _HEADER.pack(kind, len(payload))
         with self._send_lock:
-            nonce = _NONCE.pack(self._is_rank0, next(self._n_sent))
+            nonce = _NONCE.pack(self._is_rank0, next(self._n_sent))  # The direction, and the frame's number.
             self._socket.sendall(header + self._aead.encrypt(nonce, payload, header))
 
     def receive(self) -> tuple[Frame, bytes]:
@@ -73,7 +73,7 @@ class Tunnel:
         header = self._read(_HEADER.size)
         kind, size = _HEADER.unpack(header)
         if size <= MAX_PAYLOAD_BYTES:
-            nonce = _NONCE.pack(not self._is_rank0, next(self._n_received))
+            nonce = _NONCE.pack(not self._is_rank0, next(self._n_received))  # The sender's direction and counter.
             with suppress(InvalidTag):
                 payload = self._aead.decrypt(nonce, self._read(size + _TAG_BYTES), header)
                 return Frame(kind), payload
@@ -120,7 +120,7 @@ def close_socket(connection: socket.socket) -> None:
 
 
 def open_tunnel(ring: Sequence[str], own_rank: int, rank: int, key: Secret | None, cancelled: Cancelled) -> Tunnel:
-    """Return this end of the tunnel to `rank`, which rank 0 dials. Raises EngineError."""
+    """Return this end of the tunnel on which rank 0 dials `rank`. `ring` has each `host:port`. Raises EngineError."""
     if key is None:
         raise EngineError("llama.cpp splits a model only in a cluster with a secret: run exo cluster init", "no_ring")
     ports = [int(address.rpartition(":")[2]) for address in ring]
