@@ -1,4 +1,8 @@
-"""The conditions that a node knows of: its own, those in its peers' heartbeats, and those in the log."""
+"""The conditions that a node knows of: its own, those in its peers' heartbeats, and those in the log.
+
+A condition is an impairment of a node, link or runner, as seen by an observer node. Its impact is either none, that
+placement avoids the node (`AVOID`), or that the master removes the node as if it were lost (`DISABLE`).
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -22,9 +26,9 @@ class ConditionTracker:
         self._membership = membership
         self.own: tuple[Condition, ...] = ()
         self._reported: tuple[Condition, ...] = ()
-        self._lagging: tuple[Condition, ...] = ()
+        self._lag_conditions: tuple[Condition, ...] = ()
         self._is_master = False
-        self._unlogged: Condition | None = None
+        self._unlogged_disk_failure: Condition | None = None
 
     def set_reported(self, conditions: Iterable[Condition], state: State, now: Now) -> None:
         """Replace the conditions that the node's monitors report."""
@@ -32,18 +36,20 @@ class ConditionTracker:
         self._update_own(state, now)
 
     def tick(self, lagging: tuple[Condition, ...] | None, state: State, now: Now) -> None:
-        """Replace the conditions of this master's lagging followers. Pass None unless it is master."""
+        """Store the conditions of this master's lagging followers. `lagging` is None if this node is not master."""
         self._is_master = lagging is not None
-        if (lagging or ()) != self._lagging:
-            self._lagging = lagging or ()
+        lag_conditions = () if lagging is None else lagging
+        if lag_conditions != self._lag_conditions:
+            self._lag_conditions = lag_conditions
             self._update_own(state, now)
+        # This node no longer has to log its disk failure once the log has it, or names another master.
         if state.master != self._node_id or any(map(self._is_own_disk, state.conditions)):
-            self._unlogged = None
+            self._unlogged_disk_failure = None
 
     def _update_own(self, state: State, now: Now) -> None:
         """Rebuild `own`. A new condition gets its host names and start time, and a known one keeps them."""
         previous = {condition.key: condition for condition in self.own}
-        current = {condition.key: condition for condition in (*self._lagging, *self._reported)}
+        current = {condition.key: condition for condition in (*self._lag_conditions, *self._reported)}
         own: list[Condition] = []
         for key, condition in current.items():
             if key in previous:
@@ -51,28 +57,30 @@ class ConditionTracker:
             else:
                 named = name_hosts(condition, state, {self._node_id: self._name})
                 own.append(copy_with(named, {"since": now.at}))
-        # Disabling conditions come first, so that the limit drops the others.
+        # Disabling conditions sort first (as False), so that `MAX_CONDITIONS` drops the others.
         own.sort(key=lambda condition: impact_of(condition) is not Impact.DISABLE)
         self.own = tuple(own[:MAX_CONDITIONS])
-        # A master that nobody replaces logs this itself, once its disk works again.
-        self._unlogged = self._unlogged or next(filter(self._is_own_disk, self.own), None)
+        # Remember a failure to write the log. If this node stays master, it logs that once its disk works again.
+        if self._unlogged_disk_failure is None:
+            self._unlogged_disk_failure = next(filter(self._is_own_disk, self.own), None)
 
     def _is_own_disk(self, condition: Condition) -> bool:
         return condition.kind is ConditionKind.LOG_UNWRITABLE and condition.node_id == self._node_id
 
     def list_current(self, state: State, now: float) -> list[Condition]:
-        """Return the conditions that hold now. The log speaks only for the nodes whose heartbeats do not arrive."""
-        observed = {self._node_id: self.own}
+        """Return the current conditions: from each observer's recent heartbeat, or else from the log."""
+        by_observer = {self._node_id: self.own}
         for node_id, peer in self._membership.peers.items():
             if peer.conditions is not None and now - peer.seen_at <= LOST_SECONDS:
-                observed[node_id] = peer.conditions
-        # A follower may never have heard of an observer that was removed, so it leaves those to the master.
+                by_observer[node_id] = peer.conditions
+        # Only the master drops the logged conditions of a removed observer. A follower may never have heard that node.
         logged = (
             condition
             for condition in state.conditions
-            if condition.observer_id not in observed and (condition.observer_id in state.nodes or not self._is_master)
+            if condition.observer_id not in by_observer
+            and (condition.observer_id in state.nodes or not self._is_master)
         )
-        current = [condition for conditions in observed.values() for condition in conditions]
+        current = [condition for conditions in by_observer.values() for condition in conditions]
         current += logged
         relevant = (condition for condition in current if not self._is_from_other_master(condition))
         return self.without_clients(relevant, state)
@@ -83,7 +91,7 @@ class ConditionTracker:
         return self._is_master and is_lag and condition.observer_id != self._node_id
 
     def without_clients(self, conditions: Iterable[Condition], state: State) -> list[Condition]:
-        """Drop the reasons to avoid another node that is a client. It holds no models, so they concern only itself."""
+        """Drop the `AVOID` conditions that involve another client node. Placement never uses a client anyway."""
 
         def is_other_client(node_id: str | None) -> bool:
             return node_id != self._node_id and node_id in state.nodes and state.nodes[node_id].facts.is_client
@@ -114,26 +122,27 @@ class ConditionTracker:
 
     def can_write(self, node_id: str) -> bool:
         """Return whether this node, or a peer as of its last heartbeat, can write its log."""
-        return not any(condition.kind is ConditionKind.LOG_UNWRITABLE for condition in self._list_observed(node_id))
+        return not any(condition.kind is ConditionKind.LOG_UNWRITABLE for condition in self._list_observed_by(node_id))
 
     def can_lead(self, node_id: str, state: State) -> bool:
-        """Return whether a node can write its log, and is not the one member whose large packets reach no other.
+        """Return whether a node is fit to be master: it can write its log, and its large packets reach a member.
 
-        Such a master would remove its healthy followers for lagging. Of two nodes, neither is better off.
+        A master whose large packets reach nobody would remove its healthy followers for lagging. That disqualifies it
+        only if it is the sole such member of at least three. Of two nodes, neither is better off.
         """
         members = {key for key, node in state.nodes.items() if not node.facts.is_client}
 
         def is_cut_off(sender: str) -> bool:
-            faults = (
-                condition for condition in self._list_observed(sender) if condition.kind is ConditionKind.LINK_MTU
-            )
-            return members - {sender} <= {condition.node_id for condition in faults}
+            """Return whether `sender` reports that its large packets reach no other member."""
+            conditions = self._list_observed_by(sender)
+            unreached = {condition.node_id for condition in conditions if condition.kind is ConditionKind.LINK_MTU}
+            return unreached.issuperset(members - {sender})
 
         others = members - {node_id}
-        is_alone = len(others) > 1 and is_cut_off(node_id) and not any(map(is_cut_off, others))
-        return self.can_write(node_id) and not is_alone
+        is_only_one_cut_off = len(others) > 1 and is_cut_off(node_id) and not any(map(is_cut_off, others))
+        return self.can_write(node_id) and not is_only_one_cut_off
 
-    def _list_observed(self, node_id: str) -> tuple[Condition, ...]:
+    def _list_observed_by(self, node_id: str) -> tuple[Condition, ...]:
         if node_id == self._node_id:
             return self.own
         peer = self._membership.peers.get(node_id)
@@ -141,7 +150,7 @@ class ConditionTracker:
 
     def list_events(self, state: State, now: float) -> Iterator[Event]:
         """As master, yield the events that bring the logged conditions up to date."""
-        unlogged = [self._unlogged] if self._unlogged else []
+        unlogged = [self._unlogged_disk_failure] if self._unlogged_disk_failure else []
         current = {condition.key: condition for condition in (*self.list_current(state, now), *unlogged)}
         logged = {condition.key: condition for condition in state.conditions}
         yield from (ConditionRaised(condition=condition) for key, condition in current.items() if key not in logged)
@@ -149,7 +158,7 @@ class ConditionTracker:
 
 
 def name_hosts(condition: Condition, state: State, known: dict[str, str] | None = None) -> Condition:
-    """Fill in the host names that a condition lacks, from `known`, the members and the logged conditions."""
+    """Fill in a condition's missing host names from `known` (by node ID), else the members, else logged conditions."""
     names = {logged.node_id: logged.host for logged in state.conditions}
     names |= {node_id: node.facts.name for node_id, node in state.nodes.items()} | (known or {})
     host = condition.host or names.get(condition.node_id, "")

@@ -1,13 +1,13 @@
-"""State shared by the components of a replica. The context never calls back into them."""
+"""State shared by the components of a replica. The context never calls back into them.
+
+The tentative state is the committed state plus the proposed records that are not yet durable. A report is a command in
+which a node tells the master its own status, such as its facts (hardware and addresses) or a runner's.
+"""
 
 from collections.abc import Iterable, Sequence
 
 from exo_cli.engine.core.consensus.conditions import ConditionTracker
-from exo_cli.engine.core.consensus.effects import (
-    Effects,
-    Now,
-    SendResponse,
-)
+from exo_cli.engine.core.consensus.effects import Effects, Now, SendResponse
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.follower import Follower
 from exo_cli.engine.core.consensus.log import ReplicaLog
@@ -76,8 +76,8 @@ class ReplicaContext:
     @property
     def cluster_id(self) -> str:
         """The cluster that this node belongs to, or is joining."""
-        joining = "" if self.is_master else self.follower.link.cluster_id
-        return joining or self.state.cluster_id
+        master_cluster_id = "" if self.is_master else self.follower.link.cluster_id
+        return master_cluster_id or self.state.cluster_id
 
     @property
     def term_started(self) -> bool:
@@ -135,12 +135,12 @@ class ReplicaContext:
         self.last_master_contact = max(self.last_master_contact, now)
 
     def blocking_voters(self, now: float) -> list[str]:
-        """Return the unreachable voters that block a strict cluster, if it has lost its quorum."""
+        """Return the unreachable voters of a strict (quorum-only) cluster that has lost its quorum, or else []."""
         voters = self.state.voters
         if not self.state.is_strict or now - self.last_master_contact <= QUORUM_GRACE_SECONDS:
             return []
         unreachable = [voter for voter in voters if voter != self.node_id and not self.membership.is_alive(voter, now)]
-        return unreachable if 2 * len(unreachable) >= len(voters) else []
+        return unreachable if 2 * len(unreachable) >= len(voters) else []  # the rest are no majority
 
     def set_fully_replicated_index(self, index: int) -> None:
         """Record that every live node has the log up to `index`, and drop the reports it covers."""
@@ -148,12 +148,12 @@ class ReplicaContext:
         self.reports.discard_replicated(index)
 
     def acknowledge_report(self, command_id: str, index: int | None) -> None:
-        """Record the master's result for a local report, which settles once the local state reaches `index`."""
+        """Record the log index at which the master committed a local report. None means that it was rejected."""
         self.reports.acknowledge(command_id, -1 if index is None else index)
         self.settle_reports()
 
     def settle_reports(self) -> None:
-        """Pass the reconciler each acknowledged report that the committed state now reflects."""
+        """Tell the reconciler which runner and download reports were rejected or have reached the local state."""
         for command in self.reports.take_settled(self.state.index):
             if isinstance(command, ReportRunner | ReportDownload):
                 self.reconciler.settle_report(command, self.state)

@@ -13,10 +13,14 @@ Unlike Raft, the cluster stays available without a quorum, because laptops sleep
 the node with the most up-to-date log starts a new epoch. A strict cluster waits instead. A partition can therefore have
 a master on each side. When it heals, the master with more followers (on a tie, the earlier one) continues in an epoch
 above both. The other steps down and reports the acknowledged commands that were rolled back.
+
+An epoch is a range of terms (see `terms`). In messages, `trial` marks a pre-vote and `leads` is a follower count.
+Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
 """
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, RequestReceived
@@ -57,6 +61,16 @@ class _Campaign:
     votes: set[str] = field(default_factory=set[str])
 
 
+class _TakeoverRank(NamedTuple):
+    """The order in which nodes may start an epoch, compared field by field. The highest one takes over."""
+
+    can_lead: bool
+    last_term: int
+    last_index: int
+    can_vote: bool
+    node_id: str
+
+
 @dataclass(eq=False)
 class Election:
     """Runs campaigns, grants votes and decides when this node takes over or steps down."""
@@ -71,7 +85,7 @@ class Election:
     _highest_voter_term: int = -1  # a campaign can only win a term above this
     _current_campaign: _Campaign | None = None
     _last_tick: Now | None = None
-    _outbid_peers: set[str] = field(default_factory=set[str])  # they made this master move to a higher epoch
+    _overtaken_peers: set[str] = field(default_factory=set[str])  # they made this master move to a higher epoch
 
     def reset_vote(self, effects: Effects) -> None:
         """Clear the vote and any campaign on joining another cluster."""
@@ -93,7 +107,7 @@ class Election:
     def tick(self, now: Now, slept_seconds: float, effects: Effects) -> None:
         """Check the quorum as master. Otherwise, campaign or start an epoch once the timeout expires."""
         context = self._context
-        context.last_master_contact += slept_seconds
+        context.last_master_contact += slept_seconds  # time spent suspended does not count toward a timeout
         last_tick = self._last_tick or now
         self._last_tick = now
         if self._is_unfit_to_lead(now.seconds):
@@ -104,14 +118,18 @@ class Election:
             was_suspended = has_slept(last_tick, now) if context.protocol_version >= 2 else slept_seconds > LOST_SECONDS
             self._check_quorum(now, effects, was_suspended=was_suspended)
             return
+
         state = context.state
-        elapsed = now.seconds - context.last_master_contact
-        # A former member that has no master either may be waiting for this node, whose log is newer.
-        is_needed = self.is_expected_master or (self.has_masterless_peer and elapsed > LOST_SECONDS)
-        if context.node_id not in state.nodes or (state.is_sole_member(context.node_id) and not is_needed):
-            return  # not a member yet, or leaving its single-node cluster
+        if context.node_id not in state.nodes:
+            return  # not a member yet
+        masterless_seconds = now.seconds - context.last_master_contact
+        # A sole member that is not master is joining another cluster, so it does not campaign. The exception is when
+        # a former member, which has no master either, may be waiting for this node and its newer log.
+        is_awaited_by_peer = self.is_expected_master or (self.has_masterless_peer and masterless_seconds > LOST_SECONDS)
+        if state.is_sole_member(context.node_id) and not is_awaited_by_peer:
+            return
         if not self._identity.is_suspected_duplicate:
-            self._seek_leadership(now, elapsed, effects)
+            self._seek_leadership(now, masterless_seconds, effects)
 
     def _seek_leadership(self, now: Now, elapsed: float, effects: Effects) -> None:
         """Campaign or start an epoch, if that is due after `elapsed` seconds without a master."""
@@ -119,7 +137,7 @@ class Election:
         state = self._context.state
         can_campaign = self._current_campaign is None or now.seconds > self._current_campaign.deadline
         if state.successor == context.node_id and context.follower.link.phase == "following":
-            if can_campaign:
+            if can_campaign:  # a designated successor that has caught up does not wait for a timeout
                 self._campaign(now, effects, pre_vote=True)
         elif self._would_lose_to_rival(now.seconds):
             return
@@ -129,10 +147,11 @@ class Election:
             self._campaign(now, effects, pre_vote=True)
 
     def _would_lose_to_rival(self, now: float) -> bool:
-        """Return whether this node hears a master of an earlier epoch to which it would yield as soon as it led.
+        """Return whether a live master of an earlier epoch has at least as many followers as this node would have.
 
-        It cannot follow that master until the master has heard it and moved to a higher epoch. Over a one-way link that
-        never happens, and every election would append a term and end at the rival's next heartbeat.
+        If elected, this node would step down at that rival's next heartbeat. Nor can it follow the rival until the
+        rival has heard it and moved to a higher epoch. Over a one-way link that never happens, so every election would
+        only append a useless term.
         """
         members = self._context.membership
         epoch = term_epoch(self.term)
@@ -141,9 +160,10 @@ class Election:
         ]
         if not rivals or self._context.protocol_version < 6:
             return False
-        live = {node_id: peer for node_id, peer in members.peers.items() if members.is_alive(node_id, now)}
-        own_follower_count = 1 + sum(term_epoch(peer.term) == epoch for peer in live.values())
-        return any(live[rival].follower_count >= own_follower_count for rival in rivals if rival in live)
+        live_peers = {node_id: peer for node_id, peer in members.peers.items() if members.is_alive(node_id, now)}
+        same_epoch_peers = [peer for peer in live_peers.values() if term_epoch(peer.term) == epoch]
+        own_follower_count = len(same_epoch_peers) + 1  # a master counts itself
+        return any(live_peers[rival].follower_count >= own_follower_count for rival in rivals if rival in live_peers)
 
     def _is_unfit_to_lead(self, now: float) -> bool:
         """Return whether this node cannot write or send its log, and another member could become master instead."""
@@ -153,7 +173,7 @@ class Election:
             return False
         fit_peers = {peer for peer in self._list_live_peers(now) if self._can_lead(peer)}
         if context.state.is_strict:
-            return 2 * len(fit_peers & set(voters)) > len(voters)
+            return 2 * len(fit_peers & set(voters)) > len(voters)  # a replacement needs a majority of fit voters
         return bool(fit_peers)
 
     def _can_lead(self, node_id: str) -> bool:
@@ -167,7 +187,10 @@ class Election:
         return [peer for peer in alive if not members.peers[peer].is_client]
 
     def _takeover_timeout_seconds(self, now: float) -> float:
-        """Return how long to wait before starting an epoch. A master that has resigned is not about to return."""
+        """Return how long to wait without a master before starting an epoch.
+
+        The wait is shorter if the master is alive but unfit to lead: it has resigned and is not about to return.
+        """
         context = self._context
         master = self._context.state.master
         has_resigned = context.membership.is_alive(master, now) and not self._can_lead(master)
@@ -176,13 +199,14 @@ class Election:
         return LOST_SECONDS
 
     def _election_timeout_seconds(self) -> float:
+        """Return how long this voter waits without a master before it campaigns. Voters take turns in ID order."""
         state = self._context.state
         if len(state.voters) == 1 and not state.successor:
             return SOLE_VOTER_TIMEOUT_SECONDS
         # The previous master campaigns last, because it was just unreachable.
-        order = sorted(state.voters, key=lambda node_id: (node_id == state.master, node_id))
+        campaign_order = sorted(state.voters, key=lambda node_id: (node_id == state.master, node_id))
         base_timeout = TRANSFER_TIMEOUT_SECONDS if state.successor else SUSPECT_SECONDS
-        return base_timeout + ELECTION_STAGGER_SECONDS * order.index(self._context.node_id)
+        return base_timeout + ELECTION_STAGGER_SECONDS * campaign_order.index(self._context.node_id)
 
     # Votes -------------------------------------------------------------------------------------------------------
 
@@ -190,24 +214,27 @@ class Election:
         """Start a round of voting or pre-voting for the next term of this epoch, with this node's own vote."""
         context = self._context
         state = self._context.state
-        is_same_epoch = term_epoch(self._highest_voter_term) == term_epoch(self.term)
-        term = max(self.term, self._highest_voter_term if is_same_epoch else -1) + 1
+        term = self.term + 1
+        if term_epoch(self._highest_voter_term) == term_epoch(self.term):
+            term = max(term, self._highest_voter_term + 1)  # voters deny any term that they have already reached
         is_transfer = state.successor == context.node_id and self.has_master(now.seconds)
-        master = state.master if pre_vote and is_transfer and self._hands_over_at_pre_vote() else None
+        # In a leadership transfer, the live master is asked last, by `_tally_votes`.
+        outgoing_master = state.master if pre_vote and is_transfer and self._hands_over_at_pre_vote() else None
         deadline = now.seconds + CAMPAIGN_TIMEOUT_SECONDS
-        self._current_campaign = _Campaign(term, pre_vote, deadline, master, {context.node_id})
+        self._current_campaign = _Campaign(term, pre_vote, deadline, outgoing_master, votes={context.node_id})
         if not pre_vote:
             self._persist_vote(term, context.node_id, effects)
-        self._request_votes(self._current_campaign, set(state.voters) - {master}, effects)
+        self._request_votes(self._current_campaign, set(state.voters) - {outgoing_master}, effects)
         self._tally_votes(now, effects)
 
     def _request_votes(self, campaign: _Campaign, voters: Collection[str], effects: Effects) -> None:
+        """Send the campaign's vote request to each of `voters` that is another node with a known address."""
         context = self._context
         state = self._context.state
         request = VoteRequest(term=campaign.term, last_term=state.term, last_index=state.index, trial=campaign.pre_vote)
         addresses = context.membership.peer_addresses(state, context.node_id)
         if context.protocol_version >= 6:
-            # A strict cluster keeps its lost nodes as voters, and they cannot rejoin before it has a master.
+            # Include non-members: a strict cluster's lost nodes remain voters, and cannot rejoin without a master.
             addresses |= {node_id: peer.address for node_id, peer in context.membership.peers.items() if peer.address}
         for node_id, address in addresses.items():
             if node_id in voters:
@@ -224,24 +251,28 @@ class Election:
         state = self._context.state
         is_log_up_to_date = (body.last_term, body.last_index) >= (state.term, state.index)
         is_same_epoch = term_epoch(body.term) == term_epoch(state.term)
+        may_replace_master = candidate == state.successor or not self.has_master(now.seconds)
+        is_pre_vote = body.trial
         granted = (
-            (candidate == state.successor or not self.has_master(now.seconds))
+            may_replace_master
             and self._context.conditions.can_write(self._context.node_id)
             and is_log_up_to_date
             and is_same_epoch
+            # One vote per term: the term is new, or the request repeats the one that was granted.
             and (body.term > self.term or self.last_vote == Vote(term=body.term, candidate=candidate))
         )
-        if granted and not body.trial:
+        if granted and not is_pre_vote:
             self._persist_vote(body.term, candidate, effects)
             self._current_campaign = None
-        if granted and self._context.is_master and (not body.trial or self._hands_over_at_pre_vote()):
+        if granted and self._context.is_master and (not is_pre_vote or self._hands_over_at_pre_vote()):
             self._transitions.step_down("", now, effects)
-        return VoteResponse(term=body.term, trial=body.trial, granted=granted, taken=self.term)
+        return VoteResponse(term=body.term, trial=is_pre_vote, granted=granted, taken=self.term)
 
     def _hands_over_at_pre_vote(self) -> bool:
         return self._context.protocol_version >= 4
 
     def handle_vote_response(self, source: str, body: VoteResponse, now: Now, effects: Effects) -> None:
+        """Note the voter's latest term (`taken`), and count its vote if it was granted for the current round."""
         self._highest_voter_term = max(self._highest_voter_term, body.taken)
         campaign = self._current_campaign
         if campaign is not None and body.granted and (body.term, body.trial) == (campaign.term, campaign.pre_vote):
@@ -257,8 +288,8 @@ class Election:
         voters = self._context.state.voters
         if campaign is None or self._context.is_master:
             return
-        expected_votes = {*campaign.votes, campaign.master} & set(voters)
-        if 2 * len(expected_votes) <= len(voters):
+        votes_with_master = {*campaign.votes, campaign.master} & set(voters)
+        if 2 * len(votes_with_master) <= len(voters):
             return
         if campaign.master is not None and campaign.master not in campaign.votes:
             self._request_votes(campaign, [campaign.master], effects)
@@ -272,7 +303,7 @@ class Election:
             effects.journal.append(JournalEntry("elected", {"term": campaign.term, "voters": len(campaign.votes)}))
             self._transitions.become_master(campaign.term, now, effects)
             if self._context.state.successor:
-                self._progress.next_heartbeat_at = now.seconds  # the old master is waiting for its successor
+                self._progress.next_heartbeat_at = now.seconds  # tell the waiting former master at once
 
     # Epochs ------------------------------------------------------------------------------------------------------
 
@@ -293,32 +324,33 @@ class Election:
             self._start_epoch(now, effects, "quorum was lost")
 
     def _should_take_over(self, now: float) -> bool:
-        """Return whether the quorum is lost and this node has the most up-to-date log of the live nodes.
+        """Return whether to start an epoch: the quorum is lost, and this node outranks every live peer.
 
-        Ties favor nodes that are eligible to vote. Nodes that are in another epoch or cannot lead do not
-        count toward the quorum, and the latter come last. A client waits instead: it holds no models, so it would only
-        build a log to lose, or to win with, when it returns.
+        Only voters that can lead and are in this epoch count toward the quorum. A client node never takes over: it
+        holds no models, so it would only build a log that competes with the cluster's when it returns.
         """
         context = self._context
         members = self._context.membership
         can_lead = self._can_lead
         if context.state.is_strict or context.facts.is_client:
             return False
-        can_vote = {peer: node.facts.votes is not False for peer, node in context.state.nodes.items()}
         own_id = context.node_id
         live_peers = self._list_live_peers(now)
-        own_priority = (can_lead(own_id), context.state.term, context.state.index, can_vote[own_id], own_id)
+
+        def rank(node_id: str, last_term: int, last_index: int) -> _TakeoverRank:
+            can_vote = context.state.nodes[node_id].facts.votes is not False
+            return _TakeoverRank(can_lead(node_id), last_term, last_index, can_vote, node_id)
+
+        own_rank = rank(own_id, context.state.term, context.state.index)
         epoch = term_epoch(context.state.term)
-        same_epoch = {own_id, *(peer for peer in live_peers if term_epoch(members.peers[peer].term) == epoch)}
-        live_voters = [voter for voter in context.state.voters if voter in same_epoch and can_lead(voter)]
-        peer_priorities = (
-            (can_lead(peer), members.peers[peer].term, members.peers[peer].head, can_vote[peer], peer)
-            for peer in live_peers
-        )
+        same_epoch_nodes = {own_id, *(peer for peer in live_peers if term_epoch(members.peers[peer].term) == epoch)}
+        live_voters = [voter for voter in context.state.voters if voter in same_epoch_nodes and can_lead(voter)]
+        peer_ranks = (rank(peer, members.peers[peer].term, members.peers[peer].head) for peer in live_peers)
         has_quorum = 2 * len(live_voters) > len(context.state.voters)
-        return not has_quorum and all(own_priority > priority for priority in peer_priorities)
+        return not has_quorum and all(own_rank > peer_rank for peer_rank in peer_ranks)
 
     def _start_epoch(self, now: Now, effects: Effects, reason: str) -> None:
+        """Become master and sole voter, without an election, in an epoch above every known term."""
         context = self._context
         highest_term = max([self.term, *(peer.term for peer in context.membership.peers.values())])
         effects.journal.append(JournalEntry("took over", {"why": reason}))
@@ -334,50 +366,56 @@ class Election:
             if not self._follows_unheard_rival(envelope.source, heartbeat):
                 self.resolve_master_conflict(envelope.source, heartbeat, now, effects)
             return
-        self._outbid_peers.clear()
+        self._overtaken_peers.clear()
         context.follower.add_peer(heartbeat.address)
-        if heartbeat.leads:
+        if heartbeat.leads:  # the sender is a master
             is_newer_term = heartbeat.term > self.term and term_epoch(heartbeat.term) == term_epoch(self.term)
-            if is_newer_term or (heartbeat.term >= self.term and not self.has_master(now.seconds)):
+            replaces_lost_master = heartbeat.term >= self.term and not self.has_master(now.seconds)
+            if is_newer_term or replaces_lost_master:
                 context.record_master_contact(now.seconds)
                 context.follower.contact_master(heartbeat.address, effects)
 
     def _follows_unheard_rival(self, source: str, heartbeat: PeerHeartbeat) -> bool:
-        """Return whether a follower is in a higher epoch again, although this master has already outbid it once.
+        """Return whether to ignore a peer's heartbeat because it follows a rival that this master cannot hear.
 
-        Its master then hears this one, and would answer every new epoch with another. If it loses that master, it sends
-        a `Hello`, which does count.
+        The first heartbeat from a higher epoch makes this master move above that epoch. If the follower is ahead again,
+        its master hears this one and would answer every new epoch with another. A follower that loses that master sends
+        a `Hello`, which is never ignored.
         """
         context = self._context
         if heartbeat.term == context.log.term:
-            self._outbid_peers.discard(source)
-        is_ahead = context.term_started and term_epoch(heartbeat.term) > term_epoch(context.log.term)
-        if heartbeat.leads or not is_ahead or context.protocol_version < 5:
+            self._overtaken_peers.discard(source)  # the peer now follows this master
+        is_in_higher_epoch = context.term_started and term_epoch(heartbeat.term) > term_epoch(context.log.term)
+        if heartbeat.leads or not is_in_higher_epoch or context.protocol_version < 5:
             return False
-        is_repeated = source in self._outbid_peers
-        self._outbid_peers.add(source)
-        return is_repeated
+        was_ahead_before = source in self._overtaken_peers
+        self._overtaken_peers.add(source)
+        return was_ahead_before
 
     def resolve_master_conflict(self, source: str, other: Hello | PeerHeartbeat, now: Now, effects: Effects) -> None:
         """Step down or move to a higher epoch when a peer is a rival master or has a higher term."""
         context = self._context
         own_term = self._context.log.term
-        term = other.term
-        follower_count = other.leads
-        if not context.term_started or (own_term >= term and not follower_count):
+        peer_term = other.term
+        peer_follower_count = other.leads  # 0 unless the peer is a master
+        has_conflict = peer_term > own_term or peer_follower_count != 0
+        if not context.term_started or not has_conflict:
             return
-        if term_epoch(own_term) == term_epoch(term):
-            remains_master = own_term >= term
+        if term_epoch(own_term) == term_epoch(peer_term):
+            remains_master = own_term >= peer_term
             if not remains_master and context.protocol_version >= 6:
                 # The peer may be many failed campaigns ahead, and would depose the master of each term in between.
-                self._highest_voter_term = max(self._highest_voter_term, term)
+                self._highest_voter_term = max(self._highest_voter_term, peer_term)
         else:
-            # On a tie, the longer-serving master wins. Compare the terms in which each became master, because either
-            # may already have raised its current term on seeing the other.
+            # More followers win, and on a tie the longer-serving master. Compare the terms in which each became
+            # master, because either may already have raised its current term on seeing the other.
             own_follower_count = len(self._progress.match_indexes(now.seconds))
-            remains_master = (own_follower_count, -context.master_since_term) > (follower_count, -other.since)
+            if own_follower_count == peer_follower_count:
+                remains_master = context.master_since_term < other.since
+            else:
+                remains_master = own_follower_count > peer_follower_count
         if not remains_master:
             self._transitions.step_down(other.address, now, effects)
-        elif term > own_term:
+        elif peer_term > own_term:
             effects.journal.append(JournalEntry("goes on", {"why": f"takes precedence over node {source}"}))
-            self._transitions.become_master(next_epoch_term(term, context.node_id), now, effects)
+            self._transitions.become_master(next_epoch_term(peer_term, context.node_id), now, effects)

@@ -50,7 +50,7 @@ class FailureDetector:
         if peer is not None and peer.incarnation > incarnation:
             return None
         if peer is None or peer.incarnation != incarnation:
-            peer = self.peers[node_id] = PeerStatus(incarnation, address, now, now)
+            peer = self.peers[node_id] = PeerStatus(incarnation, address, seen_at=now, alive_since=now)
         elif now - peer.seen_at > SUSPECT_SECONDS:
             peer.alive_since = now
         peer.address = address
@@ -61,7 +61,7 @@ class FailureDetector:
         """Start the failure timeout for members not seen yet, in the given order."""
         for node_id in node_ids:
             if node_id not in self.peers:
-                self.peers[node_id] = PeerStatus(0, "", now)
+                self.peers[node_id] = PeerStatus(incarnation=0, address="", seen_at=now)
 
     def timed_out_peers(self, now: float, timeout_seconds: float = LOST_SECONDS) -> list[str]:
         return [node_id for node_id, peer in self.peers.items() if now - peer.seen_at > timeout_seconds]
@@ -73,10 +73,11 @@ class FailureDetector:
         """
         gap_seconds = now - self._last_tick_at
         self._last_tick_at = now
-        if not SUSPECT_SECONDS < gap_seconds < float("inf"):
+        was_suspended = SUSPECT_SECONDS < gap_seconds < float("inf")  # the gap before the first tick is infinite
+        if not was_suspended:
             return 0.0
         for peer in self.peers.values():
-            peer.seen_at = max(peer.seen_at, min(now, peer.seen_at + gap_seconds))
+            peer.seen_at = max(peer.seen_at, min(now, peer.seen_at + gap_seconds))  # later, but not beyond `now`
         return gap_seconds
 
     def is_suspect(self, node_id: str, now: float) -> bool:
@@ -99,6 +100,7 @@ class FailureDetector:
         return [peer_id for peer_id in others if not self._follows_master(peer_id, state, now)]
 
     def _follows_master(self, node_id: str, state: State, now: float) -> bool:
+        """Return whether a peer is alive, and either is the master or is in its term and can reach it."""
         peer = self.peers.get(node_id)
         if peer is None or not self.is_alive(node_id, now):
             return False

@@ -35,6 +35,8 @@ from exo_cli.engine.core.topology import NodeFacts
 REQUEST_TIMEOUT_SECONDS = 5.0
 HELLO_INTERVAL_SECONDS = 1.0
 MAX_HELLO_INTERVAL_SECONDS = 10.0
+_HELLO_ROUNDS_PER_DOUBLING = 3
+_MAX_HELLO_DOUBLINGS = 8
 MASTER_TIMEOUT_SECONDS = 3.0
 MAX_SUBMIT_BATCH = 64
 SUBMIT_RETRY_SECONDS = 0.5
@@ -80,10 +82,11 @@ class Follower:
         self.facts = facts
         self.link = MasterLink(tuple(seeds))
         self.reorder_buffer = ReorderBuffer(next_index)
+        # The replica keeps these three values current, for `Hello`.
         self.term = -1
         self.follower_count = 0
         self.master_since_term = -1
-        self.lost_addresses: dict[str, None] = {}
+        self.lost_addresses: dict[str, None] = {}  # an ordered set
         self.discovered_addresses: tuple[str, ...] = ()
         self.outbox: list[Submission] = []
         self._inflight: dict[int, SendRequest] = {}
@@ -143,7 +146,8 @@ class Follower:
             return
         address = addresses[self._hello_attempts % len(addresses)]
         self._hello_attempts += 1
-        doublings = min(8, self._hello_attempts // (3 * len(addresses)))
+        rounds = self._hello_attempts // len(addresses)
+        doublings = min(_MAX_HELLO_DOUBLINGS, rounds // _HELLO_ROUNDS_PER_DOUBLING)
         self._next_hello_at = now.seconds + min(MAX_HELLO_INTERVAL_SECONDS, HELLO_INTERVAL_SECONDS * 2**doublings)
         self.send_request(address, self._build_hello(), effects)
 
@@ -166,7 +170,8 @@ class Follower:
         self.link = MasterLink(self.link.seeds, peers=dict.fromkeys(peers), contacted=self.link.contacted)
         self.reorder_buffer = ReorderBuffer(next_index)
         self._next_hello_at = float("-inf")
-        if (self.facts.protocol or 1) >= 4:  # Rejoining takes several handshakes, and requests wait for it.
+        # Drop the backoff: rejoining takes several handshakes, and requests wait for it. Older recordings keep it.
+        if (self.facts.protocol or 1) >= 4:
             self._hello_attempts = 0
 
     def send_request(self, address: str, message: Message, effects: Effects) -> None:
@@ -184,25 +189,27 @@ class Follower:
     def handle_response(
         self, request_id: int, envelope: Envelope | None, error: str, now: Now, effects: Effects
     ) -> Message | None:
-        """Complete an in-flight request, and return the response body if the caller must act on it."""
+        """Complete a request (`envelope` is None if it failed). Return the body if the caller must act on it."""
         request = self._inflight.pop(request_id, None)
         request_body = request.message if request else None
+        body = envelope.body if envelope else None
         if isinstance(request_body, SubmitRequest):
             self._submitting = False
-        body = envelope.body if envelope else None
-        if isinstance(request_body, SubmitRequest) and request_body.term != self.link.term:
-            return None  # the previous master's log may be lost, so these commands are resubmitted
+            if request_body.term != self.link.term:
+                return None  # the previous master's log may be lost, so these commands are resubmitted
         if isinstance(request_body, VoteRequest | AddressUpdate):  # their failure does not affect the master link
             return body if isinstance(body, VoteResponse) else None
         if request and isinstance(request_body, Hello) and not isinstance(body, Welcome):
             self._record_failed_hello(request.address, body, error, effects)
             return body
+
         if body is None or isinstance(body, ErrorResponse):
+            # A request to the master failed. Back off, and restart any catch-up by looking for the master again.
             self.delay_submit(now)
             if request_body is not None and self.link.phase in {"joining", "catching"}:
                 self.link.phase = "seeking"
             return None
-        if isinstance(body, LogTail | Snapshot):  # responses may arrive even if published messages do not
+        if isinstance(body, LogTail | Snapshot):  # proof of a live master, even if its heartbeats are lost
             self.link.master_seen_at = now.seconds
         if isinstance(body, LogTail):
             return self._handle_tail(body, effects)
@@ -212,6 +219,7 @@ class Follower:
         """Record why a peer sent no `Welcome`: its rejection, or else the transport's `error`."""
         self.link.last_rejection = response.reason if isinstance(response, ErrorResponse) else ""
         is_duplicate_id = isinstance(response, ErrorResponse) and response.code == "duplicate_id"
+        # A lost node is expected to fail, and `IdentityGuard` handles a duplicate ID.
         if address not in self.lost_addresses and not is_duplicate_id:
             self.record_peer_error(address, self.link.last_rejection or error, effects)
 
@@ -229,9 +237,9 @@ class Follower:
         return tail
 
     def record_peer_error(self, address: str, error: str, effects: Effects) -> None:
-        """Journal a handshake error only if it changed, since peers are retried indefinitely.
+        """Record a peer's handshake error, and journal it only if it changed, since peers are retried indefinitely.
 
-        A failure at this node's previous address is expected. It is probed once, in case this node is a copy.
+        This node's previous address is probed only once, to detect a copy of this node, and a failure there is normal.
         """
         if address == self.previous_address:
             self.link.contacted.add(address)
@@ -282,9 +290,9 @@ class Follower:
         return any(isinstance(request.message, kind) for request in self._inflight.values())
 
     def request_tail(self, last_term: int, effects: Effects) -> None:
-        """Request the missing records, unless a tail or snapshot request is in flight."""
+        """Request the records after the local log, which ends in `last_term`, unless such a request is in flight."""
         if self._has_inflight(GetSnapshot):
-            return
+            return  # the snapshot will replace the log
         if self.link.phase != "following":
             self.link.phase = "catching"
         if self._has_inflight(GetLogTail):
@@ -306,13 +314,18 @@ class Follower:
             self.link.phase = "following"  # published batches filled the gap
 
     def check_log_match(self, term: int, last_term: int, effects: Effects) -> bool:
-        """Return whether records from the master of `term` can be appended. Request a tail if that is unverified."""
+        """Return whether records from the master of `term` can be appended to the log, which ends in `last_term`.
+
+        Until the log is known to be a prefix of that master's, return False and request a tail to verify it.
+        """
         if term > self.link.term:
             self._reset_for_term(term)
-        if not self.link.log_matches and self.link.phase in {"catching", "following"}:
+        if self.link.phase not in {"catching", "following"}:
+            return False
+        if not self.link.log_matches:
             self.link.phase = "catching"
             self.request_tail(last_term, effects)
-        return self.link.log_matches and term == self.link.term and self.link.phase in {"catching", "following"}
+        return self.link.log_matches and term == self.link.term
 
     def drop_submission(self, command_id: str) -> None:
         """Stop forwarding a command whose client request timed out."""

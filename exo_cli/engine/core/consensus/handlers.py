@@ -1,4 +1,8 @@
-"""Handlers for published messages, responses and requests from peers."""
+"""Handlers for published messages, responses and requests from peers.
+
+A "report" is a command that tells the master a node's own status. `MasterLink` describes the phases of a follower.
+Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -61,6 +65,7 @@ class PeerMessageHandler:
     _matched_term: int = -1  # the last term in which the local log was confirmed to match the master's
 
     def handle_message(self, envelope: Envelope, now: Now, effects: Effects) -> None:
+        """Dispatch a published message. Drop those from another cluster, this node's own ID or a stale master."""
         body = envelope.body
         if envelope.cluster != self._context.cluster_id or envelope.source == self._context.node_id:
             reason = "other cluster" if envelope.cluster else "no cluster"
@@ -71,17 +76,19 @@ class PeerMessageHandler:
         elif isinstance(body, Heartbeat | LogBatch):
             if self._context.is_master or self._election.is_stale(body.term):
                 return
-            self._step_follower(body, now, effects)
+            self._handle_master_broadcast(body, now, effects)
 
     def _handle_peer_heartbeat(self, envelope: Envelope, body: PeerHeartbeat, now: Now, effects: Effects) -> None:
+        """Copy a heartbeat into the peer's status, then check for a rival master and for newly replicated commands."""
         peer = self._context.membership.record_contact(envelope.source, envelope.incarnation, body.address, now.seconds)
         if peer is None:
-            return
+            return  # from an earlier incarnation of the peer
         peer.memory_available_bytes = body.memory_available_bytes
         peer.open_streams = body.open_streams
         peer.busy_instances = frozenset(body.busy or ())
         peer.unreachable_peers = frozenset(body.misses)
-        peer.term, peer.head = body.term, body.head
+        peer.term = body.term
+        peer.head = body.head
         peer.follower_count = body.leads
         peer.is_client = body.is_client
         peer.conditions = tuple(condition for condition in body.conditions if condition.observer_id == envelope.source)
@@ -89,8 +96,8 @@ class PeerMessageHandler:
         if self._context.is_master:
             self._master_role.acknowledge_committed(now, effects)
 
-    def _step_follower(self, body: Heartbeat | LogBatch, now: Now, effects: Effects) -> None:
-        """Handle a message that the master of the current or a later term published."""
+    def _handle_master_broadcast(self, body: Heartbeat | LogBatch, now: Now, effects: Effects) -> None:
+        """As a follower, handle a heartbeat or a batch of records from the master of the current or a later term."""
         context = self._context
         follower = self._context.follower
         context.record_master_contact(now.seconds)
@@ -148,18 +155,18 @@ class PeerMessageHandler:
                 pass
 
     def _handle_welcome(self, welcome: Welcome, address: str, now: Now, effects: Effects) -> None:
-        """Follow the master named in a `Welcome`, unless this node must keep its role or cluster."""
+        """Follow the master named in a `Welcome`, unless this node stays master or may not join that cluster."""
         context = self._context
         self._merger.record_seed_cluster(welcome, address)
         if context.is_master and self._merger.should_merge_into(welcome, address):
-            self._merger.start_merge(now, effects)
+            self._merger.start_merge(now, effects)  # steps down, so `is_master` is false below
         if context.is_master or self._would_abandon_followers(welcome) or not self._merger.can_join(welcome, address):
             self._identity.record_probe_result(welcome, address, effects)
         else:
             self._follow_master(welcome, address, now, effects)
 
     def _would_abandon_followers(self, welcome: Welcome) -> bool:
-        """Return whether the `Welcome` is from another cluster while the log names this node master of other nodes."""
+        """Return whether `welcome` is from another cluster, while the log names this node master of other members."""
         state = self._context.state
         has_followers = state.master == self._context.node_id and len(state.nodes) > 1
         return has_followers and welcome.cluster_id != state.cluster_id
@@ -167,10 +174,10 @@ class PeerMessageHandler:
     def _handle_no_master(
         self, response: ResponseReceived, rejection: ErrorResponse, now: Now, effects: Effects
     ) -> None:
-        """Choose which of two masterless nodes bootstraps the cluster, preferring one with an existing log.
+        """Handle a peer's answer that it has no master either: allow a campaign, or bootstrap the cluster.
 
-        If the peer is in this node's cluster, allow this node to campaign even though it was started with seed peers:
-        at once if the peer expects it to be master, otherwise after a timeout.
+        If the peer is in this node's cluster, this node may campaign even though it was started with seed peers: at
+        once if the peer expects it to be master, otherwise after a timeout.
         """
         self._identity.clear_rejection()
         context = self._context
@@ -181,12 +188,16 @@ class PeerMessageHandler:
         if envelope.cluster == context.state.cluster_id:
             self._election.is_expected_master |= details.get("expects") == context.node_id
             self._election.has_masterless_peer = context.protocol_version >= 2
-        is_peer_seeking = details.get("seeks") is True
-        if context.is_master or not context.can_bootstrap or not is_peer_seeking:
+
+        # Of two nodes that could both bootstrap, the one with a log does. On a tie, the lower node ID does.
+        can_peer_bootstrap = details.get("seeks") is True
+        if context.is_master or not context.can_bootstrap or not can_peer_bootstrap:
             return
         is_own_log_empty = context.state.index < 0
         is_peer_log_empty = details.get("fresh") is True
-        if (is_own_log_empty, context.node_id) < (is_peer_log_empty, envelope.source):
+        is_tie = is_own_log_empty == is_peer_log_empty
+        should_bootstrap = context.node_id < envelope.source if is_tie else is_peer_log_empty
+        if should_bootstrap:
             self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
 
     def _resubmit_if_new_term(self, after_index: int, now: Now, effects: Effects) -> None:
@@ -197,17 +208,18 @@ class PeerMessageHandler:
             self._transitions.resubmit_reports(after_index, now, effects)
 
     def _follow_master(self, welcome: Welcome, address: str, now: Now, effects: Effects) -> None:
-        """Link to the master in a `Welcome`, then request its log tail, or a snapshot if its cluster is another."""
+        """Link to the master in a `Welcome`, then request its log tail, or a snapshot if it leads another cluster."""
         self._identity.clear_rejection()
         if welcome.master == self._context.node_id:
             return  # the peer still considers this node master, but it must win an election first
-        if welcome.cluster_id == self._context.state.cluster_id and self._election.is_stale(welcome.term):
+        is_same_cluster = welcome.cluster_id == self._context.state.cluster_id
+        if is_same_cluster and self._election.is_stale(welcome.term):
             # Never follow a master of an older term. Once it sees our term, it steps down or moves to a higher one.
             if address != welcome.master_address:
                 self._context.follower.contact_master(welcome.master_address, effects)
             return
         self._context.follower.handle_welcome(welcome, now, effects)
-        if welcome.cluster_id == self._context.state.cluster_id:
+        if is_same_cluster:
             # The `Welcome` may be stale, so let the master's tail response decide whether the logs match.
             self._context.follower.link.phase = "catching"
             self._context.follower.request_tail(self._context.state.term, effects)
@@ -235,16 +247,10 @@ class PeerMessageHandler:
             self._context.follower.link.phase = "seeking"  # that master will raise its term or step down
             return
         if self._submit_placement_changes(state, effects):
-            self._context.follower.link.phase = "seeking"  # the next snapshot will have them
+            self._context.follower.link.phase = "seeking"  # wait for a snapshot that includes those changes
             return
-        if local.cluster_id not in {"", state.cluster_id}:
-            stopped_instances = f", which stops {', '.join(local.instances)[:500]}" if local.instances else ""
-            reason = f"is leaving cluster {local.cluster_id} for {state.cluster_id}{stopped_instances}"
-            effects.journal.append(JournalEntry("joined another cluster", {"why": reason}))
-        rolled_back = _describe_rolled_back(local, state) if local.cluster_id == state.cluster_id else []
-        if rolled_back:
-            reason = f"acknowledged while partitioned ({', '.join(rolled_back)[:1000]})"
-            effects.journal.append(JournalEntry("undone", {"why": reason}))
+
+        _journal_discarded_state(local, state, effects)
         self._restore_state(state, snapshot.term, effects)
         effects.log_repair = snapshot.repair if local.cluster_id == state.cluster_id else None
         self._context.follower.link.log_matches = True
@@ -259,9 +265,10 @@ class PeerMessageHandler:
         link = self._context.follower.link
         if context.state.cluster_id != snapshot.cluster_id:
             return False
-        is_running = context.is_member and context.protocol_version >= 4
+        # If the log has this incarnation of the node, the runners in the local state still exist.
+        has_live_runners = context.is_member and context.protocol_version >= 4
         command = diff_placements(
-            context.state, snapshot, is_running=is_running, yields_to_rejoining=context.protocol_version >= 6
+            context.state, snapshot, is_running=has_live_runners, yields_to_rejoining=context.protocol_version >= 6
         )
         if command is None:
             return False
@@ -273,6 +280,7 @@ class PeerMessageHandler:
         return True
 
     def _restore_state(self, state: State, term: int, effects: Effects) -> None:
+        """Adopt a snapshot's state and restart the log from it. Moving to another cluster also clears the vote."""
         if self._context.state.cluster_id != state.cluster_id:
             self._election.reset_vote(effects)
         previous_position = {"index": self._context.state.index, "term": self._context.state.term}
@@ -303,34 +311,48 @@ class PeerMessageHandler:
         context = self._context
         if context.follower.link.phase != "following" or context.is_member or join_pending:
             return
-        # A disabled node would be removed again at once, and a firewalled one when its heartbeats time out.
+        # Do not join in vain: the master removes a disabled node at once, and a firewalled one after a timeout.
         is_firewalled = context.conditions.is_firewalled(context.state, now.seconds)
         if not (context.is_disabled(context.node_id, now.seconds) or is_firewalled):
             self._master_role.report_node(now, effects)
 
 
-def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
-    """List the changes in the local state that are missing from the master's snapshot.
+def _journal_discarded_state(local: State, snapshot: State, effects: Effects) -> None:
+    """Journal what a snapshot discards: this node's former cluster, or changes acknowledged during a partition."""
+    if local.cluster_id == snapshot.cluster_id:
+        if rolled_back := _describe_rolled_back(local, snapshot):
+            reason = f"acknowledged while partitioned ({', '.join(rolled_back)[:1000]})"
+            effects.journal.append(JournalEntry("undone", {"why": reason}))
+    elif local.cluster_id:
+        stopped_instances = f", which stops {', '.join(local.instances)[:500]}" if local.instances else ""
+        reason = f"is leaving cluster {local.cluster_id} for {snapshot.cluster_id}{stopped_instances}"
+        effects.journal.append(JournalEntry("joined another cluster", {"why": reason}))
 
-    Include instances that no client command created, since clients may already know a migrated instance.
+
+def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
+    """Describe each local change that the master's snapshot lacks, as in `created INSTANCE_ID`.
+
+    These are the outcomes of client commands, and also instances that no client command created, since clients may
+    already know a migrated instance.
     """
     oldest_index = -1
     if len(snapshot.outcomes) >= MAX_OUTCOMES:  # Earlier outcomes may have been evicted rather than lost.
         oldest_index = next(iter(snapshot.outcomes.values())).index
     lost_outcomes = (
-        entry
-        for command_id, entry in local.outcomes.items()
-        if command_id not in snapshot.outcomes and entry.index > oldest_index
+        outcome
+        for command_id, outcome in local.outcomes.items()
+        if command_id not in snapshot.outcomes and outcome.index > oldest_index
     )
     lost_instances = local.instances.keys() - snapshot.instances.keys() - snapshot.past_instances.keys()
-    changes = [(entry.changed, entry.subject) for entry in lost_outcomes if entry.subject is not None]
+    changes = [(outcome.changed, outcome.subject) for outcome in lost_outcomes if outcome.subject is not None]
     changes += [("created", instance_id) for instance_id in sorted(lost_instances)]
-    merged = {instance.placement_id for instance in desired_instances(snapshot) if instance.placement}
-    merged |= {key for key, reason in snapshot.ended_placements.items() if reason is DeleteReason.REQUESTED}
+    # A change is not lost if the snapshot has its placement, or a user deleted that placement.
+    known_placements = {instance.placement_id for instance in desired_instances(snapshot) if instance.placement}
+    known_placements |= {key for key, reason in snapshot.ended_placements.items() if reason is DeleteReason.REQUESTED}
     return [
         f"{change} {subject}"
         for change, subject in dict.fromkeys(changes)
-        if placement_id_of(local, subject) not in merged
+        if placement_id_of(local, subject) not in known_placements
     ]
 
 
@@ -361,6 +383,7 @@ class PeerRequestHandler:
             self._handle_master_request(request, now, effects)
 
     def _validate_master_request(self, request: RequestReceived) -> ErrorResponse | None:
+        """Return why this node cannot serve a request meant for the master, or None if it can."""
         context = self._context
         if request.envelope.cluster != context.state.cluster_id:
             return ErrorResponse(
@@ -400,7 +423,7 @@ class PeerRequestHandler:
         if rejection := self._identity.check_duplicate_id(request, hello, now):
             effects.journal.append(JournalEntry("hello refused", {"address": hello.address, "why": rejection.reason}))
             return rejection
-        # Stepping down replaces the link. The response uses the earlier one, as recordings expect.
+        # Resolving a conflict may step down and replace the link. Recordings expect a response from the earlier link.
         link = context.follower.link
         if context.is_master and envelope.cluster == context.cluster_id:
             self._election.resolve_master_conflict(envelope.source, hello, now, effects)
@@ -410,7 +433,8 @@ class PeerRequestHandler:
                 # The sender may have restarted at a new address, and an election may need its vote.
                 effects.messages.append(Subscribe(hello.address, "gossip"))
             return self._build_no_master_error()
-        is_other_cluster_master = envelope.cluster != context.cluster_id and hello.leads > 0
+
+        is_other_cluster_master = envelope.cluster != context.cluster_id and hello.leads > 0  # its follower count
         if is_other_cluster_master:
             self._merger.probe_other_master(hello.address)
             return self._build_welcome(link, envelope.source, stays=not self._merger.can_merge_with(hello.address))
@@ -426,28 +450,29 @@ class PeerRequestHandler:
         context = self._context
         if context.is_master:
             return context.state.term == context.log.term
-        is_new = not link.master_address or not context.state.cluster_id
-        return not is_new and link.phase != "seeking" and self._election.has_master(now.seconds)
+        if not link.master_address or not context.state.cluster_id:
+            return False  # this node has not found a master or received a state yet
+        return link.phase != "seeking" and self._election.has_master(now.seconds)
 
     def _build_no_master_error(self) -> ErrorResponse:
-        """Build the rejection from whose details the sender decides which node bootstraps the cluster."""
+        """Build the `no_master` rejection. Its details let the requester decide which node bootstraps the cluster."""
         context = self._context
         details: dict[str, object] = {
-            "seeks": not context.is_master and context.can_bootstrap,
-            "fresh": context.state.index < 0,
-            "expects": context.state.master,
+            "seeks": not context.is_master and context.can_bootstrap,  # this node could bootstrap
+            "fresh": context.state.index < 0,  # its log is empty
+            "expects": context.state.master,  # the last master in its log
         }
         return ErrorResponse(code="no_master", reason="this node has no master yet", details=details)
 
     def _build_welcome(self, link: MasterLink, recipient_id: str, *, stays: bool) -> Welcome:
-        """Describe the cluster. `stays` tells another cluster's master that this one will not merge into it."""
+        """Describe the master and members. `stays` tells another cluster's master that this cluster will not merge."""
         context = self._context
         peers = {
             node_id: node.facts.addresses[0]
             for node_id, node in context.state.nodes.items()
             if node.facts.addresses and node_id != recipient_id
         }
-        endpoints = {
+        multihomed_addresses = {
             node_id: node.facts.all_addresses
             for node_id, node in context.state.nodes.items()
             if context.protocol_version >= 4 and len(node.facts.endpoints) > 1
@@ -459,6 +484,6 @@ class PeerRequestHandler:
             term=context.log.term,
             head=context.state.index,
             peers=peers,
-            endpoints=endpoints or None,
-            stays=stays or None,
+            endpoints=multihomed_addresses or None,
+            stays=stays or None,  # None is omitted on the wire
         )

@@ -44,12 +44,15 @@ class IdentityGuard:
         self._last_grace_request_id = 0
 
     def tick(self, now: Now) -> None:
-        """Note the requests sent during the grace period. Their rejections prove nothing, however late they arrive."""
+        """Track the ID of the last request sent before the grace period for duplicate ID rejections ends.
+
+        A rejection of such a request does not prove that this node is a copy, however late it arrives.
+        """
         if self._rejected_since is None or now.seconds - self._rejected_since <= DUPLICATE_GRACE_SECONDS:
             self._last_grace_request_id = self._context.follower.last_request_id
 
     def check_duplicate_id(self, request: RequestReceived, hello: Hello, now: Now) -> ErrorResponse | None:
-        """Return a rejection if another node is using the sender's ID."""
+        """Return a rejection if this node, or a live peer at another address, has the sender's ID. Otherwise None."""
         context = self._context
         source = request.envelope.source
         hint = Hint.advice("give the copy a fresh EXO_HOME, or delete its node-id file")
@@ -75,18 +78,20 @@ class IdentityGuard:
         if duplicate_address in context.former_addresses:
             return  # the peer has not noticed this node's address change yet
         if duplicate_address == context.address:
-            context.follower.link.contacted.add(address)
+            context.follower.link.contacted.add(address)  # this node has dialed itself; do not probe it again
             context.follower.record_peer_error(address, "this is the node's own address", effects)
             return
         context.follower.record_peer_error(address, rejection.reason, effects)
         if self._rejected_since is None:
             self._rejected_since = now.seconds
+
         is_from_duplicate = response.envelope is not None and response.envelope.source == context.node_id
         uptime = now.seconds - self.started_at
         is_after_grace = (
             now.seconds - self._rejected_since > DUPLICATE_GRACE_SECONDS
             and response.request_id > self._last_grace_request_id
         )
+        # The duplicate itself reports its uptime. A third node's rejection counts only if it outlasts the grace period.
         is_copy = self._started_later(rejection, uptime) if is_from_duplicate else is_after_grace
         if is_copy and uptime < STARTUP_WINDOW_SECONDS:
             effects.stop = StopNode(
@@ -94,15 +99,18 @@ class IdentityGuard:
             )
 
     def _started_later(self, rejection: ErrorResponse, uptime: float) -> bool:
-        """Return whether this node started after its duplicate.
+        """Return whether this node started after the duplicate that sent `rejection`.
 
-        On a tie, the node that sent `Hello` counts as later. If both did, the one with the greater address does.
+        If the uptimes are about equal, the node that sent `Hello` (this one) counts as later. If each sent the other a
+        `Hello`, the one with the greater address does.
         """
         peer_uptime = rejection.details.get("uptime_seconds")
         duplicate_address = rejection.details.get("address")
         if not isinstance(peer_uptime, int | float):
             return False
-        if abs(peer_uptime - uptime) <= UPTIME_TOLERANCE_SECONDS and duplicate_address == self._duplicate_address:
+        is_tie = abs(peer_uptime - uptime) <= UPTIME_TOLERANCE_SECONDS
+        have_both_sent_hello = duplicate_address == self._duplicate_address
+        if is_tie and have_both_sent_hello:
             return self._context.address > str(duplicate_address)
         return uptime < peer_uptime + UPTIME_TOLERANCE_SECONDS
 
@@ -132,14 +140,16 @@ class IdentityGuard:
         context = self._context
         link = self._context.follower.link
         if welcome.cluster_id == context.cluster_id and welcome.master != context.node_id:
-            effects.messages.append(Subscribe(welcome.master_address, "gossip"))  # two masters: see `election`
+            effects.messages.append(Subscribe(welcome.master_address, "gossip"))  # its heartbeats settle who leads
             return
-        link.contacted.add(address)
-        if welcome.cluster_id == context.cluster_id and welcome.master == context.node_id:
+        link.contacted.add(address)  # stop probing this address
+        if welcome.cluster_id == context.cluster_id:
             link.peer_errors.pop(address, None)
+            return  # the peer follows this node
+        will_peer_merge = not welcome.stays
+        is_reused_address = address in context.follower.lost_addresses  # by a node of an unrelated cluster
+        if context.is_master and (will_peer_merge or is_reused_address):
             return
-        if context.is_master and (not welcome.stays or address in context.follower.lost_addresses):
-            return  # the peer will merge into this cluster, or an unrelated node reuses a lost node's address
         reason = (
             f"it follows node {welcome.master} in cluster {welcome.cluster_id}, but this node is in a different cluster"
         )
@@ -174,12 +184,13 @@ class ClusterMerger:
         self._merge_started_at: float | None = None
 
     def update_peers(self, update: PeersDiscovered | PeersRestored) -> None:
-        """Record the discovered addresses, or treat the peers of the previous run as lost members of this cluster."""
+        """Record addresses to probe: discovered nodes, or the previous run's peers, which count as lost members."""
         follower = self._context.follower
         if isinstance(update, PeersDiscovered):
             self._discovery_enabled = True
             follower.set_discovered(update.addresses)
         elif update.addresses:
+            # This cluster had other members. If a seed was among them, this is also the seed's cluster.
             self._multi_node_cluster_id = self._context.state.cluster_id
             had_seed_as_peer = not set(self.seeds).isdisjoint(update.addresses)
             self._seed_cluster_id = self._multi_node_cluster_id if had_seed_as_peer else None
@@ -199,11 +210,8 @@ class ClusterMerger:
         """Whether the cluster never had another node or an instance, has no cordons and is not strict."""
         state = self._context.state
         is_used = state.instances or state.past_instances or state.cordons or state.is_strict
-        return (
-            state.cluster_id != self._multi_node_cluster_id
-            and not is_used
-            and state.is_sole_member(self._context.node_id)
-        )
+        had_other_members = state.cluster_id == self._multi_node_cluster_id
+        return not had_other_members and not is_used and state.is_sole_member(self._context.node_id)
 
     def can_merge_with(self, address: str) -> bool:
         """Return whether this node may abandon its cluster for the one at `address`."""
@@ -214,10 +222,11 @@ class ClusterMerger:
         context = self._context
         if welcome.cluster_id == context.cluster_id or not self.can_merge_with(address):
             return False
-        return welcome.stays is True or welcome.master < context.node_id
+        peer_refuses_to_merge = welcome.stays is True
+        return peer_refuses_to_merge or welcome.master < context.node_id  # of two unused clusters, the lower ID stays
 
     def can_join(self, welcome: Welcome, address: str) -> bool:
-        """Return whether this follower may join the sender's cluster. Only a seed can take it from a cluster in use."""
+        """Return whether this follower may join the cluster in `welcome`. A cluster in use is left only for a seed."""
         context = self._context
         own_cluster_id = context.state.cluster_id
         # Once this node has joined the seed's cluster, a different cluster at that address is unrelated.
@@ -239,18 +248,20 @@ class ClusterMerger:
         self._transitions.step_down("", now, effects)
 
     def tick(self, now: Now, effects: Effects) -> None:
-        """Track cluster membership, and resume as master if a merge times out."""
+        """Remember whether this cluster has had other members or is the seed's, and abandon a merge that times out."""
         context = self._context
         link = self._context.follower.link
         if len(context.state.nodes) > 1:
             self._multi_node_cluster_id = context.state.cluster_id
             if context.is_member and self._multi_node_cluster_id == self._seed_cluster_id:
                 self._joined_seed_cluster_id = self._seed_cluster_id
+
         if self._merge_started_at is None or now.seconds - self._merge_started_at < MERGE_TIMEOUT_SECONDS:
             return
         self._merge_started_at = None
         if context.is_master or link.cluster_id in {"", context.state.cluster_id}:
-            return
+            return  # no join of another cluster is pending
+        # Drop the link to the other cluster, and resume as master of this one.
         effects.journal.append(JournalEntry("goes on", {"why": f"cluster {link.cluster_id} cannot be joined"}))
         effects.messages.append(Subscribe(link.master_address, "events", enabled=False))
         context.follower.step_down({}, context.state.index + 1)

@@ -21,9 +21,10 @@ class _Lag:
     grace_seconds: float = 0.0
 
     def add_time(self, seconds: float, is_alive: bool) -> None:
-        """Count time without progress, except for as much silence as one pause of a member can last.
+        """Add time without progress. A follower's first `LOST_SECONDS` of silence count as a pause, not as lag.
 
-        A follower whose connection keeps stalling is silent most of the time, but never long enough to be lost.
+        Later silence does count: a follower whose connection keeps stalling is silent most of the time, but never long
+        enough to be lost.
         """
         if is_alive or self.grace_seconds >= LOST_SECONDS:
             self.seconds += seconds
@@ -41,24 +42,26 @@ class LagMonitor:
         self._checked_at = float("-inf")
 
     def check(self, state: State, now: float) -> Iterator[Condition]:
-        """Yield a condition for each lagging peer. Call this on every tick."""
-        elapsed = min(now - self._checked_at, SUSPECT_SECONDS)
+        """Yield a condition for each peer that is behind and has not advanced for `LAG_SECONDS`. Call on every tick."""
+        elapsed = min(now - self._checked_at, SUSPECT_SECONDS)  # capped, so that this node's pauses are not lag
         self._checked_at = now
-        previous = self._lags
+        previous_lags = self._lags
         self._lags = {}
-        logged = {condition.node_id for condition in state.conditions if condition.kind is ConditionKind.LOG_LAGGING}
+        logged_as_lagging = {item.node_id for item in state.conditions if item.kind is ConditionKind.LOG_LAGGING}
         for node_id, peer in self._membership.peers.items():
-            position = None if peer.follower_count else (peer.term, peer.head)
+            is_rival_master = peer.follower_count != 0
+            position = None if is_rival_master else (peer.term, peer.head)
             is_caught_up = position is not None and position >= (state.term, state.index)
             if is_caught_up or now - peer.seen_at > LOST_SECONDS:
                 continue
             if peer.conditions is None or any(item.kind is ConditionKind.LOG_UNWRITABLE for item in peer.conditions):
-                continue  # It has sent no heartbeat yet, or it names the cause itself.
-            # What a previous master logged holds until the follower makes progress.
-            lag = previous.get(node_id) or _Lag(position, LAG_SECONDS if node_id in logged else 0.0)
+                continue  # The peer has sent no heartbeat yet, or already reports why it lags.
+            # A lag that a previous master logged stays in force until the follower makes progress.
+            initial_seconds = LAG_SECONDS if node_id in logged_as_lagging else 0.0
+            lag = previous_lags.get(node_id) or _Lag(position, initial_seconds)
             if lag.position != position:
-                lag = _Lag(position)
-            elif node_id in previous:
+                lag = _Lag(position)  # progress restarts the timer
+            elif node_id in previous_lags:
                 lag.add_time(elapsed, is_alive=self._membership.is_alive(node_id, now))
             self._lags[node_id] = lag
             if lag.seconds >= LAG_SECONDS:

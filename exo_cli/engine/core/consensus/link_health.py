@@ -1,7 +1,9 @@
-"""One node's verdict on its links: whose paths it probes, and which faults it finds.
+"""One node's diagnosis of its links: which network paths it probes, and which faults it finds.
 
-A bad link can stop heartbeats, the log and joining, so none of them is required. Lost peers and the addresses that
-the node tries to join are probed too, and a node that a peer does not hear sends it small *greetings* instead.
+A path is one address of a peer. A bad link can stop heartbeats, the log and joining, so the diagnosis needs none of
+them. Lost peers and the addresses that the node tries to join are probed too. A *greeting* is a small request that
+shows this node to be alive to a peer that does not receive its heartbeats. A *black hole* is a path that drops
+full-size packets but delivers small ones (`LINK_MTU`).
 
 On each poll, call `update` and `record_heartbeats`, send the due probes and greetings, and pass what arrives to
 `record` and `record_contact`. The `faults` then mark the edges of the `LinkTracker`, and `list_conditions` has one for
@@ -31,10 +33,10 @@ GREETING_SECONDS = 2.0
 CONTACT_SECONDS = 20.0
 """How long a sign of life keeps a peer's faults reported."""
 _FORGET_SECONDS = 60.0
-_HEARSAY_SECONDS = SUSPECT_SECONDS + HEARTBEAT_INTERVAL_SECONDS
-"""How long another member may still vouch for a peer that has died."""
+_INDIRECT_DELAY_SECONDS = SUSPECT_SECONDS + HEARTBEAT_INTERVAL_SECONDS
+"""How long another member may still report a peer as reachable after it has died."""
 _MAX_PEERS = 256
-_BEST_FIRST = (ConditionKind.LINK_SLOW, ConditionKind.LINK_LOSSY, ConditionKind.LINK_MTU, ConditionKind.LINK_REFUSED)
+_MILDEST_FIRST = (ConditionKind.LINK_SLOW, ConditionKind.LINK_LOSSY, ConditionKind.LINK_MTU, ConditionKind.LINK_REFUSED)
 
 
 @dataclass(slots=True)
@@ -44,8 +46,9 @@ class _Peer:
     Attributes:
         contact_at: Its last sign of life, which counts until `alive_until`.
         connected_at: Its last sign of life that needed a connection, unlike a beacon or another member's word.
+        heartbeat_at: The last poll at which its heartbeats were arriving.
         probe_until: When to stop probing it, unless it is a member.
-        reported_until: Until when to report the black hole that it has found on its way here.
+        inbound_black_hole_until: Until when to report a black hole that the peer has found toward this node.
     """
 
     node_id: str
@@ -56,10 +59,10 @@ class _Peer:
     contact_at: float = -inf
     alive_until: float = -inf
     connected_at: float = -inf
-    heard_at: float = -inf
-    is_heard: bool = False
+    heartbeat_at: float = -inf
+    has_heartbeats: bool = False
     next_greeting_at: float = inf
-    reported_until: float = -inf
+    inbound_black_hole_until: float = -inf
 
     def record_sign_of_life(self, at: float, valid_seconds: float = CONTACT_SECONDS) -> None:
         self.contact_at = max(self.contact_at, at)
@@ -71,7 +74,10 @@ class _Peer:
         self.record_sign_of_life(now)
 
     def list_faults(self, now: float) -> dict[str, LinkFault]:
-        """Return the faults by address. Only a black hole needs no sign of life, since it may block them all."""
+        """Return the faults by address. A peer with no recent sign of life may just be down, so they are omitted.
+
+        The exception is a black hole, which may itself block every sign of life.
+        """
         return {
             address: path.fault
             for address, path in self.paths.items()
@@ -79,23 +85,27 @@ class _Peer:
         }
 
     def update_paths(self, own_hosts: Set[str], now: float) -> None:
-        """Keep a path for each address on another machine. A fault that has expired must not return with the peer."""
+        """Rebuild `paths` with one diagnosis for each address on another machine, or none once probing has ended."""
         addresses = self.addresses if now < self.probe_until else ()
-        remote = (
+        remote_addresses = (
             address
             for address in addresses
             if address_host(address) not in own_hosts and not address.startswith("127.")
         )
+        # A path whose fault has expired starts afresh, so that the fault does not come back when the peer does.
         faults = self.list_faults(now)
-        kept = {address: path for address, path in self.paths.items() if not path.fault or address in faults}
-        self.paths = {address: kept.get(address) or PathDiagnosis(address) for address in remote}
+        kept_paths = {address: path for address, path in self.paths.items() if not path.fault or address in faults}
+        self.paths = {address: kept_paths.get(address) or PathDiagnosis(address) for address in remote_addresses}
 
     def find_fault(self, now: float) -> tuple[str, LinkFault] | None:
-        """Return the best path's address and fault, unless some path may work."""
+        """Return the address and fault of the least impaired path, or None if a path may work or none is faulty."""
         faults = self.list_faults(now)
         if any(path.is_connectable and address not in faults for address, path in self.paths.items()):
             return None
-        return min(faults.items(), key=lambda item: _BEST_FIRST.index(item[1].kind), default=None)
+        if not faults:
+            return None
+        best_address = min(faults, key=lambda address: _MILDEST_FIRST.index(faults[address].kind))
+        return best_address, faults[best_address]
 
 
 class LinkHealth:
@@ -110,11 +120,11 @@ class LinkHealth:
     def update(
         self, state: State, facts: NodeFacts, membership: FailureDetector, sought: Iterable[str], now: float
     ) -> None:
-        """Refresh the peers. `sought` has the seed, lost and discovered addresses that this node tries to reach."""
+        """Refresh the peers and their signs of life. `sought` has the seed, lost and discovered addresses to probe."""
         self._greeting = LinkProbe(address=next(iter(facts.addresses), None), name=facts.name)
         for node_id in dict.fromkeys((*state.nodes, *membership.peers)):
-            is_heard = membership.is_alive(node_id, now)
-            if node_id == self._node_id or not (is_heard or node_id in state.nodes):
+            has_heartbeats = membership.is_alive(node_id, now)
+            if node_id == self._node_id or not (has_heartbeats or node_id in state.nodes):
                 continue
             peer = self._get_peer(node_id, now)
             if node := state.nodes.get(node_id):
@@ -122,12 +132,12 @@ class LinkHealth:
                 peer.addresses = tuple(entry.address for entry in endpoints) or node.facts.all_addresses
                 peer.name = node.facts.name
                 peer.probe_until = now + _FORGET_SECONDS
-            if is_heard:
-                peer.heard_at = now
+            if has_heartbeats:
+                peer.heartbeat_at = now
                 peer.record_contact(now)
-                _add_address(peer, membership.peers[node_id].address)
+                _update_primary_address(peer, membership.peers[node_id].address)
             elif membership.is_indirectly_reachable(node_id, state, now):
-                peer.record_sign_of_life(now - _HEARSAY_SECONDS)
+                peer.record_sign_of_life(now - _INDIRECT_DELAY_SECONDS)
         self._update_unknown_peers(sought, now)
         self._update_paths(state, facts, membership, now)
 
@@ -136,14 +146,16 @@ class LinkHealth:
         own_hosts = {"localhost", "::1", *map(address_host, facts.all_addresses)}
         for peer in self._peers.values():
             peer.update_paths(own_hosts, now)
-            was_heard = peer.is_heard
-            peer.is_heard = peer.heard_at == now
-            if was_heard != peer.is_heard:
+            had_heartbeats = peer.has_heartbeats
+            peer.has_heartbeats = peer.heartbeat_at == now  # `update` has just set this for each live peer
+            if had_heartbeats != peer.has_heartbeats:
                 for path in peer.paths.values():
                     path.recheck()
             are_members = self._node_id in state.nodes and peer.node_id in state.nodes
-            hears_us = are_members and membership.is_reachable_from(peer.node_id, self._node_id, now)
-            peer.next_greeting_at = inf if hears_us else min(peer.next_greeting_at, now + GREETING_SECONDS)
+            if are_members and membership.is_reachable_from(peer.node_id, self._node_id, now):
+                peer.next_greeting_at = inf  # the peer receives this node's heartbeats, so it needs no greeting
+            else:
+                peer.next_greeting_at = min(peer.next_greeting_at, now + GREETING_SECONDS)
 
     def _get_peer(self, node_id: str, now: float) -> _Peer:
         if node_id not in self._peers:
@@ -151,14 +163,14 @@ class LinkHealth:
         return self._peers[node_id]
 
     def _update_unknown_peers(self, sought: Iterable[str], now: float) -> None:
-        """Forget the long-lost peers, and add one for each sought address that no known peer has."""
+        """Forget the peers whose probing has ended, and keep a placeholder for each sought address of no known peer."""
         previous = self._peers
         self._peers = {
             key: peer for key, peer in previous.items() if peer.node_id != UNKNOWN_NODE and now < peer.probe_until
         }
-        known = {address for peer in self._peers.values() for address in peer.addresses}
+        known_addresses = {address for peer in self._peers.values() for address in peer.addresses}
         for address in sought:
-            if address and address not in known and len(self._peers) < _MAX_PEERS:
+            if address and address not in known_addresses and len(self._peers) < _MAX_PEERS:
                 peer = previous.get(address) or _Peer(UNKNOWN_NODE, "", now + _FORGET_SECONDS, addresses=(address,))
                 self._peers[address] = peer
 
@@ -180,10 +192,11 @@ class LinkHealth:
                 continue
             path.record(probe, sample, now)
             if peer.find_fault(now) is None:
-                path.postpone(now)
+                path.postpone(now)  # if this path is faulty, probe it less often while another works
             else:
-                peer.reported_until = -inf  # this node's own probes now tell when the fault ends
+                peer.inbound_black_hole_until = -inf  # this node's own probes now tell when the fault ends
             if path.fault and path.fault.kind is ConditionKind.LINK_MTU:
+                # Keep probing: a black hole may block the signs of life that would extend this time.
                 peer.probe_until = now + _FORGET_SECONDS
 
     def suspect(self, host: str, now: float) -> None:
@@ -225,7 +238,7 @@ class LinkHealth:
     # Signs of life
 
     def pop_due_greetings(self, now: float) -> list[tuple[str, LinkProbe]]:
-        """Return the (address, request) pairs to send now."""
+        """Return the (address, greeting) pairs to send now. A greeting says whether the path is a black hole."""
         greetings = list[tuple[str, LinkProbe]]()
         for peer in self._peers.values():
             if now >= peer.next_greeting_at:
@@ -237,7 +250,10 @@ class LinkHealth:
         return greetings
 
     def record_contact(self, node_id: str, probe: LinkProbe, now: float) -> None:
-        """Note a peer's test or greeting. For its answer to a greeting, pass a probe with the greeted address."""
+        """Record a `LinkProbe` from a peer as a sign of life, with any name, address and black hole that it reports.
+
+        When a peer answers this node's greeting, pass a probe that has the greeted address.
+        """
         if node_id == self._node_id:
             return
         is_new = node_id not in self._peers
@@ -246,10 +262,13 @@ class LinkHealth:
         peer = self._get_peer(node_id, now)
         peer.record_contact(now)
         peer.name = probe.name or peer.name
-        _add_address(peer, probe.address)
-        is_unheard = now < peer.reported_until or now - peer.heard_at > LOST_SECONDS / 2
-        if probe.is_black_hole and is_unheard and peer.find_fault(now) is None:
-            peer.reported_until = now + LOST_SECONDS
+        _update_primary_address(peer, probe.address)
+
+        # Start or extend the report of the peer's black hole, unless this node's own probes have found a fault.
+        is_already_reported = now < peer.inbound_black_hole_until
+        lacks_heartbeats = now - peer.heartbeat_at > LOST_SECONDS / 2
+        if probe.is_black_hole and (is_already_reported or lacks_heartbeats) and peer.find_fault(now) is None:
+            peer.inbound_black_hole_until = now + LOST_SECONDS
 
     def record_beacon(self, address: str, now: float, valid_seconds: float) -> None:
         """Note a discovery beacon, the only sign of life over a link that drops every packet in one direction."""
@@ -259,9 +278,9 @@ class LinkHealth:
 
     @property
     def needs_beacons(self) -> bool:
-        """Whether a recently seen peer can be neither heard nor connected to."""
+        """Whether to send discovery beacons: some known peer sends no heartbeats and accepts no connection."""
         return any(
-            peer.paths and not peer.is_heard and not any(path.is_connectable for path in peer.paths.values())
+            peer.paths and not peer.has_heartbeats and not any(path.is_connectable for path in peer.paths.values())
             for peer in self._peers.values()
             if peer.node_id != UNKNOWN_NODE
         )
@@ -277,15 +296,16 @@ class LinkHealth:
         }
 
     def list_conditions(self, now: float) -> list[Condition]:
-        """Return one condition per peer to which no path is healthy."""
+        """Return one condition for each peer to which no path is healthy, or that reports a black hole to this node."""
         conditions = list[Condition]()
         own_id = self._node_id
         for peer in self._peers.values():
             first_address = next(iter(peer.addresses), "")
-            name = (peer.name or address_host(first_address))[:128]
-            if found := peer.find_fault(now):
-                address, fault = found
-                # The peer is alive, yet cannot connect either. Behind a firewall, its greetings would still arrive.
+            peer_name = (peer.name or address_host(first_address))[:128]
+            if best_faulty_path := peer.find_fault(now):
+                address, fault = best_faulty_path
+                # If the peer's recent signs of life needed no connection, it cannot connect to this node either.
+                # Were only the peer behind a firewall, its greetings would still arrive.
                 is_mutual = peer.contact_at - peer.connected_at > 2 * GREETING_SECONDS
                 conditions.append(
                     Condition(
@@ -295,12 +315,12 @@ class LinkHealth:
                         peer_id=own_id,
                         subject=address if peer.node_id == UNKNOWN_NODE else "",
                         detail=fault.detail[:MAX_DETAIL_CHARS],
-                        host=name,
+                        host=peer_name,
                         peer_host=self._greeting.name or "",
                         is_mutual=is_mutual and fault.kind is ConditionKind.LINK_REFUSED,
                     )
                 )
-            elif now < peer.reported_until:
+            elif now < peer.inbound_black_hole_until:
                 conditions.append(
                     Condition(
                         kind=ConditionKind.LINK_MTU,
@@ -309,13 +329,13 @@ class LinkHealth:
                         peer_id=peer.node_id,
                         detail="only small packets arrive",
                         host=self._greeting.name or "",
-                        peer_host=name,
+                        peer_host=peer_name,
                     )
                 )
         return conditions
 
 
-def _add_address(peer: _Peer, address: str | None) -> None:
-    """Follow a peer to an address that the log does not have."""
+def _update_primary_address(peer: _Peer, address: str | None) -> None:
+    """Replace a peer's first address with `address` if that is new, as when the peer has moved."""
     if address and address not in peer.addresses:
         peer.addresses = (address, *peer.addresses[1:])

@@ -46,6 +46,7 @@ class ReplicaLog:
         return records
 
     def append(self, records: list[Record]) -> None:
+        """Append the master's records as unstable records, and adopt their term if it is higher."""
         for record in records:
             assert record.index == self.last_index + 1, f"record {record.index} does not follow {self.last_index}"
             self.last_index = record.index
@@ -86,6 +87,7 @@ class ReorderBuffer:
         """Buffer records, and return those that can now be delivered without a gap."""
         for record in records:
             is_new = record.index >= self.next_index and record.index not in self._buffered
+            # A full buffer still takes the next record, or it could never drain.
             if is_new and (len(self._buffered) < MAX_BUFFERED_RECORDS or record.index == self.next_index):
                 self._buffered[record.index] = record
         ready: list[Record] = []

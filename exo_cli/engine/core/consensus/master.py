@@ -2,6 +2,10 @@
 
 Commands are decided against the tentative state, which includes records that are not yet durable, and acknowledged from
 the committed state. Each gets exactly one result: "committed", "refused", or "unknown" after its deadline.
+
+A "report" is a command that tells the master a node's own status. A "condition" is an impairment of a node or link.
+A "strict" cluster acknowledges a client's command only once a quorum has stored it.
+Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
 """
 
 from collections.abc import Iterable, Sequence
@@ -58,16 +62,17 @@ class MasterRole:
         self._context = context
         self._proposals = proposals
         self._progress = progress
-        self._pending_indexes: dict[str, int] = {}
-        self._noop_subjects: dict[str, str | None] = {}
+        self._pending_indexes: dict[str, int] = {}  # by command ID, the log index that its result waits for
+        self._noop_subjects: dict[str, str | None] = {}  # by command ID, the instance that made it a no-op
         self._replication_deadlines: dict[str, float] = {}
-        self._unsettled_since: dict[str, float] = {}
-        self._timed_out: set[str] = set()
+        self._orphaned_since: dict[str, float] = {}
+        self._timed_out_nodes: set[str] = set()
         self._next_write_test_at = float("-inf")
         self.reported_facts = context.facts
         self.lag_monitor = LagMonitor(context.node_id, context.membership)
 
     def handle_client_command(self, request: CommandSubmitted, now: Now, effects: Effects) -> None:
+        """Register a local client's command for a response, then decide it or forward it to the master."""
         submission = request.submission
         deadline = now.seconds + request.timeout_seconds
         self._proposals.register(PendingRequest(request.reply_to, (submission,), deadline, is_peer=False))
@@ -78,10 +83,9 @@ class MasterRole:
 
     def handle_forwarded_commands(self, submit: SubmitRequest, reply_to: object, now: Now, effects: Effects) -> None:
         """Decide a follower's batch of commands. The response is sent once all have results."""
-        submissions = tuple({forwarded.command_id: forwarded for forwarded in submit.submissions}.values())
-        self._proposals.register(
-            PendingRequest(reply_to, submissions, now.seconds + SUBMIT_TIMEOUT_SECONDS, is_peer=True)
-        )
+        unique_submissions = tuple({forwarded.command_id: forwarded for forwarded in submit.submissions}.values())
+        deadline = now.seconds + SUBMIT_TIMEOUT_SECONDS
+        self._proposals.register(PendingRequest(reply_to, unique_submissions, deadline, is_peer=True))
         for submission in submit.submissions:
             self.decide(submission, now, effects)
 
@@ -93,7 +97,7 @@ class MasterRole:
         self.submit_reports([report], now, effects)
 
     def submit_reports(self, commands: Iterable[Command], now: Now, effects: Effects) -> None:
-        """Decide or forward this node's reports. They queue behind postponed ones, which keeps them in order."""
+        """Decide or forward this node's reports. To keep their order, they wait behind any whose append failed."""
         context = self._context
         for command in commands:
             effects.journal += failure_journal_entries(command, context.state)
@@ -109,10 +113,11 @@ class MasterRole:
         """Validate a command and propose its events. The result is sent once the records are durable."""
         context = self._context
         command_id = submission.command_id
+        # A retry gets the result of the first attempt. Deciding it again could undo later commands.
         if command_id in self._pending_indexes:
             return
         if (result := self._proposals.cached_result(command_id)) is not None:
-            self._proposals.resolve(result, effects)  # a retry; deciding it again could undo later commands
+            self._proposals.resolve(result, effects)
             return
         if (outcome := context.state.outcomes.get(command_id)) is not None:
             # A previous master committed it, but may not have replicated it.
@@ -120,30 +125,33 @@ class MasterRole:
             self._set_replication_deadline(submission, now)
             self.acknowledge_committed(now, effects)
             return
+
         if not context.term_started:
             self._postpone_or_reject(command_id, "the master's term has not started", effects)
             return
         command = submission.command
-        rejection = self._check_join(command, now, effects)
-        rejection = rejection or check_precondition(context.tentative, submission.precondition)
-        decision = rejection or self._run_decider(command, command_id, now)
+        decision = (  # the first rejection, or else the command's events
+            self._check_join(command, now, effects)
+            or check_precondition(context.tentative, submission.precondition)
+            or self._run_decider(command, command_id, now)
+        )
         if isinstance(decision, Rejection):
             effects.journal.append(JournalEntry("refused", {"code": decision.code, "reason": decision.reason}))
             self._proposals.resolve(rejected_result(command_id, decision), effects)
         elif not decision:
-            # A no-op may depend on unstable records, so its result waits for them.
+            # A no-op may depend on records that are not yet durable, so its result waits for them.
             self._noop_subjects[command_id] = self._find_matching_instance(submission)
             self._pending_indexes[command_id] = context.log.last_index
             if context.state.is_strict:
                 self._set_replication_deadline(submission, now)
             self.acknowledge_committed(now, effects)
         else:
-            by = submission.by
+            last_record_by = submission.by
             if _needs_deduplication(submission):
                 # Only the last record marks the command as done, so it is decided again after a torn write.
-                by = by.model_copy(update={"command_id": command_id})
+                last_record_by = submission.by.model_copy(update={"command_id": command_id})
             context.propose(decision[:-1], submission.by, now, effects)
-            records = context.propose(decision[-1:], by, now, effects)
+            records = context.propose(decision[-1:], last_record_by, now, effects)
             self._pending_indexes[command_id] = records[-1].index
             self._set_replication_deadline(submission, now)
 
@@ -152,49 +160,52 @@ class MasterRole:
             self._replication_deadlines[submission.command_id] = now.seconds + REPLICATION_WAIT_SECONDS
 
     def _check_join(self, command: Command, now: Now, effects: Effects) -> Rejection | None:
-        """Reject a node that would be removed again as soon as it has joined."""
+        """Return a rejection for a joining node that would be removed again at once, and otherwise None."""
         context = self._context
         if not isinstance(command, ReportNode) or context.protocol_version < 5:
             return None
         if command.node_id == context.node_id or command.node_id in context.tentative.nodes:
-            return None
+            return None  # the master's own report or a member's update, not a join
         if context.is_disabled(command.node_id, now.seconds):
             return Rejection("unavailable", f"node {command.node_id} cannot join until it can apply the log")
         if self._is_still_silent(command.node_id):
             effects.messages += [Subscribe(address, "gossip") for address in command.facts.addresses[:1]]
             return Rejection("unavailable", f"node {command.node_id} cannot join until its heartbeats arrive")
-        self._timed_out.discard(command.node_id)
-        self._log_conditions(now, effects)  # so that its conditions end before it joins
+        self._timed_out_nodes.discard(command.node_id)
+        self._log_conditions(now, effects)  # log the end of the node's conditions before its join
         return None
 
     def _is_still_silent(self, node_id: str) -> bool:
         """Return whether neither a heartbeat nor a `Hello` has arrived since a node timed out."""
-        return node_id in self._timed_out and node_id not in self._context.membership.peers
+        return node_id in self._timed_out_nodes and node_id not in self._context.membership.peers
 
     def _run_decider(self, command: Command, command_id: str, now: Now) -> Decision:
-        """Return the events or rejection for a command, preferring live nodes for placement."""
+        """Return the events or the rejection for a command, decided against the tentative state."""
         context = self._context
         state = context.tentative
         decide = context.scheduler.decide
         if _is_client_command(command):
-            unreachable = context.blocking_voters(now.seconds)
-            if unreachable:
-                return reject_no_quorum(unreachable)
+            unreachable_voters = context.blocking_voters(now.seconds)
+            if unreachable_voters:
+                return reject_no_quorum(unreachable_voters)
         if isinstance(command, ReconcilePlacement):
             return decide(with_reachable_nodes(state, partial(self._is_reachable, now)), command, command_id)
-        busy = self._busy_instances() if isinstance(command, PlaceInstance | MoveInstance | UnloadInstance) else ()
+        may_unload = isinstance(command, PlaceInstance | MoveInstance | UnloadInstance)
+        busy_instances = self._find_busy_instances() if may_unload else ()
         if not isinstance(command, PlaceInstance | MoveInstance):
-            return decide(state, command, command_id, busy)
-        live = with_reachable_nodes(
+            return decide(state, command, command_id, busy_instances)
+        # Place on the live nodes if possible, and only otherwise include those that have missed heartbeats.
+        live_state = with_reachable_nodes(
             state, lambda node_id: node_id == context.node_id or context.membership.is_alive(node_id, now.seconds)
         )
-        if len(live.nodes) < len(state.nodes):
-            decision = decide(live, command, command_id, busy)
+        if len(live_state.nodes) < len(state.nodes):
+            decision = decide(live_state, command, command_id, busy_instances)
             if not isinstance(decision, Rejection):
                 return decision
-        return decide(state, command, command_id, busy)
+        return decide(state, command, command_id, busy_instances)
 
     def _is_reachable(self, now: Now, node_id: str) -> bool:
+        """Return whether a node is this master, or its heartbeats reach this master or one of its followers."""
         context = self._context
         members = self._context.membership
         return (
@@ -204,6 +215,7 @@ class MasterRole:
         )
 
     def _find_matching_instance(self, submission: Submission) -> str | None:
+        """Return the ID of the instance or placement that makes a `PlaceInstance` a no-op, or else None."""
         if not isinstance(submission.command, PlaceInstance):
             return None
         state = self._context.tentative
@@ -216,14 +228,14 @@ class MasterRole:
     def publish_committed(self, records: Sequence[Record], now: Now, effects: Effects) -> None:
         """Publish durable records in batches, then acknowledge their commands."""
         lines: list[str] = []
-        size = 0
+        batch_bytes = 0
         for record in records:
             lines.append(encode_record(record).decode().rstrip("\n"))
-            size += len(lines[-1])
-            if size > BATCH_BYTES:
+            batch_bytes += len(lines[-1])
+            if batch_bytes > BATCH_BYTES:
                 effects.messages.append(Publish("events", LogBatch(term=record.term, lines=tuple(lines))))
                 lines = []
-                size = 0
+                batch_bytes = 0
         if lines:
             effects.messages.append(Publish("events", LogBatch(term=records[-1].term, lines=tuple(lines))))
         self.acknowledge_committed(now, effects)
@@ -237,18 +249,21 @@ class MasterRole:
             return  # fast path: this runs on every peer heartbeat
         head = self._context.state.index
         replicated_index = self._progress.replicated_index(now.seconds)
-        is_alone = len(self._progress.match_indexes(now.seconds)) == 1
+        has_followers = len(self._progress.match_indexes(now.seconds)) != 1  # the master counts itself
         durable_ids = [command_id for command_id, index in self._pending_indexes.items() if index <= head]
         for command_id in durable_ids:
             index = self._pending_indexes[command_id]
+            is_replicated = index <= replicated_index
             deadline = self._replication_deadlines.get(command_id, 0.0)  # Only client commands have one.
-            awaits_replication = now.seconds < deadline or (deadline and self._context.state.is_strict)
-            if index > replicated_index and awaits_replication:
+            requires_quorum = deadline != 0.0 and self._context.state.is_strict
+            if not is_replicated and (now.seconds < deadline or requires_quorum):
                 continue
+
             del self._pending_indexes[command_id]
             self._replication_deadlines.pop(command_id, None)
             outcome = self._context.state.outcomes.get(command_id)
-            subject, changed = (outcome.subject, outcome.changed) if outcome else (None, "changed")
+            subject = outcome.subject if outcome else None  # the ID of the affected resource
+            changed = outcome.changed if outcome else "changed"
             if command_id in self._noop_subjects:
                 subject = self._noop_subjects.pop(command_id)
                 changed = "unchanged"
@@ -258,7 +273,7 @@ class MasterRole:
                 index=index,
                 subject=subject,
                 changed=changed,
-                replicated=index <= replicated_index and not is_alone,
+                replicated=is_replicated and has_followers,
             )
             self._proposals.resolve(result, effects)
 
@@ -282,9 +297,9 @@ class MasterRole:
 
     def step_down(self) -> None:
         """Drop all pending commands, which the next master decides again."""
-        for table in (self._pending_indexes, self._noop_subjects, self._replication_deadlines, self._unsettled_since):
+        for table in (self._pending_indexes, self._noop_subjects, self._replication_deadlines, self._orphaned_since):
             table.clear()
-        self._timed_out.clear()
+        self._timed_out_nodes.clear()
         self.lag_monitor = LagMonitor(self._context.node_id, self._context.membership)
         self._context.scheduler.step_down()
 
@@ -297,14 +312,14 @@ class MasterRole:
         if (change := self._progress.next_voter_change(now.seconds)) is not None:
             context.propose([change], By(node=context.node_id), now, effects)
         if (successor := self._progress.choose_successor(now.seconds)) is not None:
-            self._decide_internal_command(
-                PromoteNode(node_id=successor), f"heir-{successor}-{context.state.index}", now, effects
-            )
-        self._reconcile_placements(now, effects)  # first, so that format 1 instances are adopted before a node is lost
+            command_id = f"heir-{successor}-{context.state.index}"
+            self._decide_internal_command(PromoteNode(node_id=successor), command_id, now, effects)
+        # Instances from a format 1 log have no placement. They must get one before their node is removed.
+        self._reconcile_placements(now, effects)
         self._remove_timed_out_nodes(now, effects)
         self._log_conditions(now, effects)
         self._unload_idle_instances(now, effects)
-        for move in context.scheduler.due_moves(context.tentative, self._busy_instances, now.seconds, now.at):
+        for move in context.scheduler.due_moves(context.tentative, self._find_busy_instances, now.seconds, now.at):
             command_id = f"move-{move.instance_id}-{context.tentative.index}"
             self._decide_internal_command(move, command_id, now, effects)
         self._clean_up_orphans(now, effects)
@@ -322,7 +337,7 @@ class MasterRole:
                 effects.messages.append(Subscribe(address, "gossip", enabled=False))
                 context.follower.mark_lost(address)
             members.remove(node_id)
-            self._timed_out.add(node_id)
+            self._timed_out_nodes.add(node_id)
             if node_id in context.tentative.nodes and node_id != context.node_id:
                 report = ReportNodeLost(node_id=node_id, may_return=context.protocol_version >= 4)
                 self._decide_internal_command(report, f"silent-{node_id}-{context.state.index}", now, effects)
@@ -330,18 +345,22 @@ class MasterRole:
     def _clean_up_orphans(self, now: Now, effects: Effects) -> None:
         """End the runners and tasks of deleted instances that their nodes have not ended within `SETTLE_SECONDS`."""
         context = self._context
-        cleanups = dict(orphan_cleanup_commands(context.state))
-        self._unsettled_since = {key: self._unsettled_since.get(key, now.seconds) for key in cleanups}
-        for orphan_id, since in self._unsettled_since.items():
-            if now.seconds - since > SETTLE_SECONDS:
+        cleanup_commands = dict(orphan_cleanup_commands(context.state))
+        self._orphaned_since = {orphan: self._orphaned_since.get(orphan, now.seconds) for orphan in cleanup_commands}
+        for orphan_id, orphaned_at in self._orphaned_since.items():
+            if now.seconds - orphaned_at > SETTLE_SECONDS:
                 command_id = f"settle-{orphan_id}-{context.state.index}"
-                self._decide_internal_command(cleanups[orphan_id], command_id, now, effects)
+                self._decide_internal_command(cleanup_commands[orphan_id], command_id, now, effects)
 
     def _log_conditions(self, now: Now, effects: Effects) -> None:
-        """Log the conditions that began or ended, and remove the members that they disable as if they were lost."""
+        """Log the conditions that began or ended, then remove each follower that a condition disables.
+
+        A master that cannot write its log removes nobody, and tries to append only every `WRITE_TEST_SECONDS`.
+        """
         context = self._context
         can_write = context.conditions.can_write(context.node_id)
-        if not context.term_started or not (can_write or now.seconds >= self._next_write_test_at):
+        should_append = can_write or now.seconds >= self._next_write_test_at
+        if not context.term_started or not should_append:
             return
         self._next_write_test_at = now.seconds + WRITE_TEST_SECONDS
         if events := list(context.conditions.list_events(context.tentative, now.seconds)):
@@ -361,10 +380,11 @@ class MasterRole:
         Only members campaign, and only a master admits members, so a strict cluster must keep a majority of its voters.
         """
         state = self._context.tentative
-        remaining = [voter for voter in state.voters if voter in state.nodes and voter != node_id]
-        return not state.is_strict or 2 * len(remaining) > len(state.voters)
+        remaining_voters = [voter for voter in state.voters if voter in state.nodes and voter != node_id]
+        return not state.is_strict or 2 * len(remaining_voters) > len(state.voters)
 
     def _reconcile_placements(self, now: Now, effects: Effects) -> None:
+        """Decide the scheduler's due commands, which reschedule, recover, expire or adopt placements."""
         if self._context.protocol_version < 2 or not self._context.term_started:
             return
         state = self._context.tentative
@@ -385,24 +405,22 @@ class MasterRole:
     def _unload_idle_instances(self, now: Now, effects: Effects) -> None:
         state = self._context.tentative
         candidates = [candidate for candidate in state.instances.values() if candidate.keep_alive_seconds is not None]
-        busy = self._busy_instances() if candidates else ()
+        busy = self._find_busy_instances() if candidates else ()
         expired = [candidate for candidate in candidates if is_expired(state, candidate, now.at, busy)]
         for instance in expired:
-            instance_id = instance.instance_id
-            self._decide_internal_command(
-                UnloadInstance(instance_id=instance_id, at=now.at), f"idle-{instance_id}-{state.index}", now, effects
-            )
+            command = UnloadInstance(instance_id=instance.instance_id, at=now.at)
+            self._decide_internal_command(command, f"idle-{instance.instance_id}-{state.index}", now, effects)
 
-    def _busy_instances(self) -> set[str]:
-        """Return the instances that have running requests, or whose rank 0 node has not reported yet."""
+    def _find_busy_instances(self) -> set[str]:
+        """Return the IDs of the instances that have running requests, or whose rank 0 node has sent no heartbeat."""
         context = self._context
-        owners = {key: instance.shards[0].node_id for key, instance in context.tentative.instances.items()}
-        remote = {
+        rank0_nodes = {key: instance.shards[0].node_id for key, instance in context.tentative.instances.items()}
+        busy_on_peers = {
             instance_id
-            for instance_id, node_id in owners.items()
+            for instance_id, node_id in rank0_nodes.items()
             if node_id != context.node_id and context.membership.is_busy(node_id, instance_id)
         }
-        return remote | set(context.reconciler.busy_instances)
+        return busy_on_peers | set(context.reconciler.busy_instances)
 
     def _decide_internal_command(self, command: Command, command_id: str, now: Now, effects: Effects) -> None:
         by = By(node=self._context.node_id)

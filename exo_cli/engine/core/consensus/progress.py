@@ -2,6 +2,7 @@
 
 A peer heartbeat in the master's term proves that the peer's log matches up to its head (see `log`); one from an older
 term proves nothing. Records on a quorum survive the master, because only a node that has them can be elected.
+A node may vote unless its `facts.votes` is False; None is the default.
 """
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
@@ -22,7 +23,7 @@ class ProgressTracker:
         self._context = context
         self._config_change_index = -1
         self._last_heartbeat_index = -1
-        self._cached_hash: tuple[int, str] | None = None
+        self._cached_hash: str | None = None  # of the state at `_last_heartbeat_index`
         self.reported_busy_instances: tuple[str, ...] = ()
         self.next_heartbeat_at = float("-inf")
 
@@ -32,7 +33,7 @@ class ProgressTracker:
         self.next_heartbeat_at = now.seconds + HEARTBEAT_INTERVAL_SECONDS
         self.reported_busy_instances = context.reconciler.busy_instances
         follower_count = self.follower_count(now.seconds)
-        if follower_count:
+        if follower_count > 0:  # only the master of a committed term has followers
             context.set_fully_replicated_index(self._min_match_index())
             effects.messages.append(Publish("events", self._build_master_heartbeat()))
         unreachable = context.membership.unreachable_peers(context.state, context.node_id, now.seconds)
@@ -54,17 +55,18 @@ class ProgressTracker:
     def _build_master_heartbeat(self) -> Heartbeat:
         """Build a heartbeat with the head index, and the state hash if the index is unchanged since the last one."""
         state = self._context.state
-        if self._cached_hash is None or self._cached_hash[0] != state.index:
-            self._cached_hash = (state.index, state.hash()) if self._last_heartbeat_index == state.index else None
+        if state.index != self._last_heartbeat_index:
             self._last_heartbeat_index = state.index
-        index, state_hash = self._cached_hash or (None, None)
+            self._cached_hash = None
+        elif self._cached_hash is None:
+            self._cached_hash = state.hash()
         return Heartbeat(
             term=self._context.log.term,
             master=self._context.node_id,
             head=state.index,
             held=self._context.fully_replicated_index,
-            hash_index=index,
-            state_hash=state_hash,
+            hash_index=None if self._cached_hash is None else state.index,
+            state_hash=self._cached_hash,
         )
 
     def mark_config_change(self) -> None:
@@ -74,8 +76,8 @@ class ProgressTracker:
     def follower_count(self, now: float) -> int:
         """Count the live followers, including this node. Return 0 unless it is master of a committed term."""
         context = self._context
-        term_started = context.is_master and context.state.term == context.log.term
-        return len(self.match_indexes(now)) if term_started else 0
+        is_term_committed = context.is_master and context.state.term == context.log.term
+        return len(self.match_indexes(now)) if is_term_committed else 0
 
     def match_indexes(self, now: float) -> dict[str, int]:
         """Map this master and each live follower in its term to the last log index that node has."""
@@ -94,21 +96,25 @@ class ProgressTracker:
         return 2 * len(self.match_indexes(now).keys() & set(voters)) > len(voters)
 
     def replicated_index(self, now: float) -> int:
-        """Return the highest index that survives the loss of any one node, or the head on a single node."""
+        """Return the highest log index that survives the loss of any one node.
+
+        Such a record is on a majority of the voters or, if the master is the only voter, on any follower. Without a
+        live follower, a sole voter returns its own last index.
+        """
         match_indexes = self.match_indexes(now)
         voters = self._context.state.voters
         if len(voters) > 1:
             voter_indexes = sorted((match_indexes.get(voter, -1) for voter in voters), reverse=True)
-            return voter_indexes[len(voters) // 2]
+            return voter_indexes[len(voters) // 2]  # a majority has at least this index
         peer_indexes = [head for node_id, head in match_indexes.items() if node_id != self._context.node_id]
         return min(self._context.state.index, max(peer_indexes)) if peer_indexes else self._context.state.index
 
     def _min_match_index(self) -> int:
-        """Return the highest index that every member has reported in this term."""
+        """Return the highest index that every member has, or -1 if one has not reported in this master's term."""
         context = self._context
         peers = self._context.membership.peers
-        others = [peers.get(peer) for peer in context.state.nodes if peer != context.node_id]
-        indexes = (peer.head if peer and peer.term == context.log.term else -1 for peer in others)
+        other_members = [peers.get(peer) for peer in context.state.nodes if peer != context.node_id]
+        indexes = (peer.head if peer and peer.term == context.log.term else -1 for peer in other_members)
         return min([context.state.index, *indexes])
 
     def next_voter_change(self, now: float) -> VotersChanged | None:
@@ -119,7 +125,7 @@ class ProgressTracker:
         state = self._context.state
         match_indexes = self.match_indexes(now)
         if self._context.log.unstable or self._config_change_index > self.replicated_index(now):
-            return None
+            return None  # an append or the previous change is still in progress
         desired = self._desired_voters(state, now)
         missing = [voter for voter in desired if voter not in state.voters]
         extra = [voter for voter in state.voters if voter not in desired]
@@ -128,14 +134,16 @@ class ProgressTracker:
         self.mark_config_change()
         if missing:
             return VotersChanged(voters=(*state.voters, missing[0]))
-        removed = min(extra, key=lambda voter: voter in match_indexes)  # an unreachable voter first
+        unreachable = [voter for voter in extra if voter not in match_indexes]
+        removed = unreachable[0] if unreachable else extra[0]
         return VotersChanged(voters=tuple(voter for voter in state.voters if voter != removed))
 
     def choose_successor(self, now: float) -> str | None:
-        """Pick a stable, eligible follower to take over if this master is configured as a non-voter."""
+        """If this master is configured as a non-voter, return a stable, uncordoned follower to take over, if any."""
         state = self._context.state
         own_node = state.nodes.get(self._context.node_id)
-        if own_node is None or own_node.facts.votes is not False or state.successor:
+        is_non_voter = own_node is not None and own_node.facts.votes is False
+        if not is_non_voter or state.successor:
             return None
         return next((follower for follower in self._stable_followers(now) if follower not in state.cordons), None)
 
@@ -150,9 +158,10 @@ class ProgressTracker:
         ]
 
     def _desired_voters(self, state: State, now: float) -> list[str]:
+        """Return this master and two more voters, preferring current ones, or only the master if too few qualify."""
         master = self._context.node_id
         eligible = {node_id for node_id, node in state.nodes.items() if node.facts.votes is not False}
-        current = [voter for voter in state.voters if voter in eligible and voter != master]
-        stable = [follower for follower in self._stable_followers(now) if follower not in current]
-        voters = [master, *current, *stable][:TARGET_VOTER_COUNT]
+        current_voters = [voter for voter in state.voters if voter in eligible and voter != master]
+        newcomers = [follower for follower in self._stable_followers(now) if follower not in current_voters]
+        voters = [master, *current_voters, *newcomers][:TARGET_VOTER_COUNT]
         return voters if len(voters) == TARGET_VOTER_COUNT else [master]

@@ -34,7 +34,7 @@ class PendingProposals:
     def __init__(self, context: ReplicaContext) -> None:
         self._context = context
         self._pending: list[PendingRequest] = []
-        # Every request adds a result, and its field values take a fifth of the memory of the model.
+        # Results by command ID, as tuples of field values, which take a fifth of the memory of a pydantic model.
         self._result_cache: dict[str, tuple[object, ...]] = {}
 
     def cached_result(self, command_id: str) -> CommandResult | None:
@@ -49,9 +49,9 @@ class PendingProposals:
         """Deliver a command's result to every request waiting for it, and cache it for retries."""
         self._context.acknowledge_report(result.command_id, result.index)
         if result.refusal is None or result.refusal.code not in _TRANSIENT_CODES:
-            self._result_cache[result.command_id] = tuple(value for _, value in result)
+            self._result_cache[result.command_id] = tuple(value for _field_name, value in result)
         if len(self._result_cache) > MAX_CACHED_RESULTS:
-            del self._result_cache[next(iter(self._result_cache))]
+            del self._result_cache[next(iter(self._result_cache))]  # the oldest
         for request in list(self._pending):
             if result.command_id not in request.command_ids:
                 continue
@@ -68,15 +68,19 @@ class PendingProposals:
             effects.responses.append(ClientResponse(request.reply_to, results[0]))
 
     def handle_master_response(self, response: SubmitResponse, now: Now, effects: Effects) -> None:
-        """Resolve forwarded commands. Local reports that the master failed to write stay queued."""
+        """Deliver the master's results for forwarded commands, and remove those commands from the outbox.
+
+        A command stays queued if its result is unknown, or if it is one of this node's status reports and the master
+        could not write its log.
+        """
         follower = self._context.follower
         resolved_ids = set[str]()
         for result in response.answers:
             rejection = result.refusal if result.status == "refused" else None
             if rejection is not None:
                 effects.journal.append(JournalEntry("refused", {"code": rejection.code, "reason": rejection.reason}))
-            is_read_only = rejection is not None and rejection.code == "read_only"
-            if is_read_only and self._context.reports.is_pending(result.command_id):
+            is_write_failure = rejection is not None and rejection.code == "read_only"
+            if is_write_failure and self._context.reports.is_pending(result.command_id):
                 follower.delay_submit(now)
             elif result.status != "unknown":
                 resolved_ids.add(result.command_id)
@@ -106,13 +110,13 @@ class PendingProposals:
 
     def step_down(self, effects: Effects) -> list[Submission]:
         """Reject pending peer requests, and return local clients' commands for forwarding to the new master."""
-        peer_requests = [entry for entry in self._pending if entry.is_peer]
-        self._pending = [entry for entry in self._pending if not entry.is_peer]
+        peer_requests = [request for request in self._pending if request.is_peer]
+        self._pending = [request for request in self._pending if not request.is_peer]
         rejection = ErrorResponse(code="not_master", reason="this node is no longer the master")
         for request in peer_requests:
             self._context.reply(request.reply_to, rejection, effects)
         self._result_cache.clear()  # another master may have decided otherwise
-        return [entry for request in self._pending for entry in request.submissions]
+        return [submission for request in self._pending for submission in request.submissions]
 
 
 def _restore_result(values: tuple[object, ...]) -> CommandResult:

@@ -2,6 +2,9 @@
 
 It dispatches inputs to the election, master, follower, failure detector and reconciler components. The caller must
 execute effects in the field order of `Effects`, so that no event is visible before it is durable.
+
+A node's "facts" are its hardware and addresses, and a "report" is a command that tells the master a node's own status.
+Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
 """
 
 from collections.abc import Sequence
@@ -117,8 +120,8 @@ class Replica:
     def sought_addresses(self) -> tuple[str, ...]:
         """The seed, lost and discovered addresses that this node tries to reach."""
         follower = self.follower
-        joining = () if self.is_member else (*follower.link.seeds, follower.link.master_address)
-        return *joining, *follower.lost_addresses, *follower.discovered_addresses
+        join_addresses = () if self.is_member else (*follower.link.seeds, follower.link.master_address)
+        return *join_addresses, *follower.lost_addresses, *follower.discovered_addresses
 
     @property
     def is_member(self) -> bool:
@@ -149,7 +152,8 @@ class Replica:
         return self.context.conditions.list_current(self.state, now)
 
     def has_current_state(self, now: float) -> bool:
-        """Return whether this node's state is the cluster's. The others continue without a disabled or cut-off node."""
+        """Return whether this node's state is up to date: it is a member, and the master or a caught-up follower."""
+        # The other members remove a disabled node and continue without it.
         is_removed = len(self.state.nodes) > 1 and self.context.is_disabled(self.node_id, now)
         is_caught_up = self.follower.hears_master(now) and self.state.index >= self.follower.link.head
         return self.is_member and not is_removed and (self.is_master or is_caught_up)
@@ -169,6 +173,7 @@ class Replica:
         return effects
 
     def step(self, event: Input, now: Now) -> Effects:
+        """Handle one input, let the reconciler plan local actions, and return the effects of both."""
         effects = Effects()
         match event:
             case Tick():
@@ -216,8 +221,10 @@ class Replica:
         return effects
 
     def _reconcile(self, now: Now, effects: Effects) -> None:
+        """Add the actions that bring the local tasks, downloads and runners in line with the committed state."""
+        # The master unloads idle instances, so it must learn at once when one becomes busy or idle.
         if not self.is_master and self.reconciler.busy_instances != self.progress.reported_busy_instances:
-            self.progress.publish_heartbeats(now, effects)  # promptly, since the master unloads idle instances
+            self.progress.publish_heartbeats(now, effects)
         effects.actions += [
             *self.reconciler.abort_orphaned_tasks(self.state),
             *self.reconciler.downloads.cancel_unneeded(self.state),
@@ -228,7 +235,9 @@ class Replica:
     # Time --------------------------------------------------------------------------------------------------------
 
     def _tick(self, now: Now, effects: Effects) -> None:
+        """Run the timers of every component: elections, this node's reports, its role's duties and heartbeats."""
         slept_seconds = self.membership.compensate_for_suspend(now.seconds)
+        # The follower puts these two values into each `Hello` that it sends.
         self.follower.term = self.election.term
         self.follower.follower_count = self.progress.follower_count(now.seconds)
         if self.context.protocol_version >= 5:
@@ -237,11 +246,13 @@ class Replica:
         self.election.tick(now, slept_seconds, effects)
         self.merger.tick(now, effects)
         self.announcer.tick(now, effects)
+
         self._repair_logged_facts(now, effects)
         self.master_role.submit_reports(self.reconciler.tick(now.seconds), now, effects)
         if self.is_member:
             reports = self.reconciler.report_missing_runners(self.state, self.context.protocol_version)
             self.master_role.submit_reports(reports, now, effects)
+
         if self.is_master:
             self._retry_failed_appends(now, effects)
             self.master_role.tick(now, effects)
@@ -254,13 +265,13 @@ class Replica:
             self.progress.publish_heartbeats(now, effects)
 
     def _repair_logged_facts(self, now: Now, effects: Effects) -> None:
-        """Report this node's facts again if the log has other ones, as it can after a partition heals."""
+        """Periodically report this node's facts again if the logged ones differ, as after a partition heals."""
         context = self.context
         if now.seconds < self._next_facts_check_at or context.protocol_version < 2:
             return
         self._next_facts_check_at = now.seconds + FACTS_CHECK_SECONDS
-        is_current = context.term_started if self.is_master else self.follower.link.phase == "following"
-        if not is_current or not self.is_member or context.has_queued_node_report:
+        has_current_log = context.term_started if self.is_master else self.follower.link.phase == "following"
+        if not has_current_log or not self.is_member or context.has_queued_node_report:
             return
         if is_significant_change(self.state.nodes[self.node_id].facts, self.facts):
             self.master_role.report_node(now, effects)
@@ -286,7 +297,9 @@ class Replica:
             return
         self.context.settle_reports()
         self.message_handler.continue_catch_up(now, effects)
-        if len(self.state.voters) == 1 or self.node_id in self.state.voters:
+        # If the master is the only voter, any follower's copy counts.
+        counts_for_replication = len(self.state.voters) == 1 or self.node_id in self.state.voters
+        if counts_for_replication:
             self.progress.publish_heartbeats(now, effects)  # a client may be waiting for replication
 
     def _handle_append_failure(self, error: str, now: Now, effects: Effects) -> None:

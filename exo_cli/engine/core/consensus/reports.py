@@ -1,4 +1,8 @@
-"""A node's own reports, retained until every live node has logged them."""
+"""A node's reports of its own status to the master, retained until every live node has logged them.
+
+A report is "pending" until the master answers, then "acknowledged" at a log index. It is "settled" once the local state
+has reached that index and `take_settled` has returned it.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -45,7 +49,7 @@ class ReportTracker:
             self._acknowledged_indexes[command_id] = index
 
     def take_settled(self, state_index: int) -> list[Command]:
-        """Return the reports acknowledged at or below `state_index`, each only once."""
+        """Mark as settled, and return, the reports newly acknowledged at or below the local `state_index`."""
         settled_ids = [
             command_id
             for command_id, index in self._acknowledged_indexes.items()
@@ -53,7 +57,7 @@ class ReportTracker:
         ]
         self._settled |= dict.fromkeys(settled_ids)
         commands = [self._submissions[command_id].command for command_id in settled_ids]
-        oldest_excess = list(self._settled)[:-MAX_SETTLED_REPORTS]
+        oldest_excess = list(self._settled)[:-MAX_SETTLED_REPORTS]  # all but the newest
         self._remove(oldest_excess)
         return commands
 
@@ -63,7 +67,7 @@ class ReportTracker:
         self._remove([command_id for command_id in replicated if command_id in self._settled])
 
     def unsettle_runner_reports(self, after_index: int) -> list[ReportRunner]:
-        """Mark the settled runner reports beyond `after_index` as unsettled, and return them."""
+        """Unmark and return the settled runner reports logged beyond `after_index`, which a new master may lack."""
         reports: dict[str, ReportRunner] = {}
         for command_id in self._settled:
             if self._acknowledged_indexes.get(command_id, -1) > after_index:

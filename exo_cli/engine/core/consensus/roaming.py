@@ -2,6 +2,9 @@
 
 Peers hear a node only by dialing its address, so a node that moves must tell them the new one. Its ID and incarnation
 stay the same, and so do its instances if the peers hear it again within the failure timeout.
+
+A ring is the cycle of connections between the runners (ranks) of a split model.
+Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
 """
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
@@ -28,24 +31,28 @@ class AddressAnnouncer:
         self.with_current_address(context.facts)
 
     def change_address(self, address: str, now: Now, effects: Effects) -> None:
+        """Switch to `address`, restart the rings that used the old one, and announce the change to all members."""
         context = self._context
         effects.journal.append(JournalEntry("address changed", {"address": address, "why": f"was {context.address}"}))
         self._restart_rings(effects)
         context.set_address(address)
         context.set_facts(self.with_current_address(context.facts))
-        # A peer may have had this address before.
+        # Unsubscribe from the new address, which a peer may have had before.
         effects.messages += [Subscribe(address, topic, enabled=False) for topic in ("events", "gossip")]
         self._announce(now, effects, to_all=True)
 
     def with_current_address(self, facts: NodeFacts) -> NodeFacts:
-        """Correct facts that were probed before the last address change, and remember the address's interface."""
+        """Return `facts`, which may predate an address change, with the current address. Remember its interface."""
         context = self._context
-        named = (entry.interface for entry in facts.endpoints if entry.address == context.address and entry.interface)
-        self._interface = next(named, self._interface)
+        for endpoint in facts.endpoints:
+            if endpoint.address == context.address and endpoint.interface:
+                self._interface = endpoint.interface
+                break
         if not context.former_addresses:
-            return facts
+            return facts  # the address has never changed
         endpoints = facts.endpoints
         if endpoints and endpoints[0].address != context.address:
+            # The first endpoint is the advertised one. Replace it, and keep the others.
             others = {endpoint.address: endpoint for endpoint in endpoints[1:]}
             advertised = others.pop(context.address, Endpoint(address=context.address))
             endpoints = (advertised, *others.values())
@@ -70,7 +77,11 @@ class AddressAnnouncer:
                 )
 
     def _avoids_advertised_address(self, runner: LocalRunner) -> bool:
-        """Return whether both ring connections of a runner are known to use other interfaces."""
+        """Return whether a runner's ring survives an address change: neither of its connections uses that address.
+
+        The incoming one arrives at the runner's ring host, and the outgoing one leaves by a probed link (an edge) to
+        the next rank. Return False if either is unknown.
+        """
         context = self._context
         shards = runner.instance.shards
         rank = runner.shard.rank
@@ -82,16 +93,18 @@ class AddressAnnouncer:
 
         own_host = ring_host(runner.shard.runner_id)
         next_host = ring_host(next_shard.runner_id)
-        if context.protocol_version < 4 or not self._interface or own_host in {"", address_host(context.address)}:
+        may_listen_on_advertised = own_host in {"", address_host(context.address)}
+        if context.protocol_version < 4 or not self._interface or may_listen_on_advertised:
             return False
-        return any(
-            (edge.source, edge.sink, address_host(edge.address)) == (context.node_id, next_shard.node_id, next_host)
-            and edge.interface not in {None, self._interface}
+        outgoing_edges = (
+            edge
             for edge in context.state.edges.values()
+            if (edge.source, edge.sink, address_host(edge.address)) == (context.node_id, next_shard.node_id, next_host)
         )
+        return any(edge.interface not in {None, self._interface} for edge in outgoing_edges)
 
     def _announce(self, now: Now, effects: Effects, *, to_all: bool) -> None:
-        """Send the address to all members, or to those that do not hear this node. Report it if the log lacks it."""
+        """Send this node's address to all members, or only to those that do not receive its heartbeats."""
         context = self._context
         follower = self._context.follower
         self._next_announce_at = now.seconds + ANNOUNCE_INTERVAL_SECONDS
@@ -101,11 +114,13 @@ class AddressAnnouncer:
             for peer_id, address in members.items()
             if to_all or not context.membership.is_reachable_from(peer_id, context.node_id, now.seconds)
         ]
-        if targets:  # those peers may have moved too
+        if targets:  # Those members may have moved too, so also try the discovered addresses.
             targets += [address for address in follower.discovered_addresses if address not in members.values()]
         for address in targets:
             if address != context.address:
                 follower.send_once(address, AddressUpdate(address=context.address), effects)
+
+        # Have the master log the address, unless a report is already on its way.
         if not context.is_member or context.has_queued_node_report:
             return
         if context.state.nodes[context.node_id].facts.addresses != context.facts.addresses:

@@ -44,17 +44,18 @@ class RouteTable:
 
     def __init__(self) -> None:
         self._peers: dict[str, _Peer] = {}
-        self._owners: dict[str, str] = {}
+        self._owners: dict[str, str] = {}  # node IDs by advertised address
         self._own_addresses: tuple[str, ...] = ()
-        self._wanted: dict[Subscribe, None] = {}
-        self._active: dict[Subscribe, None] = {}
-        self._synced: tuple[int, int, NodeFacts] | None = None
+        self._requested_subscriptions: dict[Subscribe, None] = {}  # the replica's, by advertised address
+        self._active: dict[Subscribe, None] = {}  # the transport's, one for each link
+        self._last_sync_key: tuple[int, int, NodeFacts] | None = None  # None forces the next `sync` to run
 
     def owner(self, name: str) -> str | None:
         """Return the node that last advertised the address `name`."""
         return self._owners.get(name)
 
     def _peer(self, node_id: str) -> _Peer:
+        """Return a node's entry, creating it if needed. A full table evicts its oldest entry."""
         if node_id not in self._peers:
             if len(self._peers) >= _MAX_ENTRIES:
                 del self._peers[next(iter(self._peers))]
@@ -62,14 +63,15 @@ class RouteTable:
         return self._peers[node_id]
 
     def _set_owner(self, name: str, node_id: str) -> None:
+        """Record that a node advertises the address `name`. A full table evicts its oldest entry."""
         if self._owners.get(name) != node_id:
             if len(self._owners) >= _MAX_ENTRIES:
                 del self._owners[next(iter(self._owners))]
             self._owners[name] = node_id
-            self._synced = None
+            self._last_sync_key = None
 
     def _expand(self, name: str) -> list[str]:
-        """Return `name` and the other addresses of its owner, except those that lead to this node or machine."""
+        """Return the advertised address `name` and its node's other addresses, except any that lead back here."""
         peer = self._peers.get(self._owners.get(name, ""))
         own_hosts = set(map(address_host, self._own_addresses))
         aliases = (*peer.logged, *peer.announced) if peer else ()
@@ -77,7 +79,7 @@ class RouteTable:
         return [address for address in addresses if address not in self._own_addresses]
 
     def learn(self, envelope: Envelope, own_id: str) -> None:
-        """Record the addresses in an accepted `Hello` or a `Welcome`, which come before the log has them."""
+        """Record the peer addresses in an accepted `Hello` or a `Welcome`, which may arrive before the log has them."""
         body = envelope.body
         announced: Mapping[str, tuple[str, ...]] = {}
         if isinstance(body, Hello):
@@ -87,23 +89,36 @@ class RouteTable:
         for node_id, addresses in announced.items():
             if addresses and node_id != own_id:
                 self._peer(node_id).announced = addresses[:MAX_ENDPOINTS]
-                self._synced = None
+                self._last_sync_key = None
                 self._set_owner(addresses[0], node_id)
 
     def set_subscription(self, subscription: Subscribe) -> None:
-        """Record the replica's subscription to a name. It takes effect in `sync`."""
+        """Record that the replica subscribes to, or unsubscribes from, an advertised address. `sync` applies it."""
         key = Subscribe(subscription.address, subscription.topic)
-        self._synced = None
+        self._last_sync_key = None
         if subscription.enabled:
-            self._wanted[key] = None
+            self._requested_subscriptions[key] = None
         else:
-            self._wanted.pop(key, None)
+            self._requested_subscriptions.pop(key, None)
 
     def sync(self, state: State, own_id: str, facts: NodeFacts) -> list[Subscribe]:
         """Read the members' addresses from the state, and return the changes to the transport's subscriptions."""
-        if self._synced == (state.term, state.index, facts):
+        if self._last_sync_key == (state.term, state.index, facts):
             return []
         self._own_addresses = facts.all_addresses
+        self._read_logged_addresses(state, own_id)
+        self._last_sync_key = (state.term, state.index, facts)
+        previous = self._active
+        self._active = {
+            Subscribe(address, request.topic): None
+            for request in self._requested_subscriptions
+            for address in self._expand(request.address)
+        }
+        unsubscribes = [Subscribe(old.address, old.topic, enabled=False) for old in previous if old not in self._active]
+        return unsubscribes + [new for new in self._active if new not in previous]
+
+    def _read_logged_addresses(self, state: State, own_id: str) -> None:
+        """Update each other member's addresses from the state."""
         for node_id, node in state.nodes.items():
             if node_id == own_id:
                 continue
@@ -111,32 +126,27 @@ class RouteTable:
             peer = self._peer(node_id)
             if addresses == peer.logged:
                 continue
-            if peer.announced in {peer.logged, addresses}:  # The handshake adds nothing to the log.
+            if peer.announced in {peer.logged, addresses}:  # The handshake's addresses add nothing to the log's.
                 peer.announced = ()
             peer.logged = addresses
             if addresses:
                 self._set_owner(addresses[0], node_id)
-        self._synced = (state.term, state.index, facts)
-        previous = self._active
-        self._active = {
-            Subscribe(address, wanted.topic): None
-            for wanted in self._wanted
-            for address in self._expand(wanted.address)
-        }
-        removed = [Subscribe(old.address, old.topic, enabled=False) for old in previous if old not in self._active]
-        return removed + [new for new in self._active if new not in previous]
 
     def accept(self, envelope: Envelope, topic: str, address: str, now: float) -> bool:
-        """Note that a published message arrived from `address`. Return False if a faster link has overtaken it."""
+        """Record that a published message arrived from `address`. Return False if it is a late copy to drop.
+
+        Each message arrives once per link. A copy is late if another link has just delivered it, or a newer message.
+        """
         peer = self._peer(envelope.source)
         if address not in peer.seen_at and len(peer.seen_at) >= 2 * MAX_ENDPOINTS:
-            peer.seen_at.clear()
+            peer.seen_at.clear()  # bound the memory that former addresses take
         peer.seen_at[address] = now
         if envelope.sequence is not None:
-            incarnation, sequence, accepted_at = peer.latest.get(topic, (-1, 0, now))
+            last_incarnation, last_sequence, accepted_at = peer.latest.get(topic, (-1, 0, now))
+            is_overtaken = envelope.incarnation == last_incarnation and envelope.sequence <= last_sequence
+            has_several_links = len(peer.seen_at) > 1
             # The time limit covers a node whose numbering restarts, as after a restore from a backup.
-            is_overtaken = envelope.incarnation == incarnation and envelope.sequence <= sequence
-            if is_overtaken and len(peer.seen_at) > 1 and now - accepted_at <= MAX_LAG_SECONDS:
+            if is_overtaken and has_several_links and now - accepted_at <= MAX_LAG_SECONDS:
                 return False
             peer.latest[topic] = (envelope.incarnation, envelope.sequence, now)
         if isinstance(envelope.body, PeerHeartbeat):
@@ -156,19 +166,21 @@ class RouteTable:
         """Return all addresses that may serve a request to `name`, the best measured link first."""
         node_id = self._owners.get(name, "")
         peer = self._peers.get(node_id)
+        # A `Hello` to a peer's former address goes only there, because a new node may have taken that address.
         if peer is None or (isinstance(message, Hello) and name not in (*peer.logged, *peer.announced)):
-            return [] if name in self._own_addresses else [name]  # a new node may have taken a former address
+            return [] if name in self._own_addresses else [name]
         return rank_addresses(state, own_id, node_id, self._expand(name))
 
     def select(self, name: str, candidates: list[str], now: float, failed: Container[str] = ()) -> list[str]:
-        """Return the first candidate that delivers the peer's heartbeats, or all of them if none does.
+        """Return the first candidate address that delivers the peer's heartbeats, or all candidates if none does.
 
-        `failed` ones are left out. An empty result means that waiting on the others would only delay a retry.
+        Addresses in `failed` are left out. If every live link has failed, the result is empty: waiting on the silent
+        ones would only delay a retry.
         """
         peer = self._peers.get(self._owners.get(name, ""))
-        times = {address: peer.seen_at[address] for address in candidates if peer and address in peer.seen_at}
-        latest = max(times.values(), default=float("-inf"))
-        if now - latest > SUSPECT_SECONDS:
+        seen_times = {address: peer.seen_at[address] for address in candidates if peer and address in peer.seen_at}
+        last_seen_at = max(seen_times.values(), default=float("-inf"))
+        if now - last_seen_at > SUSPECT_SECONDS:
             return [address for address in candidates if address not in failed]
-        live = (address for address, seen_at in times.items() if latest - seen_at <= MAX_LAG_SECONDS)
+        live = (address for address, seen_at in seen_times.items() if last_seen_at - seen_at <= MAX_LAG_SECONDS)
         return [address for address in live if address not in failed][:1]

@@ -1,4 +1,8 @@
-"""Transitions between the master and follower roles."""
+"""Transitions between the master and follower roles.
+
+A "report" is a command that tells the master a node's own status.
+Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
+"""
 
 from dataclasses import dataclass
 
@@ -28,16 +32,7 @@ class RoleTransitions:
         """Start a term as master and decide all pending commands. `sole_voter` removes the other voters."""
         context = self._context
         if not context.is_master:
-            since = term
-            has_restarted = context.protocol_version >= 4 and not context.is_member and len(context.state.nodes) > 1
-            is_unopposed = sole_voter or len(context.state.voters) == 1
-            if context.state.term == self._suspended_term or (has_restarted and is_unopposed):
-                # Elected after waking or booting, perhaps before the network is up. Lose a tie against a node that
-                # took over meanwhile, which it did in the next epoch.
-                since = next_epoch_term(next_epoch_term(term, context.node_id), context.node_id)
-            elif context.protocol_version >= 4 and context.state.master == context.node_id:
-                since = max(since, context.master_since_term)  # It stepped down, but has not reached the winner yet.
-            context.master_since_term = context.follower.master_since_term = since
+            context.master_since_term = context.follower.master_since_term = self._choose_seniority(term, sole_voter)
         context.log.become_master(term)
         context.discard_tentative()
         self._is_sole_voter = sole_voter
@@ -45,6 +40,8 @@ class RoleTransitions:
         context.membership.track(peers, now.seconds)
         effects.messages += [Subscribe(address, "gossip") for address in peers.values()]
         self.propose_term_start(now, effects)
+
+        # Decide the reports and commands that were waiting for the previous master.
         self._proposals.discard_results_after(context.state.index)
         pending = [*self._reopen_reports(context.state.index), *context.follower.outbox]
         context.follower.outbox = []
@@ -52,8 +49,23 @@ class RoleTransitions:
         for submission in unique.values():
             self._master_role.decide(submission, now, effects)
 
+    def _choose_seniority(self, term: int, sole_voter: bool) -> int:
+        """Return the term since which this node claims to be master. The lower one wins a tie between two masters."""
+        context = self._context
+        has_woken = context.state.term == self._suspended_term
+        has_restarted = context.protocol_version >= 4 and not context.is_member and len(context.state.nodes) > 1
+        is_unopposed = sole_voter or len(context.state.voters) == 1
+        if has_woken or (has_restarted and is_unopposed):
+            # The network may not be up yet, and another node may have taken over in the next epoch.
+            # Claim the epoch after that, so that this node loses the tie.
+            return next_epoch_term(next_epoch_term(term, context.node_id), context.node_id)
+        if context.protocol_version >= 4 and context.state.master == context.node_id:
+            # This node stepped down but has not reached the winner yet, so it must not gain seniority.
+            return max(term, context.master_since_term)
+        return term
+
     def propose_term_start(self, now: Now, effects: Effects) -> None:
-        """Propose the first records of the term. Called again if their append fails."""
+        """Propose `TermStarted`, any change of voters or quorum mode, and a node report. Also used for retries."""
         context = self._context
         by = By(node=self._context.node_id)
         id_parts = (context.node_id, str(context.incarnation), now.at.isoformat())
@@ -63,7 +75,7 @@ class RoleTransitions:
         if self._is_sole_voter and context.tentative.voters != (context.node_id,):
             context.propose([VotersChanged(voters=(context.node_id,))], by, now, effects)
         if context.facts.founds_strict and not context.tentative.is_strict:
-            if len(context.tentative.nodes) < 2:
+            if len(context.tentative.nodes) < 2:  # no other node has joined yet
                 context.propose([MajorityRequired()], by, now, effects)
             else:
                 effects.journal.append(
@@ -79,13 +91,13 @@ class RoleTransitions:
         context.record_master_contact(now.seconds)
         peers = context.membership.peer_addresses(context.state, context.node_id)
         context.follower.step_down(peers.values(), context.state.index + 1)
-        context.reports.take_postponed()  # they are resubmitted to the new master
+        context.reports.take_postponed()  # drop the retry queue; the reports are resubmitted to the new master
         self._master_role.step_down()
         context.follower.outbox = self._proposals.step_down(effects)
         context.follower.contact_master(address, effects)
 
     def step_down_after_suspend(self, now: Now, effects: Effects) -> None:
-        """Step down, and give up this node's seniority over any master that replaced it while it slept."""
+        """Step down after a suspend, and arrange to lose a tie against any master that took over meanwhile."""
         context = self._context
         if context.protocol_version >= 2:
             self._suspended_term = context.state.term
@@ -96,8 +108,8 @@ class RoleTransitions:
         """Send a new master the reports it may lack beyond `after_index`, ahead of other queued commands."""
         follower = self._context.follower
         reports = {submission.command_id: submission for submission in self._reopen_reports(after_index)}
-        others = (submission for submission in follower.outbox if submission.command_id not in reports)
-        follower.outbox = [*reports.values(), *others]
+        other_commands = (submission for submission in follower.outbox if submission.command_id not in reports)
+        follower.outbox = [*reports.values(), *other_commands]
         follower.flush_outbox(now, effects)
 
     def _reopen_reports(self, after_index: int) -> list[Submission]:

@@ -53,11 +53,12 @@ def summarize_runs(
     *,
     speculates: bool = False,
 ) -> rpc.Benchmark:
-    """Report the run with the median throughput, so that all figures describe the same run."""
+    """Summarize a test by its run with the median throughput, so that all figures describe the same run."""
+    # Among runs with equal or unknown throughput, the longer one counts as slower.
     slowest_first = sorted(runs, key=lambda run: (_throughput(test, run) or 0, -_duration(run)))
     run = slowest_first[(len(runs) - 1) // 2]
     intervals = [request.decode_seconds / (request.usage.tokens - 1) for request in run if request.usage.tokens > 1]
-    times = _sum_rank_times(run, len(instance.shards))
+    rank_times = _sum_rank_times(run, len(instance.shards))
     draft = instance.effective_draft if speculates else "none"
     return rpc.Benchmark(
         instance_id=instance.instance_id,
@@ -84,7 +85,7 @@ def summarize_runs(
                 compute_seconds=time.compute_seconds if time else None,
                 wait_seconds=time.wait_seconds if time else None,
             )
-            for shard, name, time in zip(instance.shards, node_names, times, strict=True)
+            for shard, name, time in zip(instance.shards, node_names, rank_times, strict=True)
         ],
         warnings=list(warnings),
     )
@@ -95,24 +96,25 @@ def _duration(run: Run) -> float:
 
 
 def _throughput(test: Phase, run: Run) -> float | None:
-    """Return a run's tokens per second. The `edit` and `prose` tests time only the decoding of their one request."""
+    """Return a run's tokens per second, or None if it has no tokens or no duration."""
     if test == "prefill":
         tokens = sum(request.usage.prompt_tokens - request.usage.cached_tokens for request in run)
         seconds = max(request.first_token_seconds for request in run)
     elif test == "decode":
         tokens = sum(request.usage.tokens for request in run)
         seconds = _duration(run)
-    else:
+    else:  # `edit` and `prose` time only the decoding of their one request
         [request] = run
-        tokens = request.usage.tokens - 1
+        tokens = request.usage.tokens - 1  # prefill yields the first token
         seconds = request.decode_seconds
     return tokens / seconds if tokens > 0 and seconds > 0 else None
 
 
 def _sum_rank_times(run: Run, n_ranks: int) -> list[RankTime | None]:
-    """Add up the periods that the engine timed. There are several if it went idle between requests."""
+    """Sum each rank's times over the periods that the engine timed. A rank that some period lacks gets None."""
     if n_ranks == 1:
         return [RankTime(compute_seconds=_duration(run), wait_seconds=0.0)]
+    # A run has several periods if the engine went idle between requests.
     periods = [request.usage.ranks for request in run if len(request.usage.ranks) == n_ranks]
     totals: list[RankTime | None] = []
     for rank in range(n_ranks):

@@ -6,7 +6,7 @@ from exo_cli.engine.core.protocol import rpc
 
 
 def device_item(device: Device) -> rpc.Device:
-    """Return the JSON view of a GPU, without the budget that `placement.device_budgets` adds."""
+    """Return the JSON view of a GPU. `placement.device_budgets` adds its reserved and usable bytes later."""
     engines = list[str]()
     if device.runs_mlx:
         engines.append("mlx")
@@ -27,20 +27,21 @@ def device_item(device: Device) -> rpc.Device:
 
 
 def reservation_items(shard: Shard) -> list[rpc.Reservation]:
-    """Split a shard's reservation by device, the CPU first. A shard that uses no GPU has no items."""
+    """Return the memory and layers that a shard has on each device, the CPU first, or [] if it uses no GPU."""
     if not shard.devices:
         return []
-    ram_bytes = max(0, (shard.memory_bytes or 0) - sum(part.memory_bytes for part in shard.devices))
-    cpu_experts = shard.offload.cpu_expert_layers if shard.offload else ()
-    sizes = [("cpu", ram_bytes), *((part.device_id, part.memory_bytes) for part in shard.devices)]
+    gpu_bytes = sum(part.memory_bytes for part in shard.devices)
+    ram_bytes = max(0, (shard.memory_bytes or 0) - gpu_bytes)
+    cpu_expert_layers = shard.offload.cpu_expert_layers if shard.offload else ()
+    device_sizes = [("cpu", ram_bytes), *((part.device_id, part.memory_bytes) for part in shard.devices)]
     return [
         {
             "node_id": shard.node_id,
             "device_id": device_id,
             "memory_bytes": memory_bytes,
             "layers": [layers.start, layers.stop],
-            "cpu_expert_layers": [layer for layer in cpu_experts if layer in layers],
+            "cpu_expert_layers": [layer for layer in cpu_expert_layers if layer in layers],
             "mapped_bytes": shard.offload.mapped_bytes if shard.offload and device_id == "cpu" else 0,
         }
-        for (device_id, memory_bytes), layers in zip(sizes, shard.split_layers_by_device(), strict=True)
+        for (device_id, memory_bytes), layers in zip(device_sizes, shard.split_layers_by_device(), strict=True)
     ]

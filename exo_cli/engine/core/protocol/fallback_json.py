@@ -1,4 +1,4 @@
-"""The JSON view of runners' fallbacks."""
+"""The JSON view of runners' fallbacks: the features, such as a GPU or batching, that a runner has to do without."""
 
 from exo_cli.engine.core.fallbacks import FALLBACK_TYPES
 from exo_cli.engine.core.hints import Hint, split_hint
@@ -18,19 +18,19 @@ def fallback_items(state: State, instance: Instance, shard: Shard) -> list[rpc.F
     items = list[rpc.Fallback]()
     model = instance.served_card.model_id
     for fallback in get_fallbacks(runner.status):
-        meaning = FALLBACK_TYPES[fallback.kind]
-        diagnostic = meaning.template.fill(runner=shard.runner_id, model=model)
+        fallback_type = FALLBACK_TYPES[fallback.kind]
+        diagnostic = fallback_type.template.fill(runner=shard.runner_id, model=model)
         remedy = fallback.remedy or diagnostic.remedy
         command, _ = split_hint(remedy)
         if command and len(state.nodes) > 1:
-            remedy = Hint(remedy, f"on {host}")
+            remedy = Hint(remedy, f"on {host}")  # say on which machine to run the command
         items.append(
             {
                 "kind": fallback.kind.value,
                 "runner_id": shard.runner_id,
                 "message": f"{model} on {host} {diagnostic.cause}",
                 "cause": fallback.cause,
-                "cost": meaning.cost,
+                "cost": fallback_type.cost,
                 "remedy": remedy,
             }
         )

@@ -1,4 +1,8 @@
-"""Stable JSON views of runners and instances. Sizes are in bytes, durations in seconds and times in RFC 3339."""
+"""Stable JSON views of runners and instances. Sizes are in bytes, durations in seconds and times in RFC 3339.
+
+A placement is a user's request to run a model, an instance fulfills it, and a runner is the process of one rank.
+A placement is pending while it has lost its instance, and paused if the surviving processes stay loaded meanwhile.
+"""
 
 from collections.abc import Iterable
 from datetime import datetime
@@ -60,7 +64,7 @@ def pending_runner_items(state: State) -> list[rpc.Runner]:
 
 
 def paused_runner_items(state: State) -> list[rpc.Runner]:
-    """Return a row for each process that a pause keeps loaded: those on members that have not restarted since."""
+    """Return a row for each still-loaded process of a paused placement. A node that restarted or left has none."""
     items: list[rpc.Runner] = []
     for pending in state.pending_placements.values():
         for shard, incarnation in zip(pending.instance.shards, pending.incarnations, strict=False):
@@ -73,11 +77,11 @@ def paused_runner_items(state: State) -> list[rpc.Runner]:
 
 
 def add_process_findings(items: list[rpc.Runner], conditions: Iterable[Condition]) -> None:
-    """Mark the runners that have no process, and append the processes that are not in the state."""
+    """Edit `items` in place: add a row for each process not in the state, and mark runners that have no process."""
     for condition in conditions:
         error = describe_condition(condition)
         if condition.kind is ConditionKind.RUNNER_UNTRACKED:
-            item = runner_item(State(), condition.subject, None)
+            item = runner_item(State(), condition.subject, None)  # a blank row for that runner ID
             since = format_rfc3339(condition.since)
             items.append({**item, "node_id": condition.node_id, "since": since, "error": error, "process": "untracked"})
         elif condition.kind is ConditionKind.RUNNER_MISSING:
@@ -89,7 +93,7 @@ def add_process_findings(items: list[rpc.Runner], conditions: Iterable[Condition
 
 def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.Runner:
     """Return the JSON view of a runner. An orphaned one has no `instance`."""
-    runner = _find_reporting_runner(state, runner_id, instance)
+    runner = _find_displayed_runner(state, runner_id, instance)
     error, cause = _find_runner_error(state, runner_id, instance)
     item: rpc.Runner = {
         "runner_id": runner_id,
@@ -119,6 +123,7 @@ def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.
         item["failures"] = failures.count
         item["given_up"] = failures.terminal
         if not error and failures.runner_id == runner_id:
+            # The runner's previous failure counts as its current error until it serves again.
             item["last_error"] = failures.last_error
             item["error"] = None if _is_serving(runner) else failures.last_error
     if shard := instance.shard_for_runner(runner_id):
@@ -127,6 +132,7 @@ def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.
 
 
 def _add_shard_fields(item: rpc.Runner, state: State, instance: Instance, shard: Shard) -> None:
+    """Add a runner's node, rank and layers, and any GPU reservations and fallbacks (degraded modes)."""
     item["node_id"] = shard.node_id
     item["rank"] = shard.rank
     item["world_size"] = shard.world_size
@@ -141,14 +147,14 @@ def _is_serving(runner: Runner | None) -> bool:
     return runner is not None and runner.status.type in SERVING
 
 
-def _find_reporting_runner(state: State, runner_id: str, instance: Instance | None) -> Runner | None:
-    """Return the runner whose status is shown for `runner_id`. A running rank 0 stands for all serving ranks."""
+def _find_displayed_runner(state: State, runner_id: str, instance: Instance | None) -> Runner | None:
+    """Return the runner whose status to show. While rank 0 runs a request, every serving rank shows its status."""
     runner = state.runners.get(runner_id)
     if instance is None or not _is_serving(runner):
         return runner
-    leader = state.runners.get(instance.runner_ids[0])
-    if leader is not None and leader.status.type == "RunnerRunning":
-        return leader
+    rank0 = state.runners.get(instance.runner_ids[0])
+    if rank0 is not None and rank0.status.type == "RunnerRunning":
+        return rank0
     return runner
 
 
@@ -175,7 +181,7 @@ def instance_items(state: State) -> list[rpc.Instance]:
 
 
 def instance_item(state: State, instance: Instance) -> rpc.Instance:
-    """Return the JSON view of an instance, including its status and progress. A lost one has no runners."""
+    """Return the JSON view of an instance, with its status, progress and options. A pending one has no runners."""
     pending = state.pending_placements.get(instance.placement_id)
     status, progress = instance_status(state, instance)
     options = {key: display_value(value) for key, value in option_values(instance, InstanceOptions).items()}
@@ -266,6 +272,7 @@ def needed_downloads(state: State, node_id: str) -> dict[str, DownloadProgress]:
 
 
 def _download_error(state: State, progress: DownloadProgress) -> str | None:
+    """Return the message for a failed download, or None if it has not failed."""
     if progress.kind != DownloadKind.FAILED:
         return None
     if progress.cause:  # Nothing was being downloaded.
@@ -289,18 +296,18 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
     for runner in runners:
         if runner is not None and isinstance(runner.status, RunnerLoading):
             return "loading", f"loading layer {runner.status.layers_loaded}/{runner.status.total_layers}"
-    if edge := find_blocked_hop(state, instance):
-        return "loading", describe_blocked_port(state, edge)
+    if blocked_edge := find_blocked_hop(state, instance):
+        return "loading", describe_blocked_port(state, blocked_edge)
     if failures is not None:
         return "loading", _describe_restart(state, failures)
-    if ranks := _describe_ranks(runners):
-        return "loading", ranks
+    if rank_statuses := _describe_ranks(runners):
+        return "loading", rank_statuses
     return "pending", "waiting for runners"
 
 
 def _find_download_status(state: State, instance: Instance) -> tuple[str, str] | None:
-    """Return the status and progress message of an instance that waits for a download."""
-    # Permanent failures take precedence over downloads in progress.
+    """Return the status and progress message of an instance with an ongoing or failed download, or else None."""
+    # Permanent failures sort first, so that they take precedence over downloads in progress.
     for progress in sorted(state.downloads_of(instance), key=lambda download: not download.permanent):
         if progress.kind == DownloadKind.ONGOING:
             percent = 100 * progress.downloaded_bytes // max(1, progress.total_bytes)
@@ -320,7 +327,8 @@ def _describe_ranks(runners: Iterable[Runner | None]) -> str:
 
 
 def _describe_restart(state: State, failures: Failures) -> str:
-    streak = f"; it has {failures.summary}" if failures.n_own > 1 else ""
+    has_failed_repeatedly = failures.n_own > 1  # `n_own` leaves out network errors
+    streak = f"; it has {failures.summary}" if has_failed_repeatedly else ""
     return f"restarting after: {_describe_last_error(state, failures)}{streak}"
 
 

@@ -132,7 +132,7 @@ class InvitationManager:
         return self._active
 
     def begin_attempt(self, invitation_id: str, now: float) -> Invitation | PairingRejection:
-        """Start a pairing attempt, or reject it. Every started attempt counts against the limit."""
+        """Start a pairing attempt and return its invitation, or a rejection. Each start uses up one attempt."""
         invitation = self.get_active(now)
         if invitation is None or invitation.code.invitation_id != invitation_id:
             return PairingRejection(closed=self._closed.get(invitation_id, "wrong"))
@@ -148,7 +148,7 @@ class InvitationManager:
         Of several concurrent attempts with the correct code, only the first is admitted.
         """
         invitation.attempts_in_flight -= 1
-        if self.get_active(now) is not invitation:
+        if self.get_active(now) is not invitation:  # it closed during the attempt
             return PairingRejection(closed=self._closed.get(invitation.code.invitation_id, "old"))
         if is_verified:
             self._close(invitation, "used")

@@ -111,13 +111,14 @@ def decode_line(line: bytes) -> SegmentLine:
         BadLineError: The line is invalid for any other reason.
     """
     if (body := _extract_record_json(line)) is not None:
-        return _parse_record(body)
+        return _parse_record(body)  # fast path: an intact record with its newline
     line = line.rstrip(b"\n")
     head = line[:-_CRC_SUFFIX_BYTES]
-    tail = line[-_CRC_SUFFIX_BYTES:]
-    if not tail.startswith(_CRC_PREFIX) or not tail.endswith(b'"}'):
+    crc_field = line[-_CRC_SUFFIX_BYTES:]
+    if not crc_field.startswith(_CRC_PREFIX) or not crc_field.endswith(b'"}'):
         raise BadLineError("line is truncated or has no crc")
-    if b"%08x" % zlib.crc32(head) != tail[len(_CRC_PREFIX) : -2]:
+    stored_crc = crc_field.removeprefix(_CRC_PREFIX).removesuffix(b'"}')
+    if b"%08x" % zlib.crc32(head) != stored_crc:
         raise BadLineError("crc mismatch")
     body = head + b"}"
     if body.startswith(b'{"index"'):
@@ -153,11 +154,13 @@ def _extract_record_json(line: bytes) -> bytes | None:
 
 
 def _parse_record(body: bytes) -> Record:
+    """Validate a record's JSON. Raise `UnknownEventError` for an unknown event type, or else `BadLineError`."""
     try:
         return _VALIDATE_RECORD(body)
     except ValidationError as error:
         first_error = error.errors()[0]
-        if first_error["type"] in {"union_tag_invalid", "union_tag_not_found"} and first_error["loc"][:1] == ("event",):
+        has_bad_type_tag = first_error["type"] in {"union_tag_invalid", "union_tag_not_found"}
+        if has_bad_type_tag and first_error["loc"][:1] == ("event",):
             name = first_error.get("ctx", {}).get("tag", "without a type")
             raise UnknownEventError(f"unknown event type {name!a}") from None
         raise BadLineError(f"invalid record: {format_validation_error(error)}") from None
@@ -166,6 +169,7 @@ def _parse_record(body: bytes) -> Record:
 
 
 def _parse_header_or_footer(body: bytes) -> SegmentHeader | SegmentFooter:
+    """Validate the JSON of a segment's header or footer, told apart by `kind`. Raise `BadLineError` if invalid."""
     try:
         document = json.loads(body)
         if _SURROGATE_ESCAPE.search(body):
@@ -182,7 +186,7 @@ def _parse_header_or_footer(body: bytes) -> SegmentHeader | SegmentFooter:
             if fields.get("kind") == "closing":
                 return SegmentFooter.model_validate(fields)
     except BadLineError:
-        raise
+        raise  # it is a ValueError, which would be wrapped below
     except ValidationError as error:
         raise BadLineError(f"invalid log line: {format_validation_error(error)}") from None
     except (ValueError, RecursionError) as error:

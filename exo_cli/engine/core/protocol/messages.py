@@ -504,9 +504,10 @@ def decode_envelope(payload: bytes) -> Envelope:
         raise InvalidMessageError("malformed", str(error)[:200]) from None
     if not CLIENT_PROTOCOL_VERSION <= envelope.v <= PROTOCOL_VERSION:
         raise _protocol_mismatch_error(envelope.v, envelope.source, envelope.incarnation)
-    if isinstance(envelope.body, FileChunk) != bool(separator):
+    has_binary_payload = bool(separator)
+    if isinstance(envelope.body, FileChunk) != has_binary_payload:
         raise InvalidMessageError("malformed", "unexpected or missing binary payload")
-    if not separator:
+    if not has_binary_payload:
         return envelope
     body = copy_with(envelope.body, {"content": content})
     return copy_with(envelope, {"body": body})
@@ -527,10 +528,11 @@ def describe_protocol(version: object) -> str:
 
 
 def _protocol_mismatch_error(peer_version: object, source: object, incarnation: object) -> InvalidMessageError:
+    """Build the error that says which side must upgrade. The arguments come unvalidated from the peer's message."""
     is_older = isinstance(peer_version, int) and peer_version < PROTOCOL_VERSION
     remedy = f"upgrade exo on {'the peer' if is_older else 'this machine'} and restart its node"
     detail = f"peer uses {describe_protocol(peer_version)}, this node uses {PROTOCOL_VERSION}; {remedy}"
-    # A client has no incarnation.
+    # Identify the sender only if it is a node. An RPC client has no incarnation.
     sender = None
     if incarnation and isinstance(source, str) and isinstance(peer_version, int):
         sender = (source, peer_version)
@@ -538,6 +540,7 @@ def _protocol_mismatch_error(peer_version: object, source: object, incarnation: 
 
 
 def _classify_decode_error(payload: bytes, error: ValidationError) -> InvalidMessageError:
+    """Return the error for an envelope that failed validation: a protocol mismatch if its `v` differs, or malformed."""
     try:
         document = json.loads(payload)
     except (ValueError, RecursionError):

@@ -69,7 +69,7 @@ class DownloadCoordinator:
         self._requesters.add(node_id)
 
     def update_inventories(self, inventories: Mapping[str, PeerInventory], now: float) -> None:
-        """Store the peers' responses for this round, by node ID. Absent peers count as unreachable."""
+        """Store this round's responses by node ID, and when each last changed. Absent peers count as unreachable."""
         self._changed_at = {
             node_id: self._changed_at[node_id] if self._inventories.get(node_id) == inventory else now
             for node_id, inventory in inventories.items()
@@ -93,7 +93,7 @@ class DownloadCoordinator:
         max_bytes = max(candidates.values())
         rates = {node_id: self._link_rate(node_id) for node_id, size in candidates.items() if size == max_bytes}
         max_rate = max(rates.values())
-        fast_peers = [node_id for node_id, rate in rates.items() if 2 * rate >= max_rate]
+        fast_peers = [node_id for node_id, rate in rates.items() if 2 * rate >= max_rate]  # within a factor of two
         source = max(fast_peers, key=lambda node_id: derive_id("s", self._node_id, node_id, file))
         return source, max_bytes
 
@@ -102,7 +102,11 @@ class DownloadCoordinator:
         self._failures[node_id, file] += 1
 
     def should_fetch_from_hub(self, now: float, missing_files: Collection[str] = ()) -> bool:
-        """Return whether this node should fetch from the hub. Call after a round in which no peer had more data."""
+        """Return whether this node should fetch from the hub. Call after a round in which no peer had more data.
+
+        It should not while a peer is fetching any of `missing_files`. Of the nodes that wait for the same files, the
+        one with the lowest ID fetches.
+        """
         if self._filter_overlapping_peers(self._active_peers("fetching", now), missing_files):
             return False
         if self._is_offline:

@@ -33,9 +33,10 @@ def _random_tokens(length: int) -> Tokens:
 
 
 def _build_speculative_prompt() -> Tokens:
-    """Quote ever shorter beginnings of the output, so that prompt lookup proposes both right and wrong tokens.
+    """Build a prompt from which prompt-lookup speculation drafts both right and wrong tokens.
 
-    Both come within the first two drafts, which are tried whatever they cost. Later ones depend on measured times.
+    It repeats a cue, each time followed by a shorter prefix of `OUTPUT` and by junk, and ends with the cue. Right and
+    wrong tokens both come within the first two drafts, which are always tried. Later ones depend on timings.
     """
     cue = _random_tokens(8)
     junk = _random_tokens(4)
@@ -63,7 +64,11 @@ def build_speed_request() -> ChatParams:
 
 
 def build_forced_request(prompt: Tokens, mode: rpc.SelfTestMode) -> ChatParams:
-    """Build a request that generates `OUTPUT`: the biases rank the cycle, and the penalty excludes its last tokens."""
+    """Build a greedy request that generates `OUTPUT`, a repeated cycle of tokens, whatever the model predicts.
+
+    The logit biases put the cycle's tokens first, in order. The repetition penalty then rules out those generated most
+    recently, which leaves the next one in the cycle.
+    """
     sampling = Sampling(
         temperature=0, max_tokens=len(OUTPUT), repetition_penalty=10, repetition_context=len(_CYCLE) - 1
     )
@@ -80,19 +85,19 @@ def build_forced_request(prompt: Tokens, mode: rpc.SelfTestMode) -> ChatParams:
 def compare_logprobs(
     responses: Sequence[Sequence[rpc.Logprob]], references: Sequence[Reference], limit: float
 ) -> Comparison:
-    """Judge responses by the RMS logprob error of their worst position.
+    """Compare each response's logprobs with its reference, and judge the worst position's RMS error by `limit`.
 
     Raises:
         FailedError: The tokens of a response are not `OUTPUT`.
     """
     rows = []
     for logprobs, reference in zip(responses, references, strict=True):
-        if tuple(entry["token_id"] for entry in logprobs) != OUTPUT:
+        if tuple(position["token_id"] for position in logprobs) != OUTPUT:
             raise FailedError("wrong logits: the model did not generate the forced tokens")
-        for entry, expected in zip(logprobs, reference, strict=True):
-            tokens = (entry, *entry["top_logprobs"])
-            actual_logprobs = [token["logprob"] for token in tokens]
-            expected_logprobs = [expected[token["token_id"]] for token in tokens]
+        for position, reference_row in zip(logprobs, reference, strict=True):
+            candidates = (position, *position["top_logprobs"])
+            actual_logprobs = [token["logprob"] for token in candidates]
+            expected_logprobs = [reference_row[token["token_id"]] for token in candidates]
             rows.append((actual_logprobs, expected_logprobs))
     return compare(rows, Tolerance(RMS, limit))
 
@@ -105,6 +110,6 @@ def combine_statuses(statuses: Collection[rpc.SelfTestStatus]) -> rpc.SelfTestSt
 
 
 def plan_splits(node_ids: Sequence[str], models: Sequence[str]) -> list[tuple[tuple[str, str], str]]:
-    """Assign models to pairs of nodes so that each pair and each model runs at least once."""
+    """Return the (node pair, model) splits to test, such that each pair and each model occurs at least once."""
     pairs = list(combinations(node_ids, 2))
     return list(islice(zip(cycle(pairs), cycle(models)), max(len(pairs), len(models))))

@@ -23,7 +23,7 @@ def find_model_and_nodes(state: State, instance_id: str) -> tuple[str | None, tu
 def finished_task_item(
     task: GenerationTask, end: TaskStatusUpdated, at: datetime | None, model: str | None, hosts: Sequence[str]
 ) -> rpc.FinishedTask:
-    """Describe a task as it was created, with the event that ended it `at` that time."""
+    """Return the JSON view of a finished task, from its logged creation and the `end` event logged at time `at`."""
     timing = end.timing
     migration = task.migration
     item: rpc.FinishedTask = {
@@ -51,13 +51,15 @@ def finished_task_item(
         item["resumes"] = migration.task_id
         item["pause_seconds"] = migration.pause_seconds
     if timing is not None:
-        phases = (timing.load_seconds, timing.queue_seconds, timing.prefill_seconds, timing.decode_seconds)
-        item["seconds"] = round(sum(phases) + item.get("pause_seconds", 0), 3)
-        n_steps = count_decode_steps(task, end)
-        if timing.decode_seconds and n_steps:
-            item["tokens_per_second"] = round(n_steps / timing.decode_seconds, 1)
+        # Derive the total time, the decode rate and the cost of a cache miss from the phase timings.
+        phase_seconds = (timing.load_seconds, timing.queue_seconds, timing.prefill_seconds, timing.decode_seconds)
+        item["seconds"] = round(sum(phase_seconds) + item.get("pause_seconds", 0), 3)
+        decode_steps = count_decode_steps(task, end)
+        if timing.decode_seconds and decode_steps:
+            item["tokens_per_second"] = round(decode_steps / timing.decode_seconds, 1)
         if (miss := timing.cache_miss) is not None:
-            lost_share = miss.lost_tokens / max(1, timing.prompt_tokens - timing.cached_tokens)
+            prefilled_tokens = max(1, timing.prompt_tokens - timing.cached_tokens)
+            lost_share = miss.lost_tokens / prefilled_tokens
             item["cache_miss"] = {
                 **cache_miss_item(miss),
                 "lost_seconds": round(timing.prefill_seconds * lost_share, 3),

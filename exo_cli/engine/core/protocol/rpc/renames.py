@@ -1,5 +1,6 @@
 """The one table of released JSON names that have a standard name.
 
+A key's "standard" name is its current one, and its "released" name is the one that earlier releases used.
 Code, tables and docs use the standard names. JSON output and RPC results carry both, so scripts and plugins keep
 working, and a command can call a node of another version.
 """
@@ -138,7 +139,7 @@ def standard_kind(kind: str) -> str:
 
 
 def add_aliases(kind: str, item: Any, within: tuple[str, ...] = ()) -> Any:
-    """Return a copy of an item, or of the items `within` these keys, that has every renamed key under both names."""
+    """Return a copy of `item` with each renamed key under both names. `within` names keys that wrap the items."""
     for path, released in RELEASED_KEYS.get(kind, {}).items():
         full_paths = [f"{key}.{path}" for key in within] if within else [path]
         for full_path in full_paths:
@@ -147,7 +148,7 @@ def add_aliases(kind: str, item: Any, within: tuple[str, ...] = ()) -> Any:
 
 
 def hide_aliases(kind: str, item: Any, *, keep_values: bool = False) -> Any:
-    """Return a copy of an item with only the standard names. `keep_values` spares keys whose values were renamed."""
+    """Return a copy of an item without its released keys. `keep_values` keeps those whose values were renamed too."""
     for path, released in RELEASED_KEYS.get(kind, {}).items():
         item = _rewrite(item, path, released, keep=keep_values and released.values is not None)
     return item
@@ -155,18 +156,22 @@ def hide_aliases(kind: str, item: Any, *, keep_values: bool = False) -> Any:
 
 def _rewrite(value: Any, path: str, released: Released, *, keep: bool) -> Any:
     """Return a copy of `value` that has the standard key at the dotted `path`, and the released key only if `keep`."""
-    key, _, rest = path.partition(".")
+    key, _, subpath = path.partition(".")
     if isinstance(value, list):
         return [_rewrite(element, path, released, keep=keep) for element in value]
-    if not isinstance(value, Mapping) or (rest and key not in value):
-        return value
-    if rest:
-        return {**value, key: _rewrite(value[key], rest, released, keep=keep)}
-    return {name: field for name, field in _with_both_names(value, key, released) if keep or name != released.key}
+    if not isinstance(value, Mapping) or (subpath and key not in value):
+        return value  # the path does not exist here
+    if subpath:
+        return {**value, key: _rewrite(value[key], subpath, released, keep=keep)}
+    fields = _with_both_names(value, key, released)
+    return {name: field for name, field in fields if keep or name != released.key}
 
 
 def _with_both_names(item: Mapping[str, Any], key: str, released: Released) -> Iterator[tuple[str, Any]]:
-    """Yield an item's fields. If it has only one of the standard and released keys, the other follows that one."""
+    """Yield an item's (name, value) pairs, adding whichever of the standard `key` and the released key is missing.
+
+    The added key comes right after its counterpart, with the value translated if that was renamed too.
+    """
     renamed_values = (released.values or {}).items()
     for name, value in item.items():
         yield name, value

@@ -31,12 +31,11 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
         self.is_streaming = cast("object", event) is not Never
 
     def __call__(self, *_args: Keywords.args, **params: Keywords.kwargs) -> "Request[ResultT, EventT]":
-        """Build a request."""
         return Request(self, params)
 
     def add_aliases(self, result: Any) -> Any:
-        """Return a result whose resources have both their standard and their released keys."""
-        # The resource type is the argument of a generic result, or else the type of its `item`.
+        """Return `result` with each renamed key of its resources under both its current and its released (old) name."""
+        # The resource type is `Node` for `ListResult[Node]`. For a non-generic result, it is the type of `item`.
         type_args = get_args(self._result)
         resource_type = type_args[0] if type_args else getattr(self._result, "__annotations__", {}).get("item")
         kind = getattr(resource_type, "__name__", "")

@@ -23,13 +23,13 @@ def to_pydantic(hint: Any) -> Any:
         required_first = sorted(field_hints, key=lambda key: key not in required)
         fields: JsonObject = {}
         for key in required_first:
-            default = ... if key in required else None
+            default = ... if key in required else None  # `...` marks a required field
             fields[key] = (to_pydantic(field_hints[key]), default)
         return create_model(hint.__name__.removesuffix("Json"), __doc__=hint.__doc__, **fields)
     if get_origin(hint) in {Union, UnionType}:
-        return reduce(operator.or_, map(to_pydantic, get_args(hint)))
+        return reduce(operator.or_, map(to_pydantic, get_args(hint)))  # rebuild `A | B | ...`
     if get_origin(hint) is list:
-        return list[to_pydantic(*get_args(hint))]  # type: ignore[misc]  # a value
+        return list[to_pydantic(*get_args(hint))]  # type: ignore[misc]  # a type built at run time
     return hint
 
 
@@ -41,14 +41,15 @@ def validate_params(params_type: Any, params: JsonObject) -> Any:
 
 
 def sanitize_item(item_type: Any, item: object) -> Any:
-    """Keep the declared keys of an untrusted item, or return None if it lacks a usable value for a required one.
+    """Return the keys of an untrusted item that the TypedDict `item_type` declares, each validated strictly.
 
-    A missing or mistyped value becomes null where that is allowed, and is left out otherwise.
+    A missing or mistyped value becomes null where that is allowed, and is left out otherwise. Return None if that
+    leaves out a required key.
     """
     given = item if isinstance(item, dict) else {}
     fields = {}
     for key, adapter in _field_adapters(item_type).items():
-        for candidate in (given.get(key), None):  # The first that validates is kept.
+        for candidate in (given.get(key), None):  # Try the given value, then null.
             with suppress(ValidationError):
                 validated = adapter.validate_python(candidate, strict=True)
                 fields[key] = adapter.dump_python(validated, exclude_unset=True)
