@@ -67,12 +67,12 @@ def reject_no_quorum(unreachable_voters: list[str]) -> Rejection:
 
 
 def check_precondition(state: State, precondition: Precondition | None) -> Rejection | None:
-    """Reject a change that was planned for other placements than the state has."""
+    """Reject a change if its models' placements are no longer those that it was planned for. Else return None."""
     if precondition is None:
         return None
-    models = set(precondition.models)
-    actual = {instance.placement_id for instance in desired_instances(state) if instance.served_card.model_id in models}
-    if actual == set(precondition.placement_ids):
+    model_ids = set(precondition.models)
+    affected = (instance for instance in desired_instances(state) if instance.served_card.model_id in model_ids)
+    if {instance.placement_id for instance in affected} == set(precondition.placement_ids):
         return None
     reason = "the placements have changed since this change was planned"
     return Rejection("placements_changed", reason, "exo runners", ExitCode.CONFLICT)
@@ -83,7 +83,8 @@ def decide_promote(state: State, command: PromoteNode) -> Decision:
     node = state.nodes.get(command.node_id)
     if node is None:
         return Rejection("not_found", f"node {command.node_id!a} not found", "exo node list", ExitCode.NOT_FOUND)
-    if command.node_id in (state.successor or state.master, ""):
+    next_master = state.successor or state.master
+    if command.node_id in (next_master, ""):
         return ()
     if node.facts.votes is False:
         option = "--client" if node.facts.is_client else "--no-vote"
@@ -104,20 +105,21 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
 
 
 def _check_reservations(state: State, events: Sequence[Event]) -> Rejection | None:
-    """Check each instance that the events create against the ledger, independently of how it was planned."""
+    """Return a rejection if an instance that the events create would overcommit memory, however it was planned."""
     created = [event.instance for event in events if isinstance(event, InstanceCreated)]
     for instance in created:
         if instance.placement is not None and instance.placement.force:
             continue
         deleted = [state.instances[event.instance_id] for event in events if isinstance(event, InstanceDeleted)]
-        for exceeded in find_overcommitments(without_instances(state, deleted), instance):
-            # The processes of a paused instance still have their memory, unless another instance was given it.
-            if not instance.is_resumed or exceeded.reserved_bytes:
-                return reject_overcommitment(instance, exceeded, "exo node list")
+        for overcommitment in find_overcommitments(without_instances(state, deleted), instance):
+            # A resumed instance is still loaded, so it lacks memory only where another instance has reserved some.
+            if not instance.is_resumed or overcommitment.reserved_bytes:
+                return reject_overcommitment(instance, overcommitment, "exo node list")
     return None
 
 
 def _dispatch(state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:  # noqa: C901
+    """Pass a command to the handler for its type."""
     match command:
         case PlaceInstance():
             return instances.decide_place(state, command, command_id, busy)
@@ -193,7 +195,7 @@ def _shut_down_node_runners(state: State, node_id: str) -> list[Event]:
 
 
 def _decide_node_report(state: State, report: ReportNode) -> Decision:
-    """Log a node's changed facts or its joining, and reject a report from an earlier incarnation."""
+    """Log that a node joined, restarted or changed its facts. Reject a report from an earlier incarnation."""
     current = state.nodes.get(report.node_id)
     if current is not None and current.incarnation > report.incarnation:
         return Rejection(
@@ -227,11 +229,14 @@ def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
         if report.node_id not in instance.node_ids:
             continue
         if report.may_return and instance.placement is not None and instance.placement.reschedule:
-            ending = pause.pause_events(state, instance, DeleteReason.NODE_LOST)
+            instance_events = pause.pause_events(state, instance, DeleteReason.NODE_LOST)
         else:
-            ending = [*instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST)]
+            instance_events = [*instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST)]
+        # Skip the runner shutdowns and the task endings that `events` already has.
         events += [
-            event for event in ending if event not in events and getattr(event, "task_id", None) not in deleted_task_ids
+            event
+            for event in instance_events
+            if event not in events and getattr(event, "task_id", None) not in deleted_task_ids
         ]
     has_stopped = report.may_return and state.nodes[report.node_id].facts.is_stopping
     reason = "stopped" if has_stopped else report.reason
@@ -276,7 +281,7 @@ def _decide_download_report(state: State, report: ReportDownload) -> Decision:
 
 
 def _decide_task_report(state: State, report: ReportTask) -> Decision:
-    """Log the start or end of a task. For a deleted instance, accept only reports that end the task."""
+    """Log a task's start, its end or both. If its instance was deleted, accept only a report that ends the task."""
     task = report.task
     task_id = report.task.task_id
     is_instance_deleted = task.instance_id not in state.instances
@@ -284,15 +289,15 @@ def _decide_task_report(state: State, report: ReportTask) -> Decision:
         return Rejection("stale", f"task {task_id} refers to an unknown instance")
     if is_instance_deleted and not report.ends:
         return Rejection("stale", f"task {task_id} is running on a deleted instance")
-    current = state.tasks.get(task_id)
+    logged_task = state.tasks.get(task_id)
     events: list[Event] = []
-    if current is None:
+    if logged_task is None:
         if not report.begins:
             return Rejection("stale", f"task {task_id} has already finished")
         running = task.model_copy(update={"task_status": TaskStatus.RUNNING, **_EMPTY_RESULT_FIELDS})
         events.append(TaskCreated(task_id=task_id, task=running if report.ends else task))
     if report.ends:
-        if current is None or current.task_status in ACTIVE_TASK_STATUSES:
+        if logged_task is None or logged_task.task_status in ACTIVE_TASK_STATUSES:
             events.append(
                 TaskStatusUpdated(
                     task_id=task_id,
@@ -316,7 +321,7 @@ _EMPTY_RESULT_FIELDS = {
 
 
 def orphan_cleanup_commands(state: State) -> Iterator[tuple[str, Command]]:
-    """Yield `(ID, cleanup command)` for each runner and task whose instance was deleted."""
+    """Yield the ID and a cleanup command for each runner and task whose instance was deleted."""
     for runner_id in state.runners:
         if state.instance_of_runner(runner_id) is None:
             yield runner_id, ForgetRunner(runner_id=runner_id)

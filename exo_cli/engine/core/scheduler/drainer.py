@@ -35,17 +35,18 @@ def decide_cordon(state: State, command: CordonNode) -> Decision:
     if cordon is None and command.node_id not in state.nodes:
         return _reject_unknown_node(command.node_id)
     if cordon is not None and command.ends_after_seconds in (None, cordon.ends_after_seconds):
-        return ()
+        return ()  # The deadline does not change.
     return (NodeCordoned(node_id=command.node_id, ends_after_seconds=command.ends_after_seconds),)
 
 
 def decide_uncordon(state: State, command: UncordonNode) -> Decision:
-    """Uncordon a node, and delete the replacements for its instances that are not ready yet."""
+    """Uncordon a node, and delete the unready replacements of its instances that no other cordon still needs."""
+    # The command may also clear the memory limits that were learned from the node's failures.
     resets_limits = command.resets_limits and any(limit.node_id == command.node_id for limit in state.memory_limits)
-    uncordoned = NodeUncordoned(node_id=command.node_id, resets_limits=resets_limits)
+    uncordon_event = NodeUncordoned(node_id=command.node_id, resets_limits=resets_limits)
     if command.node_id not in state.cordons:
         if resets_limits:
-            return (uncordoned,)
+            return (uncordon_event,)
         return () if command.node_id in state.nodes else _reject_unknown_node(command.node_id)
     other_cordons = state.cordons.keys() - {command.node_id}
     events: list[Event] = []
@@ -53,7 +54,7 @@ def decide_uncordon(state: State, command: UncordonNode) -> Decision:
         replacement = find_replacement(state, instance.instance_id)
         if replacement and other_cordons.isdisjoint(instance.node_ids) and not is_serving(state, replacement):
             events += deletion_events(state, replacement.instance_id, DeleteReason.EVICTED)
-    return (*events, uncordoned)
+    return (*events, uncordon_event)
 
 
 def _reject_unknown_node(node_id: str) -> Rejection:
@@ -97,11 +98,11 @@ def _relax_constraints(placement: Placement | None, plan: Plan) -> Placement | N
 
 
 def plan_replacement(state: State, instance: Instance) -> Plan | Rejection:
-    """Plan a replacement instance, preferring the original's strategy and node count and falling back to any."""
+    """Plan a replacement, preferring the original's strategy and node count. Return a rejection if nothing fits."""
     command = replacement_command(instance)
     plan = choose_plan(state, command)
     if not _is_feasible(plan) and command.min_nodes > 1:
-        strategy = "tensor" if command.transport == "rdma" else None
+        strategy = "tensor" if command.transport == "rdma" else None  # RDMA requires tensor parallelism.
         fallback = choose_plan(state, copy_with(command, {"strategy": strategy, "min_nodes": 1}))
         plan = fallback if _is_feasible(fallback) else plan
     if isinstance(plan, Rejection) or not plan.missing_bytes:
@@ -140,6 +141,7 @@ def find_drain_blockers(state: State, node_id: str) -> list[DrainBlocker]:
 
 
 def _find_blocker(state: State, instance: Instance) -> DrainBlocker:
+    """Return what an instance's drain waits for: room elsewhere, its replacement's start, or its own requests."""
     replacement = find_replacement(state, instance.instance_id)
     if replacement is None:
         plan = plan_replacement(state, instance)
@@ -151,10 +153,10 @@ def _find_blocker(state: State, instance: Instance) -> DrainBlocker:
     if status != "ready":
         return DrainBlocker(instance, f"waiting for {target}: {progress}", is_permanent=status == "failed")
     instance_id = instance.instance_id
-    count = sum(
+    n_running = sum(
         task.instance_id == instance_id and task.task_status in ACTIVE_TASK_STATUSES for task in state.tasks.values()
     )
-    requests = format_count(count, "running request") if count else "its last requests"
+    requests = format_count(n_running, "running request") if n_running else "its last requests"
     return DrainBlocker(instance, f"waiting for {requests}; new requests go to {target}")
 
 
@@ -169,7 +171,11 @@ class DrainTracker:
     def due_commands(
         self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
     ) -> Iterator[MoveInstance]:
-        """Yield the migration steps that are due. `now` is monotonic seconds; `at` is the master's wall-clock time."""
+        """Yield a migration step for each draining instance that is due for one.
+
+        A step is due if the drain is overdue, a replacement can be placed, or the replacement serves and the original
+        has been idle for the grace period. `now` is monotonic seconds; `at` is the master's wall-clock time.
+        """
         if not state.cordons and not any(instance.replaces for instance in state.instances.values()):
             self._idle_since = {}
             self._last_planned_index = {}
@@ -185,7 +191,7 @@ class DrainTracker:
             replacement = find_replacement(state, instance.instance_id)
             is_due = is_drain_overdue(state, instance, at)
             if replacement is None:
-                is_due |= self._finds_room(state, instance)
+                is_due |= self._try_planning_replacement(state, instance)
             elif is_serving(state, replacement) and not is_in_use(state, instance, busy_ids):
                 idle_since[instance_id] = self._idle_since.get(instance_id, now)
                 is_due |= now - idle_since[instance_id] >= DRAIN_GRACE_SECONDS
@@ -193,8 +199,8 @@ class DrainTracker:
                 yield MoveInstance(instance_id=instance_id, at=at)
         self._idle_since = idle_since
 
-    def _finds_room(self, state: State, instance: Instance) -> bool:
-        """Return whether a replacement fits, unless this state has been tried before."""
+    def _try_planning_replacement(self, state: State, instance: Instance) -> bool:
+        """Return whether a replacement fits, or False for a stopped instance or a log index that was already tried."""
         if has_failed_permanently(state, instance) or self._last_planned_index[instance.instance_id] == state.index:
             return False
         self._last_planned_index[instance.instance_id] = state.index

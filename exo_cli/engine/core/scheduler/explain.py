@@ -82,7 +82,8 @@ def _evaluate_rule(context: _RunnerContext, rule: str, *, upstream: bool) -> Rul
         if (getattr(candidate, "runner_id", None) or runner_id) == runner_id and candidate.instance_id == instance_id
     )
     action = next(actions, None)
-    if action is None or (rule == "kill runner" and upstream and not _would_upstream_kill(context)):
+    is_skipped_upstream = rule == "kill runner" and upstream and not _would_upstream_kill(context)
+    if action is None or is_skipped_upstream:
         return RuleVerdict(rule, False, _EXPLAINERS[rule](context))
     return RuleVerdict(rule, True, f"{action.type} is next")
 
@@ -100,18 +101,18 @@ def _infer_local_state(state: State, node_id: str, at: datetime | None) -> Local
         shard = instance.shard_on_node(node_id)
         runner = state.runners.get(shard.runner_id) if shard is not None else None
         if shard is not None and runner is not None:
-            # A sibling that reported later is not the incarnation that this runner connected to.
-            group: dict[str, int | None] = {}
+            # A rank that reported after this runner is not the process that it connected to, so it gets no attempt.
+            group_attempts: dict[str, int | None] = {}
             for member_id in instance.runner_ids:
                 member = state.runners.get(member_id)
                 if member is not None:
-                    group[member_id] = member.attempt if member.since_index <= runner.since_index else None
+                    group_attempts[member_id] = member.attempt if member.since_index <= runner.since_index else None
             local.runners[shard.runner_id] = LocalRunner(
                 shard.runner_id,
                 instance,
-                runner.attempt or 0,
-                runner.status,
-                group_attempts=group,
+                attempt=runner.attempt or 0,
+                status=runner.status,
+                group_attempts=group_attempts,
                 forwarded=running_task_ids,
             )
         failures = state.failures.get(instance.instance_id)
@@ -160,6 +161,7 @@ def _explain_no_kill(context: _RunnerContext) -> str:
 
 
 def _explain_no_create(context: _RunnerContext) -> str:
+    """Say why no runner is created: it exists, the instance or a sibling has failed, or a backoff is running."""
     state = context.view.state
     instance_id = context.instance.instance_id
     if context.shard.runner_id in context.view.local.runners:
@@ -212,17 +214,18 @@ def _explain_no_connect(context: _RunnerContext) -> str:
 
 
 def _explain_no_load(context: _RunnerContext) -> str:
+    """Say why the model is not loading: the runner's status, a node without its files, or a sibling's status."""
     instance = context.instance
     nodes_without_files = (node_id for node_id in instance.node_ids if not context.view.has_files(instance, node_id))
-    pending_node_id = next(nodes_without_files, None)
+    incomplete_node_id = next(nodes_without_files, None)
     required_status = "RunnerIdle" if context.shard.world_size == 1 else "RunnerConnected"
     if context.status_name != required_status:
         return f"runner is {context.status_name}, not {required_status}"
-    if pending_node_id is not None:
-        shard = next(candidate for candidate in instance.shards if candidate.node_id == pending_node_id)
+    if incomplete_node_id is not None:
+        shard = next(candidate for candidate in instance.shards if candidate.node_id == incomplete_node_id)
         return (
-            f"waits for node {pending_node_id}: {context.describe_rank(shard)}; "
-            f"{_describe_download(context, pending_node_id)}"
+            f"waits for node {incomplete_node_id}: {context.describe_rank(shard)}; "
+            f"{_describe_download(context, incomplete_node_id)}"
         )
     return context.describe_blocker(frozenset({"RunnerConnected", "RunnerLoading", "RunnerLoaded"})) or "not blocked"
 
@@ -262,7 +265,8 @@ def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream:
     statuses = [runner.status.type if runner is not None else None for runner in runners]
     failures = state.failures.get(instance.instance_id)
     is_terminal = failures is not None and failures.terminal
-    if is_terminal or all(status in SERVING for status in statuses) or _TRANSIENT_STATUSES & set(statuses):
+    is_in_progress = not _TRANSIENT_STATUSES.isdisjoint(statuses)
+    if is_terminal or all(status in SERVING for status in statuses) or is_in_progress:
         return False
     if any(runner is not None and isinstance(runner.status, RunnerFailed) for runner in runners):
         return False
@@ -280,7 +284,8 @@ def explain_matching_runners(
 ) -> list[rpc.Reason]:
     """Return the rule verdicts, as JSON values, for each placed runner that matches `prefix`.
 
-    The prefix is matched against the runner, instance, model and node IDs and the node name.
+    The prefix is matched against the runner, instance, model and node IDs and the node name. `node` is a prefix that
+    the node ID must also have.
     """
     rows: list[rpc.Reason] = []
     for instance in state.instances.values():

@@ -57,7 +57,7 @@ class Failure(NamedTuple):
 
 
 def find_failure(state: State, instance: Instance) -> Failure:
-    """Return an instance's latest failure, or an empty one. A download comes first, since runners wait for it."""
+    """Return an instance's failed download, which runners wait for, else its runner failure, else an empty one."""
     names = {node_id: node.facts.name for node_id, node in state.nodes.items()}
     for progress in state.downloads_of(instance):
         if progress.kind is DownloadKind.FAILED:
@@ -70,18 +70,21 @@ def find_failure(state: State, instance: Instance) -> Failure:
 
 
 def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = False) -> list[str]:
-    """Return what to do about an instance that is down, best first. While it `is_retried`, only cures are listed."""
+    """Return hints for an instance that is down, best first.
+
+    Without a known remedy, suggest the logs and a restart, unless exo still retries the instance (`is_retried`).
+    """
     failure = find_failure(state, instance)
-    templates = _list_cures(state, instance, failure)
+    templates = _list_specific_hints(state, instance, failure)
     if not templates and not is_retried:
         templates = (_LOGS, _RETRY) if failure.runner_id else (_RETRY,)
-    model = instance.model_card.model_id
-    path = instance.model_card.path
-    values = {**failure._asdict(), "instance": instance.instance_id, "source": path or model, "model": model}
+    model_id = instance.model_card.model_id
+    source = instance.model_card.path or model_id
+    values = {**failure._asdict(), "instance": instance.instance_id, "source": source, "model": model_id}
     return [fill_hint(template, **values) for template in templates]
 
 
-def _list_cures(state: State, instance: Instance, failure: Failure) -> tuple[str, ...]:
+def _list_specific_hints(state: State, instance: Instance, failure: Failure) -> tuple[str, ...]:
     """Return the hint templates for a failure whose remedy is known, or none."""
     if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:
         return (_REPLACE,)

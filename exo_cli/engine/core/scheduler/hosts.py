@@ -14,38 +14,40 @@ def _members_by_name(state: State) -> dict[str, str]:
 
 
 def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
-    """Return the names of nodes, with "" for one that is absent or shares its name with another."""
+    """Return each node's name, or "" for a node that is absent or shares its name with another."""
     names = {node_id: name for name, node_id in _members_by_name(state).items()}
     return tuple(names.get(node_id, "") for node_id in node_ids)
 
 
 def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
-    """Return the lost instance with each absent node replaced by the member that now has its name."""
+    """Return a pending placement's lost instance, with each absent node replaced by the member that has its name."""
     lost = pending.instance
-    members = _members_by_name(state)
+    ids_by_name = _members_by_name(state)
     if (placement := lost.placement) is None:
         return lost
-    # These names may have been ambiguous all along, so only a node that joined after the loss can inherit one.
-    lost_at = state.past_instances.get(lost.instance_id, state.index)
-    new_members = {name for name, node_id in members.items() if state.nodes[node_id].since_index > lost_at}
+
+    # A rank's host name may have been ambiguous all along, so only a node that joined after the loss can inherit it.
+    lost_at_index = state.past_instances.get(lost.instance_id, state.index)
+    joined_names = {name for name, node_id in ids_by_name.items() if state.nodes[node_id].since_index > lost_at_index}
     rank_names = zip(lost.node_ids, pending.node_names, strict=False)
     constraint_names = zip(placement.nodes, placement.node_names, strict=False)
-    names: dict[str, str] = {node_id: name for node_id, name in rank_names if name in new_members}
-    names |= {node_id: name for node_id, name in constraint_names if name in members}
+    names_by_old_id: dict[str, str] = {node_id: name for node_id, name in rank_names if name in joined_names}
+    names_by_old_id |= {node_id: name for node_id, name in constraint_names if name in ids_by_name}
+
     old_ids = {*placement.nodes, *lost.node_ids}
     new_ids = {
-        node_id: members[name]
-        for node_id, name in names.items()
-        if node_id not in state.nodes and members[name] not in old_ids
+        node_id: ids_by_name[name]
+        for node_id, name in names_by_old_id.items()
+        if node_id not in state.nodes and ids_by_name[name] not in old_ids
     }
     is_ambiguous = len(set(new_ids.values())) < len(new_ids)
     if is_ambiguous or not new_ids:
-        return lost
+        return lost  # The same object tells the rescheduler that no node ID has changed.
 
-    def move(shards: Sequence[Shard]) -> tuple[Shard, ...]:
+    def remap_nodes(shards: Sequence[Shard]) -> tuple[Shard, ...]:
         return tuple(copy_with(shard, {"node_id": new_ids.get(shard.node_id, shard.node_id)}) for shard in shards)
 
     nodes = tuple(new_ids.get(node_id, node_id) for node_id in placement.nodes)
-    original_shards = move(placement.original_shards) if placement.original_shards else None
+    original_shards = remap_nodes(placement.original_shards) if placement.original_shards else None
     placement = copy_with(placement, {"nodes": nodes, "original_shards": original_shards})
-    return copy_with(lost, {"placement": placement, "shards": move(lost.shards)})
+    return copy_with(lost, {"placement": placement, "shards": remap_nodes(lost.shards)})

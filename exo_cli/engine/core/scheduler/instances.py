@@ -1,4 +1,7 @@
-"""Instance lifecycle decisions for the decider: turn place, unload, delete and restart commands into events."""
+"""Instance lifecycle decisions for the decider: turn place, unload, delete and restart commands into events.
+
+A placement is the desired state that successive instances implement. It is pending while it has lost its instance.
+"""
 
 from collections.abc import Collection
 
@@ -50,9 +53,9 @@ def find_existing_instance(state: State, command: PlaceInstance) -> Instance | N
 
 
 def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
-    """Return the instances that satisfy the command, ignoring `new` and preferring those not draining.
+    """Return the instances that satisfy the command, ignoring its `new` flag and preferring those not draining.
 
-    The lost instances of matching pending placements come last.
+    The last entries are the lost instances of matching pending placements.
     """
     placed = [instance for instance in state.instances.values() if satisfies_command(instance, command)]
     lost = (follow_hosts(state, pending) for pending in state.pending_placements.values())
@@ -63,7 +66,10 @@ def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
 
 
 def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
-    """Set the default context length on a command that creates an instance. It never causes an eviction."""
+    """Return the command with the default context length filled in, which never causes a further eviction.
+
+    Return it unchanged if it has a context length, if an instance already satisfies it, or if the model does not fit.
+    """
     if command.context_tokens is not None or find_existing_instance(state, command):
         return command
     _, plan = choose_plan_with_evictions(state, command)
@@ -75,7 +81,7 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
     """Return the events that place a model, evictions first; none if a matching instance exists."""
     if existing := find_existing_instance(state, command):
-        return _pin_context(existing, command)
+        return _raise_min_context(existing, command)
     if find_retried_placement(state, command, command_id):
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
@@ -105,14 +111,14 @@ def _build_placement(state: State, command: PlaceInstance, instance: Instance) -
     )
 
 
-def _pin_context(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
-    """Keep a default context from being shortened below a length that a user has since asked for."""
+def _raise_min_context(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
+    """Return the event that keeps an exo-chosen context from being shortened below what a user now asks for, if any."""
     placement = instance.placement
     required_tokens = 0 if command.is_default_context else command.context_tokens or 0
     if placement is None or not placement.default_context_tokens or required_tokens <= placement.min_context_tokens:
         return ()
-    pinned = copy_with(placement, {"min_context_tokens": required_tokens})
-    return (PlacementAdopted(instance_id=instance.instance_id, placement=pinned),)
+    updated = copy_with(placement, {"min_context_tokens": required_tokens})
+    return (PlacementAdopted(instance_id=instance.instance_id, placement=updated),)
 
 
 def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:
@@ -123,21 +129,21 @@ def find_retried_placement(state: State, command: PlaceInstance, command_id: str
 
 
 def creation_events(state: State, instance: Instance) -> tuple[Event, ...]:
-    """Return the events that create an instance. A placement does not inherit earlier download failures."""
+    """Return the events that create an instance. If it has a placement, its failed downloads are first reset."""
     retries = _retry_download_events(state, instance) if instance.placement else ()
     return (*retries, InstanceCreated(instance=instance))
 
 
 def replacement_command(instance: Instance) -> PlaceInstance:
-    """Build the command that places an instance again with the same options, on as many nodes unless automatic."""
-    auto = instance.placement if instance.placement and instance.placement.is_auto else None
+    """Build the command that places an instance again with the same options and, unless `auto`, as many nodes."""
+    auto_placement = instance.placement if instance.placement and instance.placement.is_auto else None
     return PlaceInstance.model_validate(
         {
             **option_values(instance, InstanceOptions),
             "model_card": instance.model_card,
-            "strategy": AUTO_STRATEGY if auto else instance.strategy,
+            "strategy": AUTO_STRATEGY if auto_placement else instance.strategy,
             "engine": instance.engine,
-            "min_nodes": auto.min_nodes if auto else len(instance.shards),
+            "min_nodes": auto_placement.min_nodes if auto_placement else len(instance.shards),
             "context_tokens": instance.context_tokens,
             "keep_alive_seconds": instance.keep_alive_seconds,
             "new": True,
@@ -185,8 +191,8 @@ def decide_delete(state: State, command: DeleteInstance) -> Decision:
     """Return the events that delete an instance and its placement; none if it is already shutting down."""
     if (instance := placement_status(state, command.instance_id).latest_instance) is not None:
         return placement_deletion_events(state, instance.placement_id)
-    is_shutting_down = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
-    return () if is_shutting_down else _reject_unknown_instance(command.instance_id)
+    has_runners_left = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
+    return () if has_runners_left else _reject_unknown_instance(command.instance_id)
 
 
 def placement_deletion_events(state: State, placement_id: str) -> tuple[Event, ...]:
@@ -194,21 +200,26 @@ def placement_deletion_events(state: State, placement_id: str) -> tuple[Event, .
     events: list[Event] = []
     for instance in placement_instances(state, placement_id):
         events += deletion_events(state, instance.instance_id, DeleteReason.REQUESTED)
+    # Deleting an instance also ends its placement, so only a pending placement needs an event of its own.
     return tuple(events) or (PlacementDeleted(placement_id=placement_id),)
 
 
 def deletion_events(state: State, instance_id: str, reason: DeleteReason) -> tuple[Event, ...]:
-    """Return the events that end an instance's open tasks and then delete it. Runners report their own shutdown."""
+    """Return the events that end an instance's active tasks and then delete it. Runners report their own shutdown.
+
+    The tasks are canceled if a user asked for the deletion or the instance has no placement. Otherwise they fail.
+    """
     status = TaskStatus.CANCELLED
     error = None
     if reason is not DeleteReason.REQUESTED and state.instances[instance_id].placement is not None:
-        status, error = TaskStatus.FAILED, reason.value  # hashed with the state, so a code rather than a sentence
-    ended = [
+        status = TaskStatus.FAILED
+        error = reason.value  # hashed with the state, so a code rather than a sentence
+    task_events = [
         TaskStatusUpdated(task_id=task_id, task_status=status, error_message=error)
         for task_id, task in state.tasks.items()
         if task.instance_id == instance_id and task.task_status in ACTIVE_TASK_STATUSES
     ]
-    return (*ended, InstanceDeleted(instance_id=instance_id, reason=reason))
+    return (*task_events, InstanceDeleted(instance_id=instance_id, reason=reason))
 
 
 def decide_restart(state: State, command: RestartInstance) -> Decision:
@@ -223,6 +234,7 @@ def decide_restart(state: State, command: RestartInstance) -> Decision:
         runner = state.runners.get(runner_id)
         if runner is None:
             continue
+        # A failed runner cannot report its own shutdown, so it is removed at once.
         status = RunnerShutdown() if isinstance(runner.status, RunnerFailed) else RunnerShuttingDown()
         if runner.status.type != status.type:
             events.append(RunnerStatusUpdated(runner_id=runner_id, runner_status=status, attempt=runner.attempt))
@@ -230,6 +242,7 @@ def decide_restart(state: State, command: RestartInstance) -> Decision:
 
 
 def _retry_download_events(state: State, instance: Instance) -> tuple[Event, ...]:
+    """Return the events that reset an instance's failed downloads to pending and clear their errors."""
     reset = {"kind": DownloadKind.PENDING, "error_message": None, "permanent": False, "missing_disk_bytes": 0}
     reset |= {"cause": None, "path": None}
     failed = (progress for progress in state.downloads_of(instance) if progress.kind == DownloadKind.FAILED)

@@ -2,7 +2,8 @@
 
 The peer's kernel answers a probe and its times are lower bounds, so a busy node or CPU cannot look like a bad link.
 A routine probe is one handshake and one full-size segment. A thorough one, sent only on suspicion, has enough
-handshakes to estimate loss, and a packet train to estimate speed.
+handshakes to estimate loss, and a packet train to estimate speed. A symptom is what one sample points to; it becomes
+the path's fault once further samples confirm it.
 """
 
 from dataclasses import dataclass
@@ -14,7 +15,7 @@ from exo_cli.engine.core.lib.units import format_bit_rate
 CHECK_SECONDS = 7.0
 """The interval between routine probes of a healthy path. Each costs about 2 kB."""
 FAULT_CHECK_SECONDS = 3.0
-_SPARE_CHECK_SECONDS = 15.0
+_UNUSED_PATH_CHECK_SECONDS = 15.0
 THOROUGH_HANDSHAKES = 32
 SLOW_BYTES_PER_SECOND = 50_000
 _LOSSY_HANDSHAKES = 3  # of 32: reached in 97% of probes at 20% loss, and in 0.4% at 1%
@@ -81,20 +82,21 @@ class LinkFault:
 
 
 def classify_sample(sample: PathSample, min_rtt_seconds: float) -> LinkFault | None:
-    """Return the fault that one sample points to. `min_rtt_seconds` is the path's round trip without a queue."""
+    """Return the fault that one sample points to, or None. `min_rtt_seconds` is the round trip without queueing."""
     if sample.error:
         return LinkFault(ConditionKind.LINK_REFUSED, sample.error)
     # A full queue drops packets too, and large ones first.
-    is_queued = sample.rtt_seconds > min_rtt_seconds + _QUEUE_SECONDS
-    traffic = sample.traffic_bytes_per_second
-    if sample.lost >= _LOSSY_HANDSHAKES and not is_queued:
+    is_congested = sample.rtt_seconds > min_rtt_seconds + _QUEUE_SECONDS
+    traffic_rate = sample.traffic_bytes_per_second
+    if sample.lost >= _LOSSY_HANDSHAKES and not is_congested:
         detail = f"{sample.lost / sample.handshakes:.0%} of round trips failed"
-        return LinkFault(ConditionKind.LINK_LOSSY, detail) if traffic < _BUSY_BYTES_PER_SECOND else None
-    if sample.small_seconds < inf and not sample.is_delivered and not is_queued:
+        return LinkFault(ConditionKind.LINK_LOSSY, detail) if traffic_rate < _BUSY_BYTES_PER_SECOND else None
+    is_small_delivered = sample.small_seconds < inf
+    if is_small_delivered and not sample.is_delivered and not is_congested:
         detail = f"small packets arrive, but TCP segments of {sample.segment_bytes} bytes do not"
         return LinkFault(ConditionKind.LINK_MTU, detail)
-    if sample.is_thorough and (is_queued or sample.is_delivered):
-        rate = max(sample.bytes_per_second or 1, traffic)
+    if sample.is_thorough and (is_congested or sample.is_delivered):
+        rate = max(sample.bytes_per_second or 1, traffic_rate)  # Other traffic also proves that much capacity.
         if rate < SLOW_BYTES_PER_SECOND:
             return LinkFault(ConditionKind.LINK_SLOW, f"it carries about {format_bit_rate(rate)}", rate)
     return None
@@ -131,7 +133,8 @@ class PathDiagnosis:
         self.is_connectable = True
         self.is_settled = False
         """Whether a sample since the last `recheck` has left nothing to confirm."""
-        self._next_probe_at = self._thorough_at = -inf
+        self._next_probe_at = -inf  # infinite while a probe is in flight
+        self._last_thorough_at = -inf
         self._is_thorough_due = False
         self._port_offset = _PUBLISH_PORT
         self._min_rtt_seconds = inf
@@ -140,6 +143,10 @@ class PathDiagnosis:
         self._first_contact_at = inf  # since the symptom began
         self._confirmations = self._refutations = self._calm_probes = 0
         self._backoff_seconds = 0.0
+
+    @property
+    def _is_probe_in_flight(self) -> bool:
+        return self._next_probe_at == inf
 
     def take_due(self, contact_at: float, now: float) -> PathProbe | None:
         """Return the probe to send now, if any. The next is due only after `record`."""
@@ -151,9 +158,9 @@ class PathDiagnosis:
         return PathProbe(self.address, self._port_offset, handshakes, contact_at)
 
     def recheck(self) -> None:
-        """Probe at once, starting with the port that carries heartbeats."""
+        """Make a probe due now, unless one is in flight. Start with the heartbeat port, unless another is failing."""
         self.is_settled = False
-        if self._next_probe_at < inf:
+        if not self._is_probe_in_flight:
             self._next_probe_at = -inf
             if self.is_connectable:
                 self._port_offset = _PUBLISH_PORT
@@ -161,10 +168,10 @@ class PathDiagnosis:
                 self._is_thorough_due = True
 
     def suspect(self, now: float, max_backoff_seconds: float = _LOSS_BACKOFF_SECONDS) -> None:
-        """Ask for a thorough probe. Those that find nothing back off, so that a jittery link costs little traffic."""
+        """Make a thorough probe of a healthy path due, subject to a backoff that keeps a jittery link cheap."""
         backoff_seconds = min(self._backoff_seconds, max_backoff_seconds)
-        is_idle = self._next_probe_at < inf and self.fault is None and self.is_connectable
-        if is_idle and now >= self._thorough_at + backoff_seconds:
+        may_probe = not self._is_probe_in_flight and self.fault is None and self.is_connectable
+        if may_probe and now >= self._last_thorough_at + backoff_seconds:
             self._next_probe_at = now
             self._is_thorough_due = True
             self.is_settled = False
@@ -172,10 +179,10 @@ class PathDiagnosis:
     def postpone(self, now: float) -> None:
         """Probe rarely while a confirmed fault lasts, because another path works."""
         if self.fault and self.is_settled:
-            self._next_probe_at = now + _SPARE_CHECK_SECONDS
+            self._next_probe_at = now + _UNUSED_PATH_CHECK_SECONDS
 
     def record(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
-        """Apply a probe's result, which is None if this machine could not send it."""
+        """Update the fault from a probe's `sample` (None if it could not be sent), and schedule the next probe."""
         self._next_probe_at = now + CHECK_SECONDS
         self.is_settled = True
         self.is_testable = sample is not None
@@ -184,7 +191,7 @@ class PathDiagnosis:
         self.is_connectable = not sample.error
         self.has_delivered |= sample.is_delivered
         if sample.is_thorough:
-            self._thorough_at = now
+            self._last_thorough_at = now
         if self.is_connectable:  # A firewall may close only one port, so stay on one that fails.
             self._port_offset = (probe.port_offset + 1) % _N_PORTS
         if sample.lost < sample.handshakes:
@@ -193,18 +200,20 @@ class PathDiagnosis:
             self._next_probe_at += CHECK_SECONDS / 2  # jumbo frames cost more
         symptom = classify_sample(sample, self._min_rtt_seconds)
         self._update_fault(probe, sample, symptom, now)
-        self._schedule(probe, sample, now)
+        self._schedule_next_probe(probe, sample, now)
 
     def _update_fault(self, probe: PathProbe, sample: PathSample, symptom: LinkFault | None, now: float) -> None:
-        """Count a sample against the current fault and for its own symptom, then end or begin a fault if due."""
+        """End the current fault after enough samples refute it, and begin one after enough show the same symptom."""
         if self.fault is not None:
             self._refutations = self._refutations + 1 if _refutes(sample, self.fault.kind) else 0
             if self._refutations >= _REFUTATIONS:
                 self.fault = None
                 self._refutations = 0
+
+        # Count the consecutive samples with this symptom.
         kind = symptom.kind if symptom else None
         if self._symptom is ConditionKind.LINK_LOSSY and sample.lost == _LOSSY_HANDSHAKES - 1:
-            return  # neither confirms nor refutes it
+            return  # Loss just under the threshold neither confirms nor refutes the symptom.
         if kind != self._symptom:
             self._symptom = kind
             self._symptom_since = now
@@ -215,14 +224,15 @@ class PathDiagnosis:
             self._first_contact_at = min(self._first_contact_at, probe.contact_at)
         if symptom is None or self._confirmations < _CONFIRMATIONS or (self.fault and self.fault.kind is kind):
             return
+
         # A dead node is not a firewall: the peer must have kept running while the probes failed.
-        is_running = probe.contact_at >= self._first_contact_at + _CONTACT_SPAN_SECONDS
-        may_be_dead = kind is ConditionKind.LINK_REFUSED and not is_running
+        has_peer_kept_running = probe.contact_at >= self._first_contact_at + _CONTACT_SPAN_SECONDS
+        may_be_dead = kind is ConditionKind.LINK_REFUSED and not has_peer_kept_running
         self.fault = None if may_be_dead else symptom
         self._refutations = 0
         self._backoff_seconds = 0.0
 
-    def _schedule(self, probe: PathProbe, sample: PathSample, now: float) -> None:
+    def _schedule_next_probe(self, probe: PathProbe, sample: PathSample, now: float) -> None:
         """Choose when the next probe is sent and whether it is thorough.
 
         A new symptom is confirmed promptly, and a known fault is rechecked. On a healthy path, loss or delay asks for a
@@ -238,17 +248,16 @@ class PathDiagnosis:
                 self._is_thorough_due = True
                 self.is_settled = False
             elif now - probe.contact_at < CHECK_SECONDS:
-                # One thorough probe tells a firewall from heavy loss.
+                # The peer is alive but accepts no connection. One thorough probe tells a firewall from heavy loss.
                 self._next_probe_at = now + 0.5
                 self._is_thorough_due = self._confirmations == 1
         elif fault is not None:
             self._schedule_fault_check(fault, now, is_delayed=is_delayed)
         elif sample.is_thorough:
-            # Beside a download, probes cost little, and backing off would delay the next real fault.
+            # It found nothing. Back off, except on a busy link: probes cost little there, and a fault may follow.
             factor = 2 if sample.traffic_bytes_per_second < SLOW_BYTES_PER_SECOND else 1
-            self._backoff_seconds = min(
-                _JITTER_BACKOFF_SECONDS, max(_MIN_BACKOFF_SECONDS, factor * self._backoff_seconds)
-            )
+            backoff_seconds = max(_MIN_BACKOFF_SECONDS, factor * self._backoff_seconds)
+            self._backoff_seconds = min(_JITTER_BACKOFF_SECONDS, backoff_seconds)
             self._calm_probes = 0
         elif sample.lost:
             self.suspect(now)
@@ -266,9 +275,10 @@ class PathDiagnosis:
         is_refuted = self._refutations > 0
         self.is_settled = not is_refuted
         self._next_probe_at = now if is_refuted else now + FAULT_CHECK_SECONDS
-        if fault.kind is ConditionKind.LINK_SLOW and not is_refuted:  # A packet train takes much of such a link.
+        if fault.kind is ConditionKind.LINK_SLOW and not is_refuted:
+            # A thorough probe takes much of a slow link's bandwidth, so space them out, more so while it is delayed.
             wait_seconds = _DELAY_BACKOFF_SECONDS if is_delayed else _MIN_BACKOFF_SECONDS
-            self._is_thorough_due = now >= self._thorough_at + wait_seconds
+            self._is_thorough_due = now >= self._last_thorough_at + wait_seconds
             if self._is_thorough_due:
                 self._next_probe_at = now
         else:

@@ -98,21 +98,22 @@ class LinkTracker:
         self._includes_loopback = True
 
     def take_due(self, state: State, now: float) -> list[TrackedLink]:
-        """Return the links to measure now. Each is due again only after `record`."""
-        own = state.nodes.get(self._node_id)
-        addresses = {endpoint.address for endpoint in own.facts.endpoints} if own else set[str]()
+        """Sync the tracked links with the state, and return those to measure now. Each is due again after `record`."""
+        own_node = state.nodes.get(self._node_id)
+        addresses = {endpoint.address for endpoint in own_node.facts.endpoints} if own_node else set[str]()
         if addresses != self._own_addresses:  # the routes may have changed too
             self._links = {}
             self._own_addresses = addresses
-        previous = self._links
+        previous_links = self._links
         self._links = {}
-        for key in self._targets(state):
+        for key in self._list_targets(state):
             sink, _incarnation, address = key
-            self._links[key] = previous.get(key) or TrackedLink(sink, address)
+            self._links[key] = previous_links.get(key) or TrackedLink(sink, address)
         self._retest_stalled_rings(state, now)
-        # On a faulty link the test would fail, or take all of a slow one.
-        wanted = (link for link in self._links.values() if link.needs_measurement and link.fault is None)
-        due = [link for link in wanted if link.next_test_at <= now]
+
+        # Skip faulty links: the test would fail, or use up all the bandwidth of a slow link.
+        unmeasured = (link for link in self._links.values() if link.needs_measurement and link.fault is None)
+        due = [link for link in unmeasured if link.next_test_at <= now]
         for link in due:
             link.next_test_at = float("inf")
         return due
@@ -125,18 +126,19 @@ class LinkTracker:
             if had_fault and link.fault is None:
                 link.needs_measurement = True
                 link.backoff_seconds = MIN_BACKOFF_SECONDS
-                if link.next_test_at < float("inf"):
+                is_test_running = link.next_test_at == float("inf")
+                if not is_test_running:
                     link.next_test_at = float("-inf")
 
     def record_traffic(self, host: str, traffic: Traffic, now: float) -> None:
-        """Let the speed of the links to a host follow the latest interval of real traffic."""
+        """Update the speed of the healthy links to a host from the latest interval of real traffic."""
         for link in self._links.values():
             if address_host(link.address) == host and link.fault is None:
-                _follow_traffic(link, traffic, now)
+                _update_rate_from_traffic(link, traffic, now)
 
     def _retest_stalled_rings(self, state: State, now: float) -> None:
-        """Measure the links to the next rank once per attempt if a ring does not connect: a firewall may be new."""
-        previous = self._connecting_since
+        """Remeasure the links to the next rank, once per attempt, if a ring does not connect: a firewall may be new."""
+        previous_since = self._connecting_since
         self._connecting_since = {}
         for instance in state.instances.values():
             shard = instance.shard_on_node(self._node_id)
@@ -144,15 +146,15 @@ class LinkTracker:
             if shard is None or runner is None or runner.status.type != "RunnerConnecting":
                 continue
             key = (shard.runner_id, runner.attempt)
-            sink = instance.node_ids[(shard.rank + 1) % shard.world_size]
-            since = previous.get(key, now)
+            next_node_id = instance.node_ids[(shard.rank + 1) % shard.world_size]
+            since = previous_since.get(key, now)
             if now - since >= STALLED_RING_SECONDS:
                 since = float("inf")  # This attempt never counts as stalled again.
                 for link in self._links.values():
-                    link.needs_measurement |= link.sink == sink
+                    link.needs_measurement |= link.sink == next_node_id
             self._connecting_since[key] = since
 
-    def _targets(self, state: State) -> Iterator[tuple[str, int, str]]:
+    def _list_targets(self, state: State) -> Iterator[tuple[str, int, str]]:
         """Yield the (sink, its incarnation, address) of each link to measure."""
         for sink, node in state.nodes.items():
             for endpoint in candidate_endpoints(state, self._node_id, sink):
@@ -162,11 +164,15 @@ class LinkTracker:
                     yield sink, node.incarnation, endpoint.address
 
     def record(self, link: TrackedLink, result: Measurement | ProbeStatus, now: float) -> None:
-        """Apply the result of a test. One without a measurement is repeated with a backoff."""
+        """Apply a test's result to a link, and schedule its next test.
+
+        A test without a measurement is retried with a backoff. A blocked ring port counts only once two tests in a row
+        have found it, and is then retested periodically.
+        """
         edge = Edge(source=self._node_id, sink=link.sink, address=link.address)
         link.has_failed = result in {ProbeStatus.FAILED, ProbeStatus.WRONG_PEER}
         if isinstance(result, ProbeStatus):
-            if result in {ProbeStatus.OK, ProbeStatus.WRONG_PEER}:
+            if result in {ProbeStatus.OK, ProbeStatus.WRONG_PEER}:  # These tell whether the address reaches the peer.
                 link.edge = edge.model_copy(update={"is_broken": result is ProbeStatus.WRONG_PEER})
             link.next_test_at = now + link.backoff_seconds
             link.backoff_seconds = min(MAX_BACKOFF_SECONDS, 2 * link.backoff_seconds)
@@ -181,12 +187,13 @@ class LinkTracker:
         link.next_test_at = now + (BLOCKED_RETEST_SECONDS if result.blocked_port else MIN_BACKOFF_SECONDS)
 
     def pending_report(self, state: State) -> ReportLinks | None:
-        """Return a report if the state differs materially from the probes, which it also does after a rollback."""
+        """Return a report if the logged edges differ materially from the probes, as after a rollback, or else None."""
         edges = (self._build_edge(link) for link in self._links.values())
         report = ReportLinks(edges=tuple(edge for edge in edges if edge is not None))
         return report if decide_link_report(state, report) else None
 
     def _build_edge(self, link: TrackedLink) -> Edge | None:
+        """Return the edge to report for a link: its measurement, marked with its fault. None if it has neither."""
         if (fault := link.fault) is None:
             return link.edge
         edge = link.edge or Edge(source=self._node_id, sink=link.sink, address=link.address)
@@ -196,13 +203,15 @@ class LinkTracker:
         return edge.model_copy(update=updates)
 
 
-def _follow_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
+def _update_rate_from_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
     """Update a link's speed from real traffic, and schedule measurements until a lowered speed has recovered."""
     previous_saturated_rate = link.saturated_rate
     link.saturated_rate = traffic.bytes_per_second if traffic.is_saturated else None
     if link.edge is None or link.edge.bytes_per_second is None:
         return
     old_rate = link.edge.bytes_per_second
+
+    # While the speed is below its former value, measure it at doubling intervals, but not under saturating traffic.
     has_recovered = old_rate * _MATERIAL_RATIO >= link.former_rate
     if has_recovered or link.remeasure_seconds > _MAX_REMEASURE_SECONDS:
         link.former_rate = 0
@@ -214,7 +223,8 @@ def _follow_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
         link.needs_measurement = True
         link.remeasure_seconds *= 2
         link.remeasure_at = now + link.remeasure_seconds
-    # Any traffic proves that a link is faster, but only two saturated intervals in a row that it is slower.
+
+    # Any traffic can raise the speed, but it takes two saturated intervals in a row to lower it.
     min_rate = previous_saturated_rate if previous_saturated_rate and traffic.is_saturated else old_rate
     rate = max(traffic.bytes_per_second, min_rate)
     is_material = max(rate, old_rate) > min(rate, old_rate) * _MATERIAL_RATIO
@@ -233,17 +243,18 @@ def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
         remote = next((entry for entry in endpoints if entry.address == reported.address), None)
         if remote is None:
             continue
-        old = state.edges.get(edge_key(reported.source, reported.sink, reported.address))
+        logged = state.edges.get(edge_key(reported.source, reported.sink, reported.address))
         is_measured = reported.rtt_seconds is not None
-        if old is None and not (is_measured or reported.is_broken or reported.impairment):
-            continue  # as an edge, it would rank below every measured link
-        edge = old if old and not is_measured else reported  # keep the last measurement
+        if logged is None and not (is_measured or reported.is_broken or reported.impairment):
+            continue  # Nothing is known yet, and such an edge would rank below every measured link.
+
+        edge = logged if logged and not is_measured else reported  # keep the last measurement
         local = (entry for entry in state.nodes[edge.source].facts.endpoints if entry.interface == edge.interface)
         is_preferred = any(entry.is_preferred for entry in (remote, *local))
-        verdict = {"is_broken": reported.is_broken, "impairment": reported.impairment}
+        health = {"is_broken": reported.is_broken, "impairment": reported.impairment}
         rate = reported.bytes_per_second or edge.bytes_per_second
-        edge = edge.model_copy(update={**verdict, "bytes_per_second": rate, "is_preferred": is_preferred})
-        if old is None or _is_material_change(old, edge):
+        edge = edge.model_copy(update={**health, "bytes_per_second": rate, "is_preferred": is_preferred})
+        if logged is None or _is_material_change(logged, edge):
             events.append(TopologyEdgeCreated(edge=edge))
     return tuple(events)
 
@@ -256,6 +267,7 @@ def stale_edge_events(state: State, report: ReportNode) -> list[Event]:
 
 
 def _is_material_change(old: Edge, new: Edge) -> bool:
+    """Return whether an edge's health or route changed, or its speed or round trip by more than noise."""
     low_rate, high_rate = sorted(edge.bytes_per_second or 0 for edge in (old, new))
     low_rtt, high_rtt = sorted(edge.rtt_seconds or 0.0 for edge in (old, new))
     return (

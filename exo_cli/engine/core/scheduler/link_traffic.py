@@ -34,19 +34,19 @@ class Traffic:
 
 
 def summarize_traffic(old: Mapping[int, TcpCounters], new: Mapping[int, TcpCounters], seconds: float) -> Traffic:
-    """Compare two readings of the connections to a host, taken `seconds` apart and keyed by socket."""
+    """Summarize the traffic to a host between two snapshots of its TCP counters by socket, taken `seconds` apart."""
     pairs = [(old.get(key, TcpCounters()), after) for key, after in new.items()]
     acked_bytes = sum(after.acked_bytes - before.acked_bytes for before, after in pairs)
     segments = sum(after.segments - before.segments for before, after in pairs)
     retransmits = sum(after.retransmits - before.retransmits for before, after in pairs)
-    # Requests and responses keep a connection busy without filling the link, so there must be a backlog too.
-    # One that makes no progress says nothing about speed: its peer is gone, or it is waiting to retransmit.
-    backlogged = (
+    # Only a connection with a backlog can saturate the link: requests and responses keep it busy without filling it.
+    # It must also make progress. Otherwise its peer is gone, or it is waiting to retransmit.
+    backlogged_seconds = (
         after.busy_seconds - before.busy_seconds
         for before, after in pairs
         if after.unsent_bytes and after.acked_bytes - before.acked_bytes >= _MIN_PROGRESS_BYTES
     )
-    busy_seconds = min(seconds, max(backlogged, default=0.0))
+    busy_seconds = min(seconds, max(backlogged_seconds, default=0.0))
     is_saturated = busy_seconds >= _MIN_BUSY_SHARE * seconds
     return Traffic(
         bytes_per_second=round(acked_bytes / (busy_seconds if is_saturated else seconds)),

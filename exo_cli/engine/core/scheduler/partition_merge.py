@@ -1,7 +1,8 @@
 """Carry placements, their deletions and serving instances from the losing side of a partition to the winning side.
 
 A node installs the master's snapshot only once `diff_placements` finds nothing missing from it. Until then its own log
-still has the changes, so a crash cannot lose them.
+still has the changes, so a crash cannot lose them. Throughout, `local` is the losing side's state, and `snapshot` the
+winning side's. A tombstone is an entry of `ended_placements`, which keeps only the latest.
 """
 
 from collections import Counter
@@ -19,11 +20,11 @@ from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State, is_serving
 def diff_placements(
     local: State, snapshot: State, *, is_running: bool = False, yields_to_rejoining: bool = True
 ) -> MergePlacements | None:
-    """Return the user changes in `local` that a snapshot of the same cluster lacks, if any.
+    """Return the command that merges the user changes in `local` into the snapshot's side, or None if it has them all.
 
-    Evictions and expiry are not carried over: the other side may have been using the model. `is_running`
-    means that `local` is from this run of the node, so that its runners still exist. `yields_to_rejoining` is
-    false only for recordings before protocol 6.
+    Evictions and expiry are not carried over: the other side may have been using the model. `is_running` means that
+    `local` is from this run of the node, so that its runners still exist. `yields_to_rejoining` gives way to an
+    instance that another losing side has already kept, and is false only for recordings before protocol 6.
     """
     deleted = _find_missing_deletions(local, snapshot)
     missing, duplicates = _find_missing_placements(local, snapshot)
@@ -31,7 +32,7 @@ def diff_placements(
     if yields_to_rejoining:
         kept = [instance for instance in kept if not _is_rejoining(snapshot, instance.placement_id)]
     # A `--no-reschedule` placement is never restored, although its instance may be kept.
-    restored = tuple(instance for instance in missing if instance not in kept and not _is_pinned(instance))
+    restored = tuple(instance for instance in missing if instance not in kept and not _is_no_reschedule(instance))
     if not (deleted or restored or duplicates or kept):
         return None
     serving = tuple(PlacementRestored(instance=item, incarnations=local.incarnations_of(item)) for item in kept)
@@ -41,6 +42,7 @@ def diff_placements(
 def _find_missing_deletions(local: State, snapshot: State) -> list[str]:
     """Return the IDs of the placements that a user deleted in `local` and that have not ended in the snapshot."""
     active = _active_placements(snapshot)
+    # Once the snapshot may have dropped tombstones, a missing one no longer shows that a deletion is new to it.
     has_all_tombstones = len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS
     return [
         placement_id
@@ -51,33 +53,34 @@ def _find_missing_deletions(local: State, snapshot: State) -> list[str]:
 
 
 def _find_missing_placements(local: State, snapshot: State) -> tuple[list[Instance], list[str]]:
-    """Return the instances of the placements to carry over, and the IDs of those that the winning side duplicated.
+    """Return the instances of the local placements to carry over, and the IDs of those to drop as duplicates.
 
-    Each new placement of the winning side replaces one local placement of the same model.
+    Each placement that is new on the winning side makes one new local placement of the same model a duplicate. A
+    `--no-reschedule` placement is listed as missing unless such a new placement of its model is left over.
     """
     if not _may_restore(local, snapshot):
         return [], []
     winning = _active_placements(snapshot)
     losing = _active_placements(local)
-    # The winning side's new placements, by model.
-    unmatched = Counter(instance.served_card.model_id for key, instance in winning.items() if _is_unknown(local, key))
+    new_winners = (instance for placement_id, instance in winning.items() if _is_unknown(local, placement_id))
+    n_unmatched = Counter(instance.served_card.model_id for instance in new_winners)
     missing = list[Instance]()
     duplicates = list[str]()
     for placement_id, instance in losing.items():
-        if instance.placement is None or _is_pinned(instance) or not _is_unknown(snapshot, placement_id):
+        if instance.placement is None or _is_no_reschedule(instance) or not _is_unknown(snapshot, placement_id):
             continue
-        if unmatched[instance.served_card.model_id]:
-            unmatched[instance.served_card.model_id] -= 1
+        if n_unmatched[instance.served_card.model_id]:
+            n_unmatched[instance.served_card.model_id] -= 1
             duplicates.append(placement_id)
         else:
             missing.append(instance)
-    pinned = (instance for instance in losing.values() if _is_pinned(instance))
-    missing += [instance for instance in pinned if not unmatched[instance.served_card.model_id]]
+    no_reschedule = (instance for instance in losing.values() if _is_no_reschedule(instance))
+    missing += [instance for instance in no_reschedule if not n_unmatched[instance.served_card.model_id]]
     return missing, duplicates
 
 
 def _may_restore(local: State, snapshot: State) -> bool:
-    """Return whether a placement that the snapshot does not know can be taken for a new one."""
+    """Return whether a local placement that the snapshot does not know is surely new, so that it may be restored."""
     if snapshot.is_strict:
         return False  # A strict cluster acknowledges nothing on the losing side.
     if len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS:
@@ -88,7 +91,7 @@ def _may_restore(local: State, snapshot: State) -> bool:
 
 
 def _find_kept_instances(local: State, snapshot: State, missing: list[Instance]) -> list[Instance]:
-    """Return the instances that keep serving, among those whose placement the snapshot has or is `missing`."""
+    """Return the local instances that should keep serving, of placements that the snapshot has or is `missing`."""
     active = _active_placements(snapshot)
     return [
         instance
@@ -98,11 +101,13 @@ def _find_kept_instances(local: State, snapshot: State, missing: list[Instance])
 
 
 def _should_keep(local: State, snapshot: State, instance: Instance) -> bool:
-    """Return whether an instance served through the partition, and should replace what the winning side has.
+    """Return whether a local instance served through the partition, and should replace the winning side's.
 
-    A rival that is serving stays if it is the original, if its side was larger, or if only it has a running request.
+    The winning side's instance of the same placement (the rival) stays if it is serving and either is the original, was
+    on the larger side, or is the only one with a running request.
     """
-    is_cut_off = snapshot.master not in local.nodes and not snapshot.nodes.keys() >= {*instance.node_ids}
+    winner_has_all_nodes = snapshot.nodes.keys() >= {*instance.node_ids}
+    is_cut_off = snapshot.master not in local.nodes and not winner_has_all_nodes
     if not (is_cut_off and is_serving(local, instance) and _can_take_over(snapshot, instance)):
         return False
     for rival in placement_instances(snapshot, instance.placement_id):
@@ -125,11 +130,16 @@ def _is_rejoining(state: State, placement_id: str) -> bool:
     return pending is not None and pending.reason is PendingReason.REJOINING
 
 
-def _is_pinned(instance: Instance) -> bool:
+def _is_no_reschedule(instance: Instance) -> bool:
     return instance.placement is not None and not instance.placement.reschedule
 
 
 def _can_take_over(state: State, instance: Instance) -> bool:
+    """Return whether a losing side's instance may become its placement's instance in the winning side's `state`.
+
+    The placement must not have ended, except by node loss. The instance must be neither placed nor paused there
+    already, and none of its nodes may be cordoned.
+    """
     return (
         instance.placement is not None
         and state.ended_placements.get(instance.placement_id) in {None, DeleteReason.NODE_LOST}
@@ -140,7 +150,7 @@ def _can_take_over(state: State, instance: Instance) -> bool:
 
 
 def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
-    """Return the events for the changes that the state still lacks."""
+    """Return the events for those of a losing side's deletions, placements and instances that the state still lacks."""
     events = [
         event
         for placement_id in command.deleted
@@ -148,16 +158,18 @@ def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
         for event in placement_deletion_events(state, placement_id)
     ]
     events += [PlacementRestored(instance=lost) for lost in command.restored if _is_unknown(state, lost.placement_id)]
+    # Give each duplicate a tombstone, so that it is not offered again.
     events += [
         PlacementDeleted(placement_id=placement_id, reason=DeleteReason.MOVED)
         for placement_id in command.duplicates
         if _is_unknown(state, placement_id)
     ]
-    for restored in command.serving:
-        if _can_take_over(state, restored.instance):
-            for rival in placement_instances(state, restored.instance.placement_id):
+    # An instance that served through the partition displaces the winning side's, which is paused.
+    for restore_event in command.serving:
+        if _can_take_over(state, restore_event.instance):
+            for rival in placement_instances(state, restore_event.instance.placement_id):
                 events += pause_events(state, rival, DeleteReason.MOVED)
-            events.append(restored)
+            events.append(restore_event)
     return tuple(events)
 
 
@@ -170,7 +182,7 @@ def _is_unknown(state: State, placement_id: str) -> bool:
     if placement_id in state.ended_placements or placement_id in _active_placements(state):
         return False
     # During a rolling upgrade, a protocol 1 master deletes the instances of the nodes that were upgraded first.
-    tombstone = state.endings.get(placement_id)
-    if tombstone:
-        return tombstone.reason is DeleteReason.NODE_LOST
+    deletion = state.endings.get(placement_id)
+    if deletion:
+        return deletion.reason is DeleteReason.NODE_LOST
     return placement_id not in state.past_instances

@@ -14,10 +14,10 @@ from exo_cli.engine.core.state import PendingPlacement, State
 
 
 def pause_events(state: State, instance: Instance, reason: DeleteReason) -> list[Event]:
-    """Return the events that pause an instance. Its runners leave the state first, as they will not report an exit."""
-    runners = ((key, state.runners[key]) for key in instance.runner_ids if key in state.runners)
+    """Return the events that pause an instance. Its runners are removed first, as they will not report an exit."""
+    logged_ids = (runner_id for runner_id in instance.runner_ids if runner_id in state.runners)
     *task_events, deletion = deletion_events(state, instance.instance_id, reason)
-    shutdowns = [runner_shutdown_event(key, runner.attempt) for key, runner in runners]
+    shutdowns = [runner_shutdown_event(runner_id, state.runners[runner_id].attempt) for runner_id in logged_ids]
     return [*task_events, *shutdowns, copy_with(deletion, {"is_paused": True})]
 
 
@@ -29,13 +29,14 @@ def find_pause(state: State, instance: Instance) -> PendingPlacement | None:
 
 def is_memory_needed(state: State, node_id: str) -> bool:
     """Return whether an instance that is starting on a node's host needs the memory of the node's paused shards."""
-    paused: list[tuple[Instance, Shard]] = []
+    paused_shards: list[tuple[Instance, Shard]] = []
     for pending in state.pending_placements.values():
         shard = pending.instance.shard_on_node(node_id) if pending.is_paused else None
         if shard:
-            paused.append((pending.instance, shard))
-    if not paused or node_id not in state.nodes:
+            paused_shards.append((pending.instance, shard))
+    if not paused_shards or node_id not in state.nodes:
         return False
+
     ledger = Ledger(state)
     host_runners = (
         state.runners.get(shard.runner_id)
@@ -43,11 +44,13 @@ def is_memory_needed(state: State, node_id: str) -> bool:
         for shard in instance.shards
         if shard.node_id in ledger.neighbors(node_id)
     )
-    is_starting = any(runner is None or runner.status.type in _NOT_LOADED for runner in host_runners)
-    if not is_starting:
+    is_any_starting = any(runner is None or runner.status.type in _NOT_LOADED for runner in host_runners)
+    if not is_any_starting:
         return False
-    paused_claims = [ledger.read_claim(instance, shard) for instance, shard in paused]
-    return any(ledger.check(paused_claims))
+
+    paused_reservations = [ledger.read_claim(instance, shard) for instance, shard in paused_shards]
+    overcommitments = ledger.check(paused_reservations)
+    return any(overcommitments)
 
 
 _NOT_LOADED = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
@@ -56,7 +59,8 @@ _NOT_LOADED = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
 def fits_again(state: State, pending: PendingPlacement) -> bool:
     """Return whether the nodes of a paused instance, which must all be members, have the memory to resume it.
 
-    Free memory does not matter on a node that has neither restarted nor been given to another instance.
+    The instance is still loaded, so a shortage counts only if the node has restarted since the pause began, or if
+    another instance has reserved memory in the same pool.
     """
     instance = pending.instance
     if instance.placement is not None and instance.placement.force:

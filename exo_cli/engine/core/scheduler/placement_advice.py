@@ -30,7 +30,7 @@ _MAX_DELETE_CANDIDATES, _MAX_NODES_LISTED = 16, 8
 
 
 def add_advice(error: ExoError, state: State, request: PlacementRequest) -> ExoError:
-    """Return a refusal with the smallest change to the request, and to the machines, with which the model would fit."""
+    """Extend an "infeasible" error with the smallest changes to the request and the machines that make it fit."""
     if error.code != "infeasible":
         return error
     if request.command.evict:
@@ -45,11 +45,11 @@ def add_advice(error: ExoError, state: State, request: PlacementRequest) -> ExoE
         lines.append(nearest.what)
         hints.append(nearest.command)
         details["nearest"] = nearest.model_dump(mode="json")
-    if steps := _find_setup(state, request):
+    if steps := _find_setup_steps(state, request):
         lines.append(f"it would fit with {' and '.join(step.need for step in steps)}")
         lines += (step.obstacle for step in steps if step.obstacle not in error.message)
         hints += (step.hint for step in steps)
-    return type(error)("\n".join(lines), *hints or error.hints, code=error.code, details=details)
+    return type(error)("\n".join(lines), *(hints or error.hints), code=error.code, details=details)
 
 
 # Changes to the request
@@ -67,9 +67,9 @@ def suggest_alternative(state: State, request: PlacementRequest) -> Nearest | No
         if plan_request(without_instances(state, [instance]), request):
             description = f"it fits once {instance.instance_id} ({instance.served_card.model_id}) is deleted"
             return Nearest(what=description, command=f"exo delete {instance.instance_id}")
-    mapped = request.amend(mmap_experts=True)
-    if plan := plan_request(state, mapped):
-        return _describe_change("with some experts left on disk, which is much slower", request, mapped, plan)
+    with_mmap = request.amend(mmap_experts=True)
+    if plan := plan_request(state, with_mmap):
+        return _describe_change("with some experts left on disk, which is much slower", request, with_mmap, plan)
     return None
 
 
@@ -96,13 +96,14 @@ def _relax_constraints(request: PlacementRequest) -> Iterator[tuple[str, Placeme
 
 
 def _format_command(request: PlacementRequest, plan: Plan, *, changes_engine: bool = False) -> str:
-    """Return the command line of a request that has this plan: by its catalog name, or else by the plan's files."""
+    """Return the `exo place` command line for a plan, naming the model by its catalog name or else by its files."""
     command = plan.problem.command
-    requested = request.command.engine
-    has_choice = bool(request.name) or command.model_card.source == "gguf"
-    names_engine = changes_engine or (has_choice and requested == "mlx")
+    requested_engine = request.command.engine
+    has_engine_choice = bool(request.name) or command.model_card.source == "gguf"
+    # Spell out `--engine` if the advice changes it, or if the user chose mlx where another engine could be picked.
+    names_engine = changes_engine or (has_engine_choice and requested_engine == "mlx")
     if request.name:
-        command = copy_with(command, {"engine": requested})
+        command = copy_with(command, {"engine": requested_engine})
     return format_place_command(command, request.name, names_engine=names_engine)
 
 
@@ -128,28 +129,29 @@ def _count_reserved_bytes(instance: Instance) -> int:
 
 
 def suggest_context(state: State, request: PlacementRequest) -> Nearest | None:
-    """Offer the longest context up to the request's that fits and is longer than that of the model's instances.
+    """Suggest the longest context, up to the request's, that fits and beats the model's existing instances.
 
-    If none fits beside those instances, offer to delete them first.
+    If none fits beside those instances, suggest deleting them first. Return None if that does not help either.
     """
-    placed = list[Instance]()
+    existing = list[Instance]()
     if not request.command.new:
         commands = [variant.command for variant in list_variants(state, request.amend(context_tokens=None))]
         for instance in state.instances.values():
             if any(satisfies_command(instance, command) for command in commands):
-                placed.append(instance)
-    placed_tokens = max((instance.context_tokens for instance in placed), default=0)
-    if plans := _find_longest_plans(state, request, above_tokens=placed_tokens):
+                existing.append(instance)
+    existing_tokens = max((instance.context_tokens for instance in existing), default=0)
+
+    if plans := _find_longest_plans(state, request, above_tokens=existing_tokens):
         return _describe_contexts("it fits with", request, plans)
-    if not placed:
+    if not existing:
         return None
-    plans = _find_longest_plans(without_instances(state, placed), request, above_tokens=placed_tokens)
+    plans = _find_longest_plans(without_instances(state, existing), request, above_tokens=existing_tokens)
     if not plans:
         return None
     nearest = _describe_contexts("it fits with", request, plans)
-    placed_ids = [instance.instance_id for instance in placed]
-    what = f"without {', '.join(placed_ids)}, {nearest.what}"
-    return Nearest(what=what, command=f"exo delete {' '.join(placed_ids)} && {nearest.command}")
+    existing_ids = [instance.instance_id for instance in existing]
+    what = f"without {', '.join(existing_ids)}, {nearest.what}"
+    return Nearest(what=what, command=f"exo delete {' '.join(existing_ids)} && {nearest.command}")
 
 
 def suggest_gpu_context(state: State, request: PlacementRequest) -> Nearest | None:
@@ -161,9 +163,9 @@ def suggest_gpu_context(state: State, request: PlacementRequest) -> Nearest | No
 def _find_longest_plans(
     state: State, request: PlacementRequest, *, above_tokens: int = 0, accepts: Callable[[Plan], bool] = bool
 ) -> list[Plan]:
-    """Return the plan with the longest context for the request's KV cache, and for each smaller one that allows more.
+    """Return the longest-context plan at the request's KV cache precision, and at each lower one that allows more.
 
-    Contexts of at most `above_tokens` are left out.
+    Only plans that pass `accepts` and have a context longer than `above_tokens` count.
     """
     command = request.command
     plans = list[Plan]()
@@ -172,8 +174,8 @@ def _find_longest_plans(
     for kv_bits in (command.kv_bits, *smaller_kv_bits):
         if above_tokens >= wanted_tokens:
             break
-        shortest = (above_tokens // CONTEXT_STEP + 1) * CONTEXT_STEP
-        lengths = [*range(shortest, wanted_tokens, CONTEXT_STEP), wanted_tokens]
+        next_step_tokens = (above_tokens // CONTEXT_STEP + 1) * CONTEXT_STEP
+        lengths = [*range(next_step_tokens, wanted_tokens, CONTEXT_STEP), wanted_tokens]
         if plan := _find_longest(state, request.amend(kv_bits=kv_bits), lengths, accepts):
             plans.append(plan)
             above_tokens = plan.context_tokens
@@ -218,22 +220,23 @@ class _SetupStep(NamedTuple):
     obstacle: str = ""
 
 
-def _find_setup(state: State, request: PlacementRequest) -> Sequence[_SetupStep]:
-    """Return the fewest steps after which llama.cpp could use enough of the cluster for the model."""
+def _find_setup_steps(state: State, request: PlacementRequest) -> Sequence[_SetupStep]:
+    """Return the fewest installation steps after which the model would fit with llama.cpp; none if none would help."""
     steps = list(_list_setup_steps(state, request))
     for count in range(1, len(steps) + 1):
         for chosen in combinations(steps, count):
-            if plan_request(_assume(state, [step.apply for step in chosen]), request):
+            if plan_request(_change_node_facts(state, [step.apply for step in chosen]), request):
                 return chosen
     return ()
 
 
 def assume_gpu_builds(state: State) -> State:
     """Return the state as it would be if every node had a llama.cpp that can use its GPUs."""
-    return _assume(state, [_install_llamacpp, _enable_gpus])
+    return _change_node_facts(state, [_install_llamacpp, _enable_gpus])
 
 
-def _assume(state: State, changes: Sequence[Callable[[NodeFacts], NodeFacts]]) -> State:
+def _change_node_facts(state: State, changes: Sequence[Callable[[NodeFacts], NodeFacts]]) -> State:
+    """Return a hypothetical state in which each of the `changes` has been applied to every node's facts."""
     nodes = dict(state.nodes)
     for change in changes:
         nodes = {node_id: copy_with(node, {"facts": change(node.facts)}) for node_id, node in nodes.items()}
@@ -245,10 +248,12 @@ def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_Setu
     allowed = request.command.nodes or state.nodes
     servers = {key: node.facts for key, node in state.nodes.items() if key in allowed and not node.facts.is_client}
     without_engine = [facts for facts in servers.values() if not runs_on("llamacpp", facts)]
-    if names := ", ".join(shorten_node_name(facts.name) for facts in without_engine):
+    names = ", ".join(shorten_node_name(facts.name) for facts in without_engine)
+    if names:
         yield _SetupStep(f"llama.cpp on {names}", llamacpp_install_hint(names), _install_llamacpp)
     with_unused_gpus = [facts for facts in servers.values() if _enable_gpus(facts) != facts]
-    if names := ", ".join(shorten_node_name(facts.name) for facts in with_unused_gpus):
+    names = ", ".join(shorten_node_name(facts.name) for facts in with_unused_gpus)
+    if names:
         yield _SetupStep(f"a GPU build of llama.cpp on {names}", llamacpp_install_hint(names), _enable_gpus)
     rejection = reject_rpc_nodes(state, list(servers)) if len(servers) > 1 else None
     if rejection:

@@ -59,18 +59,19 @@ def list_plan_options(state: State, request: PlacementRequest) -> list[PlanOptio
     The winning variant comes first, and within a strategy and node count the best plan.
     """
     outcomes = [outcome.with_default_context() for outcome in plan_variants(state, request)]
-    fastest = plan_request(state, request.amend(strategy=AUTO_STRATEGY, layers=None))
-    if fastest:
-        fastest = default_context_plan(fastest)
+    auto_plan = plan_request(state, request.amend(strategy=AUTO_STRATEGY, layers=None))
+    if auto_plan:
+        auto_plan = default_context_plan(auto_plan)
+    winner = outcomes[0]
     options = list[PlanOption]()
     for outcome in outcomes:
-        for row in _list_rows(state, outcome, fastest):
-            options.append(_describe(state, row, outcome.variant, outcomes[0], fastest))
+        for row in _list_rows(state, outcome, auto_plan):
+            options.append(_build_option(state, row, outcome.variant, winner, auto_plan))
     return options
 
 
-def _list_rows(state: State, outcome: Outcome, fastest: Plan | None) -> list[_Row]:
-    """Return a variant's rows for every strategy, including its own plan and, if it is this variant's, `fastest`."""
+def _list_rows(state: State, outcome: Outcome, auto_plan: Plan | None) -> list[_Row]:
+    """Return a variant's rows for every strategy, with its own plan and, if it is this variant's, `auto_plan`."""
     command = outcome.variant.command
     state = without_instances(state, outcome.evicted)
     node_ids = filter_nodes(state, copy_with(command, {"layers": None}))
@@ -82,11 +83,11 @@ def _list_rows(state: State, outcome: Outcome, fastest: Plan | None) -> list[_Ro
     for strategy in STRATEGIES:
         rows += _merge_equal_reasons(list(_plan_strategy(state, outcome.variant, strategy, node_ids, max_nodes)))
     if outcome.candidate:
-        rows = _insert(rows, outcome.candidate.plan)
-    if fastest and (fastest.problem.card, fastest.problem.command.engine) == (command.model_card, command.engine):
-        is_listed = any(_is_same(row.result, fastest) for row in rows)
+        rows = _insert_chosen(rows, outcome.candidate.plan)
+    if auto_plan and (auto_plan.problem.card, auto_plan.problem.command.engine) == (command.model_card, command.engine):
+        is_listed = any(_is_same_plan(row.result, auto_plan) for row in rows)
         if not is_listed:
-            rows.append(_to_row(fastest))
+            rows.append(_to_row(auto_plan))
     return rows
 
 
@@ -109,7 +110,7 @@ def _plan_strategy(
 
 
 def _merge_equal_reasons(rows: list[_Row]) -> list[_Row]:
-    """Replace the rows of a strategy that has no plan at all with one, if its splits all fail for the same reason."""
+    """Collapse a strategy's rows into one if it has no plan, and all its multi-node splits fail for the same reason."""
     has_plan = any(isinstance(row.result, Plan) for row in rows)
     split_rows = rows[1:]  # Without a plan, only the first row is for a single node.
     if has_plan or len({row.result for row in split_rows}) > 1:
@@ -117,20 +118,21 @@ def _merge_equal_reasons(rows: list[_Row]) -> list[_Row]:
     return [rows[-1]._replace(n_nodes=None)]
 
 
-def _insert(rows: list[_Row], chosen: Plan) -> list[_Row]:
-    """Put the variant's own plan first among the rows of its strategy and node count."""
-    new = _to_row(chosen)
-    peers = (index for index, row in enumerate(rows) if (row.strategy, row.n_nodes) == (new.strategy, new.n_nodes))
-    position = next(peers, 0)
-    later = [row for row in rows[position:] if not _is_same(row.result, chosen)]
-    return [*rows[:position], new, *later]
+def _insert_chosen(rows: list[_Row], chosen: Plan) -> list[_Row]:
+    """Return the rows with `chosen` first among those of its strategy and node count, and without its duplicate."""
+    chosen_row = _to_row(chosen)
+    group = (chosen_row.strategy, chosen_row.n_nodes)
+    peer_indexes = (index for index, row in enumerate(rows) if (row.strategy, row.n_nodes) == group)
+    position = next(peer_indexes, 0)
+    later = [row for row in rows[position:] if not _is_same_plan(row.result, chosen)]
+    return [*rows[:position], chosen_row, *later]
 
 
 def _to_row(plan: Plan) -> _Row:
     return _Row(plan.problem.strategy, len(plan.shards), plan)
 
 
-def _is_same(result: Plan | str | None, other: Plan | None) -> bool:
+def _is_same_plan(result: Plan | str | None, other: Plan | None) -> bool:
     """Return whether two plans give the same layers to the same nodes, on one engine and in one format."""
     if not isinstance(result, Plan) or other is None:
         return False
@@ -142,11 +144,11 @@ def _is_same(result: Plan | str | None, other: Plan | None) -> bool:
     return identify(result) == identify(other)
 
 
-def _describe(state: State, row: _Row, variant: Variant, winner: Outcome, fastest: Plan | None) -> PlanOption:
+def _build_option(state: State, row: _Row, variant: Variant, winner: Outcome, auto_plan: Plan | None) -> PlanOption:
     """Convert a row to a `PlanOption`, with the reason that it is infeasible or lost to the winner."""
     command = variant.command
-    name = (command.adapter or command.model_card).model_id
-    option = PlanOption(model=name, engine=command.engine, strategy=row.strategy, n_nodes=row.n_nodes)
+    model_id = (command.adapter or command.model_card).model_id
+    option = PlanOption(model=model_id, engine=command.engine, strategy=row.strategy, n_nodes=row.n_nodes)
     if isinstance(row.result, str):
         return copy_with(option, {"why_not": row.result})
     plan = row.result
@@ -166,27 +168,29 @@ def _describe(state: State, row: _Row, variant: Variant, winner: Outcome, fastes
         "needed_bytes": sum(shard.memory_bytes for shard in plan.shards),
         "missing_bytes": plan.missing_bytes,
         "why_not": why_not,
-        "is_auto": _is_same(row.result, fastest),
+        "is_auto": _is_same_plan(row.result, auto_plan),
         "is_chosen": is_chosen,
-        "lost_because": None if why_not or is_chosen else _explain(state, row.result, variant, winner),
+        "lost_because": None if why_not or is_chosen else _explain_not_chosen(state, row.result, variant, winner),
     }
     if plan.missing_bytes:
         fields |= {"tokens_per_second": None, "speed_source": None}
     return PlanOption.model_validate(fields)
 
 
-def _explain(state: State, plan: Plan, variant: Variant, winner: Outcome) -> str:
+def _explain_not_chosen(state: State, plan: Plan, variant: Variant, winner: Outcome) -> str:
     """Return why a plan that fits was not chosen: an option excludes it, or it has a lower score."""
     command = variant.command
     strategy = plan.problem.strategy
     if command.layers:
         return "is not the split of --layers"
-    if (command.strategy or "pipeline") not in (AUTO_STRATEGY, strategy) or winner.candidate is None:
+    requested_strategy = command.strategy or "pipeline"
+    if requested_strategy not in (AUTO_STRATEGY, strategy) or winner.candidate is None:
         return f"needs --strategy {strategy}"
     if plan.problem.is_auto and command.strategy != AUTO_STRATEGY:
         return f"needs --strategy {AUTO_STRATEGY}"
     candidate = variant.to_candidate(state, plan)
     is_shorter = plan.context_tokens < winner.candidate.plan.context_tokens
-    if is_shorter and choose_best([winner.candidate, candidate]) is candidate:  # It won until the default grew.
+    if is_shorter and choose_best([winner.candidate, candidate]) is candidate:
+        # This plan scores higher, and lost only when the winner's context was extended to the default length.
         return "has a shorter context"
     return explain_loss(candidate, winner.candidate)

@@ -99,7 +99,7 @@ def resolve_command(
         raise _unsupported(
             f"{model.card.model_id} is a draft head, not a model", f"exo place BASE_MODEL --draft {name}"
         )
-    command = copy_with(command, {"model_card": _size_model(state, model, command.engine)})
+    command = copy_with(command, {"model_card": _size_card_for_engine(state, model, command.engine)})
     command = _resolve_draft(state, command, draft)
     if command.adapter:
         reason = validate_adapter(command.model_card, command.adapter, command.engine)
@@ -118,6 +118,7 @@ def resolve_command(
 
 
 def _check_llamacpp_options(command: PlaceInstance) -> None:
+    """Raise InfeasibleError if `--prefill-batch` or `--processor` does not suit the model or its engine."""
     card = command.model_card
     hint = format_place_command(copy_with(command, {"batch_tokens": None, "processor": None}))
     if card.gguf_layout is None and (command.batch_tokens or command.processor):
@@ -131,6 +132,7 @@ def _check_llamacpp_options(command: PlaceInstance) -> None:
 
 
 def _check_kv_bits(command: PlaceInstance) -> None:
+    """Raise InfeasibleError if the engine cannot quantize this model's KV cache."""
     card = command.model_card
     hint = format_place_command(copy_with(command, {"kv_bits": None}))
     if command.engine == "mlx":
@@ -142,6 +144,7 @@ def _check_kv_bits(command: PlaceInstance) -> None:
 
 
 def _check_expert_option(command: PlaceInstance, flag: str, without: dict[str, object]) -> None:
+    """Raise InfeasibleError unless llama.cpp runs a mixture of experts. `without` unsets `flag` for the hint."""
     card = command.model_card
     hint = format_place_command(copy_with(command, without))
     if card.gguf_layout is None:
@@ -154,8 +157,8 @@ def _unsupported(reason: str, *hints: str) -> InfeasibleError:
     return InfeasibleError(reason, *hints or ["exo models search"], code="unsupported_model")
 
 
-def _size_model(state: State, model: ModelFormat, engine: str) -> ModelCard:
-    """Return the card of a model as an engine will hold it. Raises InfeasibleError if the engine cannot run it."""
+def _size_card_for_engine(state: State, model: ModelFormat, engine: str) -> ModelCard:
+    """Return a model's card with its memory sizes in an engine. Raises InfeasibleError if the engine cannot run it."""
     card = model.card
     if engine.startswith("mlx") and card.source == "gguf" and not card.supports("completion"):
         hint = format_place_command(PlaceInstance(model_card=card, engine="llamacpp"))
@@ -173,6 +176,7 @@ def _size_model(state: State, model: ModelFormat, engine: str) -> ModelCard:
 
 
 def _check_mlx_support(state: State, model: ModelFormat) -> None:
+    """Raise InfeasibleError if the mlx engine lacks the model's architecture or a feature of its GGUF file."""
     card = model.card
     if card.source != "gguf" and not card.own_code and not model.is_known_to_mlx_lm:
         reason = f"{card.model_id} has architecture {card.family!a}, which mlx-lm does not support"
@@ -201,16 +205,16 @@ def _check_needs_no_token_types(model: ModelFormat) -> None:
         raise _unsupported(reason, Hint(f"exo place {EXAMPLE_MODELS['rerank']}", "safetensors rerankers run on MLX"))
 
 
-def _resolve_draft(state: State, command: PlaceInstance, model: ModelFormat | None) -> PlaceInstance:
-    """Size a draft model for the command's engine. Raises InfeasibleError if the draft source is unusable."""
+def _resolve_draft(state: State, command: PlaceInstance, draft_format: ModelFormat | None) -> PlaceInstance:
+    """Return the command with its draft model sized for the engine. Raises InfeasibleError for an unusable draft."""
     draft = command.draft
     if isinstance(draft, ModelCard):
         if not draft.supports("completion"):
             raise _unsupported(f"--draft: {draft.model_id} does not generate text")
-        if model and model.is_draft_head and command.engine != "llamacpp":
+        if draft_format and draft_format.is_draft_head and command.engine != "llamacpp":
             hint = format_place_command(copy_with(command, {"engine": "llamacpp"}))
             raise _unsupported(f"--draft: {draft.model_id} is a draft head, which needs the llamacpp engine", hint)
-        draft = _size_model(state, model or ModelFormat(draft), command.engine)
+        draft = _size_card_for_engine(state, draft_format or ModelFormat(draft), command.engine)
     if reason := validate_draft(command.model_card, draft, command.engine):
         raise _unsupported(f"--draft: {reason}", format_place_command(copy_with(command, {"draft": None})))
     return copy_with(command, {"draft": draft})
@@ -224,11 +228,12 @@ def check_kv_quantization(card: ModelCard, options: EngineOptions, hint: str) ->
 
 
 def resolve_transport(command: PlaceInstance, *, has_secret: bool = False) -> PlaceInstance:
-    """Restrict RDMA to tensor parallelism, and TLS to clusters with a secret. Raises InfeasibleError otherwise."""
+    """Return the command with the tensor strategy if it uses RDMA. Raises InfeasibleError for an unusable transport."""
     if command.transport == "rdma":
         layers = command.layers if command.strategy == "tensor" else None
         supported = copy_with(command, {"engine": "mlx", "strategy": "tensor", "layers": layers})
-        if command.engine != "mlx" or command.strategy == "pipeline" or command.layers != layers:
+        has_pipeline_options = command.strategy == "pipeline" or command.layers != layers
+        if command.engine != "mlx" or has_pipeline_options:
             reason = "--transport rdma requires the mlx engine and the tensor strategy"
             raise InfeasibleError(reason, format_place_command(supported))
         return supported

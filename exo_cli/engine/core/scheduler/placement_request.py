@@ -104,31 +104,37 @@ class Outcome(NamedTuple):
 
 
 def list_variants(state: State, request: PlacementRequest) -> list[Variant]:
-    """Return the variants that a request allows. There is at least one."""
+    """Return a variant for each engine and format that a request allows, with an error if that pair cannot work."""
+    # If the requested engine suits no format, try it with the first, so that there is always a variant.
     pairs = list(_list_pairs(request)) or [(request.command.engine, request.formats[0])]
     variants = list[Variant]()
-    for engine, model in pairs:
-        command = copy_with(request.command, {"engine": engine, "model_card": model.card})
+    for engine, model_format in pairs:
+        command = copy_with(request.command, {"engine": engine, "model_card": model_format.card})
         try:
             resolved = resolve_command(
-                state, command, model, request.draft, has_secret=request.has_secret, capability=request.capability
+                state,
+                command,
+                model_format,
+                request.draft,
+                has_secret=request.has_secret,
+                capability=request.capability,
             )
         except (InfeasibleError, UsageError) as error:
-            variants.append(Variant(command, model, error))
+            variants.append(Variant(command, model_format, error))
         else:
-            variants.append(Variant(resolved, model))
+            variants.append(Variant(resolved, model_format))
     return variants
 
 
 def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
-    """Yield the (engine, format) pairs that the requested engine allows. A dedicated engine replaces the others."""
+    """Yield the (engine, format) pairs that the requested engine allows."""
     requested = request.command.engine
-    for model in request.formats:
-        dedicated = dedicated_engine(model.card)
-        if dedicated and (requested == AUTO or (requested == "mlx" and model.card.source != "gguf")):
-            yield dedicated, model
+    for model_format in request.formats:
+        dedicated = dedicated_engine(model_format.card)  # such as one for embeddings; it replaces the text engines
+        if dedicated and (requested == AUTO or (requested == "mlx" and model_format.card.source != "gguf")):
+            yield dedicated, model_format
         else:
-            yield from ((engine, model) for engine in model.engines if requested in {AUTO, engine})
+            yield from ((engine, model_format) for engine in model_format.engines if requested in {AUTO, engine})
 
 
 def plan_variants(state: State, request: PlacementRequest) -> list[Outcome]:
@@ -142,8 +148,8 @@ def plan_variants(state: State, request: PlacementRequest) -> list[Outcome]:
         outcomes = [outcome.with_default_context() for outcome in outcomes]
     if candidates := [outcome.candidate for outcome in outcomes if outcome.candidate]:
         best = choose_best(candidates)
-        return sorted(outcomes, key=lambda outcome: outcome.candidate is not best)
-    return sorted(outcomes, key=lambda outcome: _rate_failure(state, outcome))
+        return sorted(outcomes, key=lambda outcome: outcome.candidate is not best)  # Only moves the winner first.
+    return sorted(outcomes, key=lambda outcome: _rank_error(state, outcome))
 
 
 def plan_request(state: State, request: PlacementRequest) -> Plan | None:
@@ -161,7 +167,7 @@ def refuse_request(state: State, request: PlacementRequest) -> ExoError:
 
 
 def choose_variant(state: State, request: PlacementRequest) -> Variant:
-    """Return the variant that an instance already satisfies, or else the winner."""
+    """Return the variant that an existing instance already satisfies, or else the one with the best plan."""
     variants = list_variants(state, request)
     if len(variants) == 1:
         return variants[0]
@@ -185,8 +191,11 @@ def _plan_variant(state: State, variant: Variant) -> Outcome:
     return Outcome(variant, variant.to_candidate(state, plan), evicted)
 
 
-def _rate_failure(state: State, outcome: Outcome) -> tuple[bool, bool, bool]:
-    """Prefer the error of the engine that the options are meant for, then of one that is installed and got further."""
+def _rank_error(state: State, outcome: Outcome) -> tuple[bool, bool, bool]:
+    """Return a sort key for failed variants that puts the most useful error first.
+
+    Prefer the engine that the options imply, then an installed engine, then one that got as far as planning.
+    """
     command = outcome.variant.command
     is_installed = any(runs_on(command.engine, node.facts) for node in state.nodes.values())
     is_other_engine_implied = _find_implied_engine(command) not in (None, command.engine)
@@ -195,7 +204,7 @@ def _rate_failure(state: State, outcome: Outcome) -> tuple[bool, bool, bool]:
 
 
 def _find_implied_engine(command: PlaceInstance) -> str | None:
-    """Return the only engine that has one of a command's options, if there is such an option."""
+    """Return the engine that a command's engine-specific options require, or None if it has no such option."""
     if command.mmap_experts or command.expert_cache or command.batch_tokens or command.processor:
         return "llamacpp"
     if command.draft == "mtp":

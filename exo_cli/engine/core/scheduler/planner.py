@@ -3,6 +3,9 @@
 It compares the cluster state with the node's `LocalState`. It never blocks: the caller marks actions in progress in
 `LocalState`. The last rank connects last, and rank 0 warms up last. The rules follow upstream exo's planner, except in
 the cases where that one raises or deadlocks.
+
+A runner's siblings are the other ranks of its instance, and its attempt number distinguishes its restarts. An instance
+is paused while it has lost a node but its processes stay loaded, and resumed if it is then created again.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -79,6 +82,7 @@ class KeyedBackoff:
 
 
 UnloadRule = Callable[[State, Shard], bool]
+_KEEP_WEIGHTS_PROTOCOL = 4
 
 
 def must_unload(state: State, shard: Shard) -> bool:
@@ -128,9 +132,9 @@ class LocalRunner:
 
     @property
     def can_pause(self) -> bool:
-        """Whether it is serving, or waits for its siblings and may have kept its weights from an earlier group."""
-        is_waiting = self.status_name == "RunnerIdle" and self.shard.world_size > 1
-        return not self.pending_command and (self.status_name in SERVING or is_waiting)
+        """Whether the process may stay loaded in a pause: it serves, or is an idle rank that may still have weights."""
+        is_idle_rank = self.status_name == "RunnerIdle" and self.shard.world_size > 1
+        return not self.pending_command and (self.status_name in SERVING or is_idle_rank)
 
     def is_placed(self, state: State) -> bool:
         """Return whether the runner's instance still exists with the same shards.
@@ -141,20 +145,27 @@ class LocalRunner:
         return instance is not None and instance.shards == self.instance.shards
 
     def is_paused(self, state: State) -> bool:
-        """Return whether the process stays loaded for its paused instance."""
-        is_waiting = self.can_pause and find_pause(state, self.instance) is not None
-        return is_waiting and not self.must_unload(state, self.shard)
+        """Return whether the process stays loaded, because its instance is paused and its memory is not needed."""
+        has_pause = self.can_pause and find_pause(state, self.instance) is not None
+        return has_pause and not self.must_unload(state, self.shard)
 
     def is_resumed(self, state: State) -> bool:
-        """Return whether the process may have outlived a pause, so that the state can lack it or its siblings."""
+        """Return whether this process may have survived a pause of an instance that now exists again.
+
+        The state may then lack this runner or its siblings until they have reported again.
+        """
         instance = state.instances.get(self.instance.instance_id)
         if instance is None or not (instance.is_resumed or self.was_paused) or not self.can_pause:
             return False
-        logged = state.runners.get(self.runner_id)
-        return instance.shards == self.instance.shards and (logged is None or logged.attempt == self.attempt)
+        logged_runner = state.runners.get(self.runner_id)
+        is_same_attempt = logged_runner is None or logged_runner.attempt == self.attempt
+        return instance.shards == self.instance.shards and is_same_attempt
 
     def follows_through_pause(self, state: State) -> bool:
-        """Return whether this rank must run every task that rank 0 announces, because the ranks count them alike."""
+        """Return whether this is a serving rank above 0 of a paused or resumed instance.
+
+        Such a rank must still run every task that rank 0 announces, so that all ranks count the same tasks.
+        """
         is_follower = self.shard.rank > 0 and self.status_name in SERVING
         return is_follower and (self.is_paused(state) or self.is_resumed(state))
 
@@ -194,9 +205,9 @@ class PlannerView:
         return self.missing_model(instance, node_id) is None
 
     def missing_model(self, instance: Instance, node_id: str) -> str | None:
-        """Return the ID of the next model that a node must download for an instance: its own, then its components."""
+        """Return the ID of the next model that a node must download (the instance's, then a component's), or None."""
         if instance.uses_rpc and node_id != instance.node_ids[0]:
-            return None
+            return None  # In a llama.cpp RPC split, only rank 0 reads files.
         progress = self.state.downloads.get(node_id, {}).get(instance.model_card.model_id)
         shard = instance.weights_instance.shard_on_node(node_id)
         if progress is None or not progress.has_layers(shard.partial_layers if shard else None):
@@ -221,6 +232,7 @@ def plan_next_action(
 
 
 def _cancel_tasks(view: PlannerView) -> Iterator[Action]:
+    """Cancel each canceled task, once, in the runners that have received it."""
     for task_id, task in view.admitted.items():
         if task.task_status != TaskStatus.CANCELLED:
             continue
@@ -240,16 +252,20 @@ def _kill_runner(view: PlannerView) -> Iterator[Action]:
 
 
 def _may_keep_weights(view: PlannerView, runner: LocalRunner) -> bool:
-    """Return whether a healthy rank is about to be created again. A restart by a user always gets a new process."""
+    """Return whether a runner that shuts down may leave its loaded process to its successor.
+
+    Only a serving rank of a split instance may, and only if the same instance will start again. A restart by a user
+    always gets a new process.
+    """
     state = view.state
     node = state.nodes.get(view.local.node_id)
-    if node is None or (node.facts.protocol or 1) < 4:
+    if node is None or (node.facts.protocol or 1) < _KEEP_WEIGHTS_PROTOCOL:
         return False
     if runner.shard.world_size <= 1 or runner.status_name not in SERVING or not runner.is_placed(view.state):
         return False
     failures = state.failures.get(runner.instance.instance_id)
     if failures and (failures.terminal or (failures.is_held and may_be_replaced(failures))):
-        return False
+        return False  # The master has stopped the instance, or has yet to decide and may replace it.
     logged = state.runners.get(runner.runner_id)
     is_user_restart = logged is not None and logged.status.type == "RunnerShuttingDown"
     return not is_user_restart
@@ -271,17 +287,21 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
         if runner.unacked_reports:
             return False  # whether the failure is terminal is known only once the report is logged
         # A terminally failed runner stays visible, without a process, until its instance is restarted or deleted.
-        return failures is None or not failures.blocks_restart or failures.runner_id != runner.runner_id
+        stays_visible = failures is not None and failures.blocks_restart and failures.runner_id == runner.runner_id
+        return not stays_visible
+
     siblings = [sibling_id for sibling_id in runner.instance.runner_ids if sibling_id != runner.runner_id]
     if any(view.runner_status(sibling_id) == "RunnerFailed" for sibling_id in siblings):
         return True
     if _is_group_stale(view, runner, siblings):
         return True
+
     logged_runner = view.state.runners.get(runner.runner_id)
     if logged_runner is None or logged_runner.attempt != runner.attempt:
         return False
-    if logged_runner.status.type == "RunnerShuttingDown":
+    if logged_runner.status.type == "RunnerShuttingDown":  # A user restarted it.
         return True
+
     endpoint = logged_runner.ring_endpoint or runner.ring_endpoint
     if not view.state.edges or endpoint is None:
         return False
@@ -292,8 +312,8 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
 def _is_group_stale(view: PlannerView, runner: LocalRunner, siblings: Sequence[str]) -> bool:
     """Return whether a sibling exited or restarted after this runner started connecting, which would deadlock it.
 
-    An idle status may only mean that the sibling's reports lag. What counts is its attempt, and whether it is waiting
-    for this runner to restart.
+    A sibling's idle status may only mean that its reports lag. It has restarted only if its attempt differs from the
+    one that this runner connected to, and if it waits to form a new process group.
     """
     logged_runner = view.state.runners.get(runner.runner_id)
     if runner.is_resumed(view.state):  # A missing sibling will report either its old process or a new one.
@@ -317,13 +337,10 @@ def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
 
     Both nodes evaluate this condition: the idle runner waits, and the connecting runner shuts down.
     """
-    statuses = (idle.status.type, connecting.status.type)
-    since_index = connecting.since_index
-    return (
-        statuses == ("RunnerIdle", "RunnerConnecting")
-        and since_index <= (idle.attempt or 0)
-        and since_index < idle.since_index
-    )
+    if idle.status.type != "RunnerIdle" or connecting.status.type != "RunnerConnecting":
+        return False
+    idle_created_index = idle.attempt or 0  # An attempt number is at least the log index at the runner's creation.
+    return connecting.since_index <= idle_created_index and connecting.since_index < idle.since_index
 
 
 _FORMING_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting"})
@@ -342,7 +359,7 @@ def _create_runner(view: PlannerView) -> Iterator[Action]:
         if failures is not None and failures.blocks_restart:
             continue
         if "RunnerFailed" in view.statuses(instance) and view.runner_status(shard.runner_id) != "RunnerFailed":
-            continue
+            continue  # A sibling has failed, and must restart first.
         if not view.local.start_backoff.may_proceed(instance.instance_id, view.now):
             continue
         yield CreateRunner(instance_id=instance.instance_id, runner_id=shard.runner_id)
@@ -353,6 +370,7 @@ _PRE_LOAD_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnect
 
 
 def _download_model(view: PlannerView) -> Iterator[Action]:
+    """Download the next missing model of each runner that has not started loading."""
     for runner in view.local.runners.values():
         if runner.status_name not in _PRE_LOAD_STATUSES or not runner.is_placed(view.state):
             continue
@@ -373,17 +391,17 @@ def _connect_group(view: PlannerView) -> Iterator[Action]:
         if not is_idle or runner.unacked_reports or runner.shard.world_size == 1:
             continue
         if runner.is_resumed(view.state) and runner.runner_id not in view.state.runners:
-            continue
+            continue  # After a pause, it must first report its endpoint again.
         statuses = view.statuses(runner.instance)
         if _has_sibling_in_stale_group(view, runner) or not all(status in _FORMING_STATUSES for status in statuses):
             continue
         if runner.instance.transport == "rdma":
             # Rank 0 is the coordinator, which the others dial only a few times.
-            awaited = statuses[:1] if runner.shard.rank else []
+            earlier_statuses = statuses[:1] if runner.shard.rank > 0 else []
         else:
             is_last_rank = runner.shard.rank == runner.shard.world_size - 1
-            awaited = statuses[:-1] if is_last_rank else []
-        if all(status == "RunnerConnecting" for status in awaited):
+            earlier_statuses = statuses[:-1] if is_last_rank else []
+        if all(status == "RunnerConnecting" for status in earlier_statuses):
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 
@@ -417,20 +435,22 @@ def _load_model(view: PlannerView) -> Iterator[Action]:
 
 
 def _warm_up(view: PlannerView) -> Iterator[Action]:
+    """Warm up a loaded runner once all ranks are loaded. Rank 0 also waits until the others have begun to warm up."""
     for runner in view.local.runners.values():
         if runner.pending_command or runner.status_name != "RunnerLoaded":
             continue
         statuses = view.statuses(runner.instance)
         # If the engine's ranks are independent, some may have finished warming up already.
         if runner.shard.rank > 0:
-            ready = all(status in {"RunnerLoaded", "RunnerWarmingUp", *SERVING} for status in statuses)
+            may_start = all(status in {"RunnerLoaded", "RunnerWarmingUp", *SERVING} for status in statuses)
         else:
-            ready = all(status in {"RunnerWarmingUp", *SERVING} for status in statuses[1:])
-        if ready:
+            may_start = all(status in {"RunnerWarmingUp", *SERVING} for status in statuses[1:])
+        if may_start:
             yield StartWarmup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 
 def _forward_tasks(view: PlannerView) -> Iterator[Action]:
+    """Send each active task, once, to its instance's local runner when all ranks are serving."""
     for task_id, task in view.admitted.items():
         if task.task_status not in ACTIVE_TASK_STATUSES:
             continue

@@ -1,7 +1,8 @@
 """Reconciliation of this node's runners, downloads and tasks with the cluster state.
 
 Local status changes become reports to the master, and the planner turns the committed state into local actions. A
-report is settled once the master has acknowledged it and the local state reflects the result.
+report is settled once the master has acknowledged it and the local state reflects the result. An instance is
+paused while it has lost a node but its processes stay loaded. A runner's attempt number distinguishes its restarts.
 """
 
 from collections.abc import Iterator
@@ -65,18 +66,19 @@ class DownloadTracker:
         self._instance_ids: set[str] = set()
 
     def handle_progress(self, progress: DownloadProgress, now: float) -> list[ReportDownload]:
-        """Update a download's state and return the report to submit, if any.
+        """Update a download's backoff and return the report to submit, if any.
 
-        After a failure, progress is reported only once it exceeds the previous maximum.
+        Ongoing progress is not reported while another report is in flight, nor after a failure until it exceeds the
+        previous maximum. A permanent failure blocks retries: for a while if its cause may pass, and otherwise for good.
         """
         model_id = progress.model_id
-        max_bytes = self._max_downloaded_bytes.get(progress.model_id, -1)
-        self._max_downloaded_bytes[model_id] = max(max_bytes, progress.downloaded_bytes)
+        previous_max_bytes = self._max_downloaded_bytes.get(progress.model_id, -1)
+        self._max_downloaded_bytes[model_id] = max(previous_max_bytes, progress.downloaded_bytes)
         backoff = self._local.download_backoff
         if progress.kind == DownloadKind.ONGOING:
             self._local.downloading.add(model_id)  # may be unplanned, if files were missing at load time
-            is_repeated = backoff.attempts(model_id) and progress.downloaded_bytes <= max_bytes
-            if is_repeated or model_id in self._inflight_reports:  # at most one progress report is in flight
+            is_catching_up = backoff.attempts(model_id) > 0 and progress.downloaded_bytes <= previous_max_bytes
+            if is_catching_up or model_id in self._inflight_reports:
                 return []
         self._inflight_reports.add(model_id)
         if progress.kind == DownloadKind.COMPLETED:
@@ -110,13 +112,13 @@ class DownloadTracker:
         """Return whether an instance has a local shard whose layers were missing when the download started."""
         if (shard := instance.shard_on_node(self._local.node_id)) is None:
             return False
-        progress = state.downloads.get(self._local.node_id, {}).get(instance.model_card.model_id)
+        download = state.downloads.get(self._local.node_id, {}).get(instance.model_card.model_id)
         return (
-            progress is None or progress.kind != DownloadKind.ONGOING or not progress.has_layers(shard.partial_layers)
+            download is None or download.kind != DownloadKind.ONGOING or not download.has_layers(shard.partial_layers)
         )
 
     def prune(self, state: State) -> None:
-        """Reset backoff and progress for models without instances, so that a new placement starts fresh."""
+        """Forget the backoff and progress of models without instances, and the backoff of newly placed models."""
         placed_models = {instance.model_card.model_id for instance in state.instance_components()}
         for model_id in self._local.download_backoff.keys() - placed_models:
             self._local.download_backoff.reset(model_id)
@@ -173,7 +175,7 @@ class Reconciler:
     # Reports -----------------------------------------------------------------------------------------------------
 
     def handle_runner_status(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
-        """Record a runner's status and return the reports to submit immediately."""
+        """Record a runner's status and return the reports to submit immediately. Ignore a status of another attempt."""
         runner = self.local.runners.get(runner_id)
         if runner is None or runner.attempt != attempt:
             return []
@@ -183,7 +185,8 @@ class Reconciler:
             runner.pending_command = None  # ignore failures during shutdown; the planner repeats the command
             return []
         if status.type != previous_status_name and runner.pending_command != "Shutdown":
-            runner.pending_command = None
+            runner.pending_command = None  # The command has taken effect.
+
         instance_id = runner.instance.instance_id
         if isinstance(status, RunnerIdle):
             runner.ring_endpoint = status.ring_endpoint
@@ -194,20 +197,25 @@ class Reconciler:
             self._reported_status.pop(runner_id, None)
         if status.type == "RunnerReady":
             self._ready_since.setdefault(runner_id, now)
-        elif status.type != "RunnerRunning":
+        elif status.type != "RunnerRunning":  # Handling a request does not interrupt a stable period.
             self._ready_since.pop(runner_id, None)
         return self._report_or_debounce(runner_id, attempt, status, now)
 
     def _report_or_debounce(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
-        """Report a status immediately, except for busy/idle transitions and load progress, which are debounced."""
+        """Return the report of a status, or none if the status is debounced or repeats a reported serving status.
+
+        Busy/idle transitions and load progress are left for `tick` to report if they last, unless the runner's
+        fallbacks (the features that it runs without) have changed.
+        """
         reported = self._reported_status.get(runner_id)
         transition = (reported.type if reported else None, status.type)
         if status.type in SERVING and status == reported:
             self._debounced.pop(runner_id, None)
             return []
-        should_debounce = transition in {("RunnerLoading", "RunnerLoading"), ("RunnerRunning", "RunnerReady")}
+        is_load_progress = transition == ("RunnerLoading", "RunnerLoading")
+        is_busy_or_idle = status.type == "RunnerRunning" or transition == ("RunnerRunning", "RunnerReady")
         has_new_fallbacks = get_fallbacks(status) != get_fallbacks(reported)
-        if (should_debounce or status.type == "RunnerRunning") and not has_new_fallbacks:
+        if (is_load_progress or is_busy_or_idle) and not has_new_fallbacks:
             debounced = self._debounced.get(runner_id)
             since = debounced.since if debounced and debounced.status.type == status.type else now
             self._debounced[runner_id] = _DebouncedStatus(status, since)
@@ -216,6 +224,7 @@ class Reconciler:
         return [self._build_runner_report(runner_id, attempt, status)]
 
     def _build_runner_report(self, runner_id: str, attempt: int, status: RunnerStatus) -> ReportRunner:
+        """Build a status report, and count it as in flight if the runner still exists."""
         runner = self.local.runners.get(runner_id)
         if runner is not None:
             self._reported_status[runner_id] = status
@@ -223,7 +232,7 @@ class Reconciler:
         return ReportRunner(node_id=self.local.node_id, runner_id=runner_id, attempt=attempt, status=status)
 
     def settle_report(self, report: ReportRunner | ReportDownload, state: State) -> None:
-        """Update local tracking once `state` reflects a report that was committed or rejected."""
+        """Stop counting a report as in flight, once the master has answered it and `state` reflects the result."""
         if isinstance(report, ReportDownload):
             self.downloads.settle_report(report)
             return
@@ -247,28 +256,29 @@ class Reconciler:
         """
         reports: list[Command] = []
         for runner in self.local.runners.values():
-            is_missing = runner.is_unknown or runner.runner_id not in state.runners
-            if runner.status is None or runner.unacked_reports or not is_missing:
+            is_missing_from_state = runner.is_unknown or runner.runner_id not in state.runners
+            if runner.status is None or runner.unacked_reports or not is_missing_from_state:
                 continue
             is_ending = runner.is_unknown or runner.pending_command == "Shutdown" or runner.status_name in _ENDING
-            is_wanted = protocol_version >= 6 and runner.is_placed(state) and not is_ending
-            if is_wanted or runner.is_resumed(state):
+            should_report = protocol_version >= 6 and runner.is_placed(state) and not is_ending
+            if should_report or runner.is_resumed(state):
                 runner.is_unknown = False
                 self._debounced.pop(runner.runner_id, None)
                 reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
         return reports
 
     def report_rolled_back_runners(self, state: State) -> list[Command]:
-        """Return a report for each runner whose last reported status is not in a state that replaced the local one.
+        """After `state` has replaced the local state, report each runner again whose last report it does not show.
 
         A master without followers discards its reports once it has logged them, so it has none to resubmit.
         """
         reports: list[Command] = []
         for runner in self.local.runners.values():
-            logged = state.runners.get(runner.runner_id)
-            if runner.status is None or runner.unacked_reports or logged is None:
+            logged_runner = state.runners.get(runner.runner_id)
+            if runner.status is None or runner.unacked_reports or logged_runner is None:
                 continue
-            if (logged.attempt, logged.status) != (runner.attempt, self._reported_status.get(runner.runner_id)):
+            reported_status = self._reported_status.get(runner.runner_id)
+            if logged_runner.attempt != runner.attempt or logged_runner.status != reported_status:
                 self._debounced.pop(runner.runner_id, None)
                 reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
         return reports
@@ -283,10 +293,12 @@ class Reconciler:
             elif now - debounced.since >= DEBOUNCE_SECONDS:
                 del self._debounced[runner_id]
                 reports.append(self._build_runner_report(runner_id, runner.attempt, debounced.status))
+
         for runner_id, since in self._ready_since.items():
             runner = self.local.runners.get(runner_id)
             if runner and now - since >= STABLE_SECONDS:
                 self.local.start_backoff.reset(runner.instance.instance_id)
+
         for admitted in self.admitted_tasks.values():
             is_unreported = admitted.is_owner and not admitted.start_reported and not admitted.aborting
             if is_unreported and now - admitted.admitted_at >= DEBOUNCE_SECONDS:
@@ -318,7 +330,7 @@ class Reconciler:
         return self._abort_task(admitted, "cancelled", "cancelled before it started")
 
     def finish_task(self, task: GenerationTask) -> list[Command]:
-        """Stop tracking a task, and return its final report if this node owns it."""
+        """Stop tracking a task, and return its final report if this node is its rank 0."""
         admitted = self.admitted_tasks.pop(task.task_id, None)
         for runner in self.local.runners.values():
             runner.forwarded.discard(task.task_id)
@@ -331,7 +343,7 @@ class Reconciler:
         """Abort the tasks whose instance was deleted or has a failed or stopped runner."""
         aborts: list[EndTask] = []
         for admitted in self.admitted_tasks.values():
-            if admitted.aborting or self._outlives_pause(admitted, state):
+            if admitted.aborting or self._continues_through_pause(admitted, state):
                 continue
             instance = state.instances.get(admitted.task.instance_id)
             if instance is None:
@@ -340,8 +352,11 @@ class Reconciler:
                 aborts += self._abort_task(admitted, "runner_failed", error)
         return aborts
 
-    def _outlives_pause(self, admitted: AdmittedTask, state: State) -> bool:
-        """Return whether a task continues: rank 0 ends it on other ranks, and a healed partition interrupts nothing."""
+    def _continues_through_pause(self, admitted: AdmittedTask, state: State) -> bool:
+        """Return whether a task keeps running although its instance is paused or has just resumed.
+
+        It does on ranks above 0, where rank 0 ends it, and while the instance waits to rejoin after a healed partition.
+        """
         for runner in self.local.runners.values():
             if runner.instance.instance_id == admitted.task.instance_id:
                 pending = find_pause(state, runner.instance)
@@ -350,7 +365,7 @@ class Reconciler:
         return False
 
     def _find_runner_error(self, admitted: AdmittedTask, state: State) -> str | None:
-        """Return why a runner of the task's instance cannot finish it, or None. Note each runner's first attempt."""
+        """Return why a runner cannot finish the task, or None. Note each runner's first attempt to detect restarts."""
         for runner_id in state.instances[admitted.task.instance_id].runner_ids:
             runner = self.local.runners.get(runner_id) or state.runners.get(runner_id)
             if runner is None:
@@ -388,8 +403,8 @@ class Reconciler:
             case CreateRunner():
                 assert action.runner_id is not None, "CreateRunner must have a runner ID"
                 instance = state.instances[action.instance_id]
-                # Exceed all earlier attempts. The log index covers previous incarnations, since rejoining adds a
-                # record, and `_attempts` covers those that the state does not reflect yet.
+                # The attempt number must exceed all earlier ones. The log index exceeds those from before this node
+                # restarted, since rejoining adds a record. `_attempts` has those that the state does not reflect yet.
                 attempt = max(0, state.index, self._attempts.get(action.runner_id, -1) + 1)
                 self._attempts[action.runner_id] = attempt
                 runner = LocalRunner(action.runner_id, instance, attempt, must_unload=self._unload_rule)
@@ -401,7 +416,9 @@ class Reconciler:
                 runner.pending_command = action.type
                 if isinstance(action, ConnectToGroup):
                     runner.group_attempts = {
-                        key: state.runners[key].attempt for key in runner.instance.runner_ids if key in state.runners
+                        runner_id: state.runners[runner_id].attempt
+                        for runner_id in runner.instance.runner_ids
+                        if runner_id in state.runners
                     }
                 logged_runner = state.runners.get(runner.runner_id)
                 if isinstance(action, Shutdown) and logged_runner and logged_runner.status.type == "RunnerShuttingDown":
@@ -416,20 +433,19 @@ class Reconciler:
                         runner.forwarded.add(action.task_id)
 
     def _prune(self, state: State) -> None:
-        """Mark paused runners, and drop stale bookkeeping.
-
-        That is the backoff of deleted and recovered instances, and the attempt counters of deleted ones.
-        """
+        """Mark paused runners, reset the backoff of deleted and recovered instances, and drop unused attempt counts."""
         self.downloads.prune(state)
         if state.pending_placements:
             for runner in self.local.runners.values():
                 runner.was_paused |= runner.is_paused(state)
+
         for instance_id in self.local.start_backoff.keys() - state.instances.keys():
             self.local.start_backoff.reset(instance_id)
         for runner_id in self._ready_since:
             runner = self.local.runners[runner_id]
             if runner.instance.placement and runner.instance.instance_id not in state.failures:
                 self.local.start_backoff.reset(runner.instance.instance_id)  # a completed request cleared the failures
+
         exited_ids = [runner_id for runner_id in self._attempts if runner_id not in self.local.runners]
         for runner_id in exited_ids:
             if state.instance_of_runner(runner_id) is None:

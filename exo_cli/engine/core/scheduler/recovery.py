@@ -1,8 +1,9 @@
 """The recovery policy: what the master does about a runner's failure, according to its cause.
 
-A failure with a cause holds its instance until the master has logged a `RecoveryDecided`. The instance then restarts,
-stops, or is replaced: by a smaller plan if it ran out of memory, and otherwise by one on other nodes. README.md has the
-rules.
+After a failure with a known cause, an instance is held: it cannot restart until the master has logged a
+`RecoveryDecided`. It then restarts, stops, or is replaced: by a smaller plan if it ran out of memory, and otherwise by
+one on other nodes. `Failures.n_own` counts its consecutive failures other than network errors. A pool is a node's RAM
+or one of its GPUs. docs/reference/recovery.md has the rules.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -67,21 +68,21 @@ def count_retry_seconds(failures: Failures) -> float:
 
 
 def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_retry_due: bool) -> Recovery | None:
-    """Return what to do about an instance, or None if nothing changes."""
+    """Decide about a new failure, a stopped instance or an overflowing GPU. Return None if nothing changes."""
     if not needs_recovery(state, instance):
         return None
     failures = state.failures.get(instance.instance_id)
     if failures is None or not failures.blocks_restart:
-        return _correct_spill(state, instance, replan)
+        return _replace_if_gpu_overflows(state, instance, replan)
     runner = state.runners.get(failures.runner_id)
     shard = instance.shard_for_runner(failures.runner_id)
     if runner is None or shard is None or not isinstance(runner.status, RunnerFailed):
         return None
-    incident = _FailedInstance(state, instance, shard, runner.status, failures, replan)
-    return incident.decide() if failures.is_held else incident.reconsider(is_retry_due=is_retry_due)
+    handler = _FailureHandler(state, instance, shard, runner.status, failures, replan)
+    return handler.decide() if failures.is_held else handler.reconsider(is_retry_due=is_retry_due)
 
 
-class _FailedInstance:
+class _FailureHandler:
     """The decision about one failure. `shard` is that of the runner that failed."""
 
     def __init__(
@@ -100,22 +101,26 @@ class _FailedInstance:
         self._status = status
         self._failures = failures
         self._cause = status.cause or FailureCause.ENGINE_ERROR
-        self._short_pools = _list_short_pools(state, instance, shard, status)
+        self._exhausted_pools = _list_exhausted_pools(state, instance, shard, status)
         # Another node may have a working engine, but it would find the same fault in the model.
         is_model_fault = status.is_permanent and status.exit_code != ExitCode.UNAVAILABLE
         self._is_replaceable = _is_replaceable(state, instance) and not is_model_fault
 
     def decide(self) -> Recovery:
-        """Decide about a new failure: replace the instance, stop it after its last try, or else restart it."""
-        is_short_at_load = bool(self._short_pools) and self._status.phase not in SERVING
-        max_failures = _MAX_LOADS_OUT_OF_MEMORY if is_short_at_load else FAILURES_MAX
+        """Decide about a new failure: replace the instance, else stop it after its last try, else restart it.
+
+        A shortage of memory calls for a smaller plan, and repeated failures for other nodes. A replacement that needs a
+        large download is made only if the instance would otherwise stop.
+        """
+        is_oom_at_load = bool(self._exhausted_pools) and self._status.phase not in SERVING
+        max_failures = _MAX_LOADS_OUT_OF_MEMORY if is_oom_at_load else FAILURES_MAX
         is_last_try = bool(self._status.is_permanent) or self._failures.n_own >= max_failures
         limits = tuple[MemoryLimit, ...]()
         plan = None
-        if self._is_replaceable and self._short_pools and not self._may_be_bystander():
-            limits, plan = self._shrink()
+        if self._is_replaceable and self._exhausted_pools and not self._may_be_collateral_oom_kill():
+            limits, plan = self._plan_smaller()
         elif self._is_replaceable and (is_last_try or self._failures.n_own >= FAILURES_BEFORE_MOVE):
-            plan = self._move()
+            plan = self._plan_elsewhere()
         if plan is not None and (is_last_try or plan.download_bytes <= LARGE_DOWNLOAD_BYTES):
             return self._conclude(RecoveryAction.REPLACE, limits, plan)
         if is_last_try:
@@ -123,8 +128,8 @@ class _FailedInstance:
         return self._conclude(RecoveryAction.RESTART)
 
     def reconsider(self, *, is_retry_due: bool) -> Recovery | None:
-        """Replace a stopped instance once there is room, or restart it in case its cause has passed."""
-        plan = self._move() if self._is_replaceable else None
+        """Replace a stopped instance once there is room, or restart it if its cause may have passed, or return None."""
+        plan = self._plan_elsewhere() if self._is_replaceable else None
         if plan:
             return self._conclude(RecoveryAction.REPLACE, plan=plan)
         may_have_passed = is_retry_due and self._cause in PASSING_CAUSES
@@ -141,32 +146,37 @@ class _FailedInstance:
         event = RecoveryDecided(instance_id=instance_id, node_id=node_id, cause=cause, action=action, limits=(*limits,))
         return Recovery(event, plan)
 
-    def _may_be_bystander(self) -> bool:
-        """Return whether the kernel has killed a serving runner once, perhaps for another program's memory."""
+    def _may_be_collateral_oom_kill(self) -> bool:
+        """Return whether another program may be to blame: this is the first OOM kill of a serving runner that fits."""
         is_first_kill = self._cause is FailureCause.HOST_MEMORY and self._failures.n_own == 1
         if not is_first_kill or self._status.phase not in SERVING:
             return False
         return not find_overcommitments(without_instances(self._state, [self._instance]), self._instance)
 
-    def _move(self) -> Plan | None:
-        """Plan without the nodes on which the placement has failed. One that lacked memory has a limit instead."""
+    def _plan_elsewhere(self) -> Plan | None:
+        """Plan without the nodes on which the placement has failed, except those that only ran out of memory."""
         avoided = _list_failed_nodes(self._instance)
-        if not self._short_pools:
+        if not self._exhausted_pools:  # A node that ran out of memory has a memory limit instead.
             avoided.add(self._shard.node_id)
         plan = self._replan(without_instances(self._state, [self._instance]), self._instance, avoided)
         if plan is not None and self._cause in FILE_CAUSES and plan.download_bytes:
             return None  # The other node would have to fetch the files from the one that cannot read them.
         return plan
 
-    def _shrink(self) -> tuple[tuple[MemoryLimit, ...], Plan | None]:
-        """Return the lowest limits that leave a useful plan, or else the highest, with their plan."""
+    def _plan_smaller(self) -> tuple[tuple[MemoryLimit, ...], Plan | None]:
+        """Return new memory limits for the exhausted pools, and the plan within them, if any.
+
+        Try ever larger fractions of the instance's reservation until a plan keeps a useful context. If none does,
+        return the result for the largest. Each earlier shortage makes the first fraction smaller, or leaves it the
+        same.
+        """
         instance = self._instance
         n_shortages = sum(failed.cause in MEMORY_CAUSES for failed in instance.failed_plans)
         first_fraction = _FIRST_FRACTIONS[min(n_shortages, len(_FIRST_FRACTIONS) - 1)]
         larger_fractions = [fraction for fraction in _LARGER_FRACTIONS if fraction > first_fraction]
         min_tokens = min(instance.context_tokens, AGENT_CONTEXT_TOKENS) // _MAX_CONTEXT_CUT
         for fraction in (first_fraction, *larger_fractions):
-            limits = tuple(_learn_limit(self._state, instance, pool, fraction) for pool in self._short_pools)
+            limits = tuple(_derive_limit(self._state, instance, pool, fraction) for pool in self._exhausted_pools)
             plan = _plan_within(self._state, instance, limits, self._replan)
             if plan is not None and plan.context_tokens >= min_tokens:
                 break
@@ -183,7 +193,8 @@ def _is_replaceable(state: State, instance: Instance) -> bool:
         return False
     if instance.placement is not None and instance.placement.is_trial:
         return False
-    if instance.placement is None or instance.placement.force or not state.nodes.keys() >= {*instance.node_ids}:
+    has_all_nodes = state.nodes.keys() >= {*instance.node_ids}
+    if instance.placement is None or instance.placement.force or not has_all_nodes:
         return False
     return len(instance.failed_plans) < MAX_FAILED_PLANS and find_replacement(state, instance.instance_id) is None
 
@@ -192,46 +203,53 @@ def _list_failed_nodes(instance: Instance) -> set[str]:
     return {failed.node_id for failed in instance.failed_plans if failed.cause not in MEMORY_CAUSES}
 
 
-def _list_short_pools(state: State, instance: Instance, shard: Shard, status: RunnerFailed) -> list[_Pool]:
-    """Return the pools that may have run out. Unless the engine names one of a shard's GPUs, all of them count."""
+def _list_exhausted_pools(state: State, instance: Instance, shard: Shard, status: RunnerFailed) -> list[_Pool]:
+    """Return the (shard, pool name) pairs that may have run out of memory; none for a failure with another cause.
+
+    For a GPU failure, these are the GPUs that the error message names, or else all of the shard's. Pools in which the
+    instance has reserved nothing are left out.
+    """
     if status.cause not in MEMORY_CAUSES:
         return []
     message = status.error_message or ""
     pools = list[_Pool]()
-    suspects = instance.shards[1:] if "allocate RPC" in message else (shard,)  # Rank 0 allocates for all ranks.
+    is_remote_failure = "allocate RPC" in message  # In a llama.cpp split, rank 0 allocates for the other ranks too.
+    suspects = instance.shards[1:] if is_remote_failure else (shard,)
     for suspect in suspects:
         devices = suspect.devices if status.cause is FailureCause.DEVICE_MEMORY else ()
-        named = [device for device in devices if f"allocate {device.llamacpp_name} buffer" in message]
+        named_devices = [device for device in devices if f"allocate {device.llamacpp_name} buffer" in message]
         if devices:
-            pools += [(suspect, device.device_id) for device in named or devices]
+            pools += [(suspect, device.device_id) for device in named_devices or devices]
         else:
             pools.append((suspect, RAM))
     ledger = Ledger(state)
     return [
         (suspect, name)
         for suspect, name in pools
-        if suspect.node_id in state.nodes and _count_own_bytes(ledger, instance, (suspect, name))
+        if suspect.node_id in state.nodes and _count_reserved_bytes(ledger, instance, (suspect, name))
     ]
 
 
-def _count_own_bytes(ledger: Ledger, instance: Instance, pool: _Pool) -> int:
+def _count_reserved_bytes(ledger: Ledger, instance: Instance, pool: _Pool) -> int:
     shard, name = pool
     return ledger.list_charges(ledger.read_claim(instance, shard))[name]
 
 
-def _learn_limit(state: State, instance: Instance, pool: _Pool, fraction: float) -> MemoryLimit:
-    """Return the limit that leaves an instance a part of its reservation, and the other instances all of theirs.
+def _derive_limit(state: State, instance: Instance, pool: _Pool, fraction: float) -> MemoryLimit:
+    """Return a pool's limit that leaves an instance `fraction` of its reservation, and other instances all of theirs.
 
-    A failure in a pool that was mostly empty says more about the model than about the pool, so it limits only that.
+    If that is under half of the pool, the failure says more about the model than the pool, so it limits only this
+    model.
     """
     ledger = Ledger(without_instances(state, [instance]))
-    shard, name = pool
-    limit_bytes = ledger.count_reserved(shard.node_id, name) + int(fraction * _count_own_bytes(ledger, instance, pool))
-    size_bytes = ledger.measure_pool(shard.node_id, name)
+    shard, pool_name = pool
+    others_bytes = ledger.count_reserved(shard.node_id, pool_name)
+    limit_bytes = others_bytes + int(fraction * _count_reserved_bytes(ledger, instance, pool))
+    size_bytes = ledger.measure_pool(shard.node_id, pool_name)
     was_mostly_empty = 2 * limit_bytes < size_bytes
     return MemoryLimit(
         node_id=shard.node_id,
-        device_id=name or None,
+        device_id=None if pool_name == RAM else pool_name,
         model_id=instance.model_card.model_id if was_mostly_empty else None,
         limit_bytes=limit_bytes,
         size_bytes=size_bytes,
@@ -243,23 +261,25 @@ def _plan_within(state: State, instance: Instance, limits: Sequence[MemoryLimit]
     return replan(limited, instance, _list_failed_nodes(instance))
 
 
-def _correct_spill(state: State, instance: Instance, replan: Replanner) -> Recovery | None:
-    """Replace an instance whose buffers exceed its reservation by more than a GPU has free.
+def _replace_if_gpu_overflows(state: State, instance: Instance, replan: Replanner) -> Recovery | None:
+    """Replace an instance whose buffers exceed its reservation by more than a GPU has free. Else return None.
 
-    The load has succeeded, but some drivers then keep buffers in RAM, and others fail in the middle of a request.
+    The load has succeeded, but some drivers then keep buffers in RAM, and others fail in the middle of a request. The
+    replacement is planned under a new limit for this model on each such GPU.
     """
     if not _is_replaceable(state, instance):
         return None
-    others = without_instances(state, [instance])
+    vacated_state = without_instances(state, [instance])
     limits = list[MemoryLimit]()
-    ledger = Ledger(others)
+    ledger = Ledger(vacated_state)
     for shard in instance.shards:
         budget = ledger.budget(shard.node_id)
         for device, excess_bytes in zip(shard.devices, count_excess_bytes(state, shard), strict=False):
             actual_bytes = device.memory_bytes + excess_bytes
-            if device.memory_bytes <= budget.get(device.device_id, 0) < actual_bytes:
+            available_bytes = budget.get(device.device_id, 0)
+            if device.memory_bytes <= available_bytes < actual_bytes:  # The reservation fits, but the buffers do not.
                 fraction = max(0.0, device.memory_bytes - excess_bytes) / actual_bytes
-                limit = _learn_limit(state, instance, (shard, device.device_id), fraction)
+                limit = _derive_limit(state, instance, (shard, device.device_id), fraction)
                 limits.append(limit.model_copy(update={"model_id": instance.model_card.model_id}))
     if not limits:
         return None

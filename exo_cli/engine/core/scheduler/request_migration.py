@@ -63,17 +63,20 @@ class MigrationPolicy:
     def __init__(self, state: State, instance: Instance, timeout_seconds: float | None = None) -> None:
         """`timeout_seconds` limits how long the request waits for a node that may return."""
         self._timeout_seconds = MAX_WAIT_SECONDS if timeout_seconds is None else timeout_seconds
-        self.interruptions = self._crashes = self._progress = self._interruptions_in_a_row = 0
+        self.interruptions = 0
+        self._interruptions_in_a_row = 0
+        self._n_crash_retries = 0
+        self._n_tokens = 0
         self.cause: MigrationCause | None = None
         self._interrupted_at = 0.0
-        self._paused_at: float | None = None
+        self._waiting_since: float | None = None
         self._crashed_placement: str | None = None
         self.start(state, instance)
 
     def start(self, state: State, instance: Instance) -> None:
         """Record that the request is being sent to `instance`."""
         if self.cause == "runner_failed":
-            self._crashes += 1
+            self._n_crash_retries += 1
         self.instance = instance
         self.cause = None
         self._runner_attempts = _runner_attempts(state, instance)
@@ -83,117 +86,133 @@ class MigrationPolicy:
         """Record that the attempt ended with an error in `CAUSE_BY_ERROR_CODE`, after `progress` tokens in all."""
         self.cause = CAUSE_BY_ERROR_CODE[code]
         self._interrupted_at = now
-        if progress > self._progress:
-            self._progress = progress
+        if progress > self._n_tokens:
+            self._n_tokens = progress
             self._interruptions_in_a_row = 0
         if self.cause is not None:
             self.interruptions += 1
             self._interruptions_in_a_row += 1
-        if self.cause is not None or self._paused_at is None:
-            self._paused_at = now
-        if self.cause == "runner_failed" and not self._crashes:
+        if self.cause is not None or self._waiting_since is None:  # Not being admitted does not restart the wait.
+            self._waiting_since = now
+        if self.cause == "runner_failed" and not self._n_crash_retries:
             self._crashed_placement = self.instance.placement_id
 
     def decide(
         self, state: State, now: float, suspects: Collection[str], *, min_context: int = 1, has_quorum: bool = True
     ) -> Resume | Wait | Abort:
-        """Return the next step. `suspects` are the members that have missed heartbeats."""
-        assert self._paused_at is not None, "the request was interrupted"
+        """Return whether an interrupted request resumes, waits or fails.
+
+        `suspects` are the members that have missed heartbeats, and `min_context` is the context that the request needs.
+        """
+        assert self._waiting_since is not None, "the request was interrupted"
         source_id = self.instance.instance_id
-        is_settled = now - self._interrupted_at >= SETTLE_SECONDS
-        is_removed = source_id not in state.instances
+        is_up_to_date = now - self._interrupted_at >= SETTLE_SECONDS
+        is_in_state = source_id in state.instances
         is_deleted = is_deleted_by_user(state, source_id, self.instance.placement_id)
-        if is_deleted or (self.cause == "instance_deleted" and is_settled and not is_removed):
+        if is_deleted or (self.cause == "instance_deleted" and is_up_to_date and is_in_state):
             return Abort(f"instance {source_id} was deleted", is_deleted=True)
         if self._interruptions_in_a_row > MAX_MIGRATIONS:
             return Abort(f"the request was interrupted {self._interruptions_in_a_row} times without progress")
-        if now - self._paused_at >= MAX_WAIT_SECONDS:
+        if now - self._waiting_since >= MAX_WAIT_SECONDS:
             return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
+
         if self.cause == "runner_failed" and _incarnations(state, self.instance) != self._incarnations:
             self.cause = "node_lost"  # The surviving ranks fail before a lost node is detected.
         lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
-        decision = self._check_cause(state, suspects, is_settled=is_settled) or self._select(
-            state,
-            suspects,
-            min_context,
-            is_settled=now - self._interrupted_at >= lag_seconds,
-            may_pause=now - self._paused_at < self._timeout_seconds,
-        )
-        if isinstance(decision, Wait) and not has_quorum and now - self._paused_at >= QUORUM_WAIT_SECONDS:
+        decision: Resume | Wait | Abort | None
+        decision = self._check_interruption(state, suspects, is_up_to_date=is_up_to_date)
+        if decision is None:
+            decision = self._select_instances(
+                state,
+                suspects,
+                min_context,
+                is_up_to_date=now - self._interrupted_at >= lag_seconds,
+                may_await_node=now - self._waiting_since < self._timeout_seconds,
+            )
+        if isinstance(decision, Wait) and not has_quorum and now - self._waiting_since >= QUORUM_WAIT_SECONDS:
             return Abort("the cluster has no quorum")
         return decision
 
-    def _check_cause(self, state: State, suspects: Collection[str], *, is_settled: bool) -> Wait | Abort | None:
-        """Hold back a request whose interruption may turn out to be final."""
-        unknown = Wait(f"waiting for the status of {self.instance.instance_id}")
+    def _check_interruption(
+        self, state: State, suspects: Collection[str], *, is_up_to_date: bool
+    ) -> Wait | Abort | None:
+        """Return `Abort` after a second crash, `Wait` while the cause is unconfirmed, or None to go on.
+
+        A deletion is unconfirmed until the state shows it. A crash of a split model may yet turn out to be a lost node.
+        """
+        wait_for_status = Wait(f"waiting for the status of {self.instance.instance_id}")
         if self.cause == "instance_deleted" and self.instance.instance_id in state.instances:
-            return unknown
-        if self.cause == "runner_failed" and self._crashes:
+            return wait_for_status
+        if self.cause == "runner_failed" and self._n_crash_retries:
             is_suspect = any(node_id in suspects for node_id in self.instance.node_ids)
-            if len(self.instance.shards) > 1 and (is_suspect or not is_settled):
-                return unknown
+            if len(self.instance.shards) > 1 and (is_suspect or not is_up_to_date):
+                return wait_for_status
             return Abort("a runner failed twice during this request")
         return None
 
-    def _select(
-        self, state: State, suspects: Collection[str], min_context: int, *, is_settled: bool, may_pause: bool
+    def _select_instances(
+        self, state: State, suspects: Collection[str], min_context: int, *, is_up_to_date: bool, may_await_node: bool
     ) -> Resume | Wait | Abort:
         """Resume on the equivalent instances that are ready, or else wait for an instance or a pending placement."""
-        blockers: dict[str, str] = {}
+        blockers: dict[str, str] = {}  # by instance ID; "" if the instance is ready
         for instance_id, instance in state.instances.items():
             if not self._is_equivalent(instance, min_context):
                 continue
             status, _ = instance_status(state, instance)
             if status != "failed":
-                blockers[instance_id] = self._find_blocker(state, instance, suspects, is_settled=is_settled)
-        if self._is_quarantined:
-            blockers = self._apply_quarantine(state, blockers)
+                blockers[instance_id] = self._find_blocker(state, instance, suspects, is_up_to_date=is_up_to_date)
+        if self._may_have_caused_crash:
+            blockers = self._protect_healthy_replicas(state, blockers)
         if not blockers:
-            return self._wait_for_placement(state, min_context, may_pause=may_pause)
-        if ready := [state.instances[key] for key, blocker in blockers.items() if not blocker]:
+            return self._wait_for_placement(state, min_context, may_await_node=may_await_node)
+        ready = [state.instances[ready_id] for ready_id, blocker in blockers.items() if not blocker]
+        if ready:
             full_length = [instance for instance in ready if instance.context_tokens >= self.instance.context_tokens]
             return Resume(tuple(full_length or ready))
         instance_id, blocker = next(iter(blockers.items()))
         return Wait(f"waiting for {instance_id}: {blocker}")
 
     @property
-    def _is_quarantined(self) -> bool:
+    def _may_have_caused_crash(self) -> bool:
         """Whether the request was in a runner that crashed."""
-        return self.cause == "runner_failed" or self._crashes > 0
+        return self.cause == "runner_failed" or self._n_crash_retries > 0
 
-    def _apply_quarantine(self, state: State, blockers: dict[str, str]) -> dict[str, str]:
-        """Keep only the instances of the placement that crashed, unless two other replicas are ready."""
-        own = {
+    def _protect_healthy_replicas(self, state: State, blockers: dict[str, str]) -> dict[str, str]:
+        """Restrict the candidates in `blockers` to the placement that crashed, unless two other replicas are ready."""
+        crashed = {
             instance_id: blocker
             for instance_id, blocker in blockers.items()
             if state.instances[instance_id].placement_id == self._crashed_placement
         }
-        other_ready = [key for key, blocker in blockers.items() if key not in own and not blocker]
-        return blockers if len(other_ready) >= 2 else own
+        other_ready = [key for key, blocker in blockers.items() if key not in crashed and not blocker]
+        return blockers if len(other_ready) >= 2 else crashed
 
-    def _wait_for_placement(self, state: State, min_context: int, *, may_pause: bool) -> Wait | Abort:
+    def _wait_for_placement(self, state: State, min_context: int, *, may_await_node: bool) -> Wait | Abort:
         """Wait for an equivalent placement that is being rescheduled or is paused. Abort if there is none."""
         pending = [
-            item for item in state.pending_placements.values() if self._is_equivalent(item.instance, min_context)
+            placement
+            for placement in state.pending_placements.values()
+            if self._is_equivalent(placement.instance, min_context)
         ]
-        if any(item.reason is PendingReason.RESCHEDULING for item in pending):
+        if any(placement.reason is PendingReason.RESCHEDULING for placement in pending):
             return Wait(f"rescheduling {self.instance.served_card.model_id}")
-        paused = next((item for item in pending if item.is_paused), None)
-        if may_pause and paused:
+        paused = next((placement for placement in pending if placement.is_paused), None)
+        if may_await_node and paused:
             return Wait(f"waiting for {paused.instance.instance_id}: {describe_pending(state, paused)}")
         reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
-        return Abort(reason, is_unplaced=not self._is_quarantined and self.instance.instance_id not in state.instances)
+        is_unplaced = not self._may_have_caused_crash and self.instance.instance_id not in state.instances
+        return Abort(reason, is_unplaced=is_unplaced)
 
     def _is_equivalent(self, instance: Instance, min_context: int) -> bool:
-        """Return whether an instance reads this request's tokens in the same way."""
-        cards = (instance.model_card, self.instance.model_card), (instance.served_card, self.instance.served_card)
+        """Return whether an instance has the request's model, adapter, revisions and engine, and enough context."""
+        card_pairs = (instance.model_card, self.instance.model_card), (instance.served_card, self.instance.served_card)
         return (
-            all((card.model_id, card.revision) == (source.model_id, source.revision) for card, source in cards)
+            all((card.model_id, card.revision) == (source.model_id, source.revision) for card, source in card_pairs)
             and instance.engine == self.instance.engine
             and instance.context_tokens >= min_context
         )
 
-    def _find_blocker(self, state: State, instance: Instance, suspects: Collection[str], *, is_settled: bool) -> str:
+    def _find_blocker(self, state: State, instance: Instance, suspects: Collection[str], *, is_up_to_date: bool) -> str:
         """Return why an instance cannot take the request yet, or "" if it can."""
         for node_id in instance.node_ids:
             node = state.nodes.get(node_id)
@@ -203,8 +222,8 @@ class MigrationPolicy:
         if status != "ready":
             return progress
         # The state may not show the failure yet. If it never does, the same processes are still usable.
-        is_unchanged = _runner_attempts(state, instance) == self._runner_attempts
-        return "interrupted" if is_unchanged and not is_settled else ""
+        has_same_processes = _runner_attempts(state, instance) == self._runner_attempts
+        return "interrupted" if has_same_processes and not is_up_to_date else ""
 
 
 def is_deleted_by_user(state: State, instance_id: str, placement_id: str | None = None) -> bool:

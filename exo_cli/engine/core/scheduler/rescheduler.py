@@ -1,5 +1,8 @@
 """Rescheduling: give each pending placement a new instance with its original options and the smallest download.
 
+A placement is a model with its options. It is pending once it has lost its instance, and also paused while that
+instance's processes stay loaded in case its nodes return.
+
 An instance whose nodes cannot reach each other, store its files or offer its GPUs is replaced in the same way, if
 there is room, and so is one that `recovery` gives up on. The master submits each step as a `ReconcilePlacement`
 command. Rescheduling never evicts another instance.
@@ -47,16 +50,16 @@ REJOIN_SECONDS = 15.0
 
 
 def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str) -> tuple[Event, ...]:
-    """Return the events that bring a placement closer to serving; none if it can only wait."""
+    """Return the events that expire, reschedule, recover or move a placement; none if it can only wait."""
     if (pending := state.pending_placements.get(command.placement_id)) is not None:
         if command.is_expired:
             return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.IDLE),)
         return _reconcile_pending(state, pending, command, command_id)
     instances = placement_instances(state, command.placement_id)
     for instance in instances:
-        if recovery := decide_recovery(state, instance, _plan_correction, is_retry_due=command.is_retry_due):
+        if recovery := decide_recovery(state, instance, _plan_after_failure, is_retry_due=command.is_retry_due):
             return _recovery_events(state, instance, recovery, command_id)
-    if len(instances) != 1:
+    if len(instances) != 1:  # The placement has ended, or is already being moved.
         return ()
     [instance] = instances
     if instance.placement is None:  # An instance from a format 1 log gets a placement.
@@ -68,20 +71,22 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
 
 
 def _recovery_events(state: State, instance: Instance, recovery: Recovery, command_id: str) -> tuple[Event, ...]:
+    """Return a recovery decision's event. If it has a plan, also record the failed plan and replace the instance."""
     event, plan = recovery
     if plan is None:
         return (event,)
     failed_plans = (*instance.failed_plans, FailedPlan(node_id=event.node_id, cause=event.cause))
-    failed = copy_with(instance, {"placement": copy_with(_placement(instance), {"failed_plans": failed_plans})})
+    placement = copy_with(_get_placement(instance), {"failed_plans": failed_plans})
+    failed = copy_with(instance, {"placement": placement})
     return (event, *_move_events(state, failed, plan, command_id))
 
 
 def _plan_move(state: State, instance: Instance, *, allow_download: bool) -> Plan | None:
-    """Plan the replacement of an instance that cannot serve where it is, if there is room for one."""
-    others = without_instances(state, [instance])
+    """Plan the replacement of an instance that cannot serve where it is. Return None if it can, or nothing fits."""
+    vacated_state = without_instances(state, [instance])
 
     def replan(*, allow_download: bool) -> Plan | None:
-        plan = plan_rescheduling(others, instance, allow_download=allow_download)
+        plan = plan_rescheduling(vacated_state, instance, allow_download=allow_download)
         return plan if isinstance(plan, Plan) else None
 
     if _must_leave_broken_link(instance, {*find_broken_links(state, state.nodes)}):
@@ -92,26 +97,30 @@ def _plan_move(state: State, instance: Instance, *, allow_download: bool) -> Pla
         plan = replan(allow_download=True)
         if plan and not plan.shards_without_disk:
             return plan
-    return _plan_fail_back(others, instance) if _is_stuck_downloading(state, instance) else None
+    return _plan_fail_back(vacated_state, instance) if _is_stuck_downloading(state, instance) else None
 
 
 def _reconcile_pending(
     state: State, pending: PendingPlacement, command: ReconcilePlacement, command_id: str
 ) -> tuple[Event, ...]:
-    """Resume a paused instance, replace it, or log what blocks that."""
+    """Resume a pending placement's paused instance, else replace it, else log any new reason that it is blocked.
+
+    An instance that served through a partition first gets time for its nodes to rejoin. A `--no-reschedule` placement
+    that cannot resume is deleted.
+    """
     lost = follow_hosts(state, pending)
     has_all_nodes = state.nodes.keys() >= {*lost.node_ids}
-    has_same_node_ids = lost is pending.instance
+    has_same_node_ids = lost is pending.instance  # No host has rejoined under a new node ID.
     if has_all_nodes and has_same_node_ids and _can_resume(state, pending):
         return creation_events(state, copy_with(lost, {"is_resumed": True}))
     if pending.reason is PendingReason.REJOINING and not (has_all_nodes or command.is_rejoin_overdue):
         return ()
-    if not _placement(lost).reschedule:
+    if not _get_placement(lost).reschedule:
         return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
+
     ends_pause = pending.is_paused and (has_all_nodes or command.is_pause_over)
-    plan = _plan_return(
-        state, lost, allow_download=command.allow_download, may_shorten=ends_pause or not pending.is_paused
-    )
+    may_shorten = ends_pause or not pending.is_paused  # A paused instance may yet resume with its full context.
+    plan = _plan_to_fit(state, lost, allow_download=command.allow_download, may_shorten=may_shorten)
     if isinstance(plan, Plan):
         return creation_events(state, _build_replacement(lost, plan, command_id))
     is_unchanged = (plan.reason, plan.missing_bytes) == (pending.reason, pending.missing_bytes)
@@ -123,13 +132,15 @@ def _reconcile_pending(
 def _can_resume(state: State, pending: PendingPlacement) -> bool:
     """Return whether a paused instance, whose nodes are all members, may run on them as before."""
     lost = pending.instance
-    return pending.is_paused and fits_again(state, pending) and isinstance(_plan_layout(state, lost, lost.shards), Plan)
+    if not pending.is_paused or not fits_again(state, pending):
+        return False
+    return isinstance(_plan_same_layout(state, lost, lost.shards), Plan)
 
 
 def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: str) -> Decision:
-    """Reschedule at a user's request, without the download grace period."""
+    """Replace a pending placement's instance at a user's request, without the download grace period, or reject."""
     lost = follow_hosts(state, pending)
-    plan = _plan_return(state, lost, allow_download=True, may_shorten=True)
+    plan = _plan_to_fit(state, lost, allow_download=True, may_shorten=True)
     if isinstance(plan, Plan):
         return creation_events(state, _build_replacement(lost, plan, command_id))
     reason = describe_pending_reason(plan.reason, plan.missing_bytes)
@@ -137,12 +148,12 @@ def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: s
     return Rejection("infeasible", message, "exo node list", ExitCode.INFEASIBLE)
 
 
-def _placement(instance: Instance) -> Placement:
+def _get_placement(instance: Instance) -> Placement:
     return instance.placement or Placement(placement_id=instance.instance_id)
 
 
 def _build_replacement(lost: Instance, plan: Plan, command_id: str) -> Instance:
-    placement = _placement(lost)
+    placement = _get_placement(lost)
     placement = copy_with(placement, {"original_shards": placement.original_shards or lost.shards})
     return copy_with(plan.to_instance(command_id, lost), {"placement": placement})
 
@@ -151,10 +162,10 @@ def _must_leave_broken_link(instance: Instance, broken: Set[tuple[str, str]]) ->
     """Return whether an instance may be rescheduled and needs one of the `broken` (source, sink) pairs."""
     if not broken or instance.placement is None or not instance.placement.reschedule:
         return False
-    first, *others = instance.node_ids
-    hops = [] if instance.transport == "rdma" or instance.uses_rpc else ring_hops(instance.node_ids)
-    # Rank 0 also sends each task to every other rank.
-    return not broken.isdisjoint([*hops, *((first, other) for other in others)])
+    rank_0, *others = instance.node_ids
+    ring_links = [] if instance.transport == "rdma" or instance.uses_rpc else ring_hops(instance.node_ids)
+    task_links = [(rank_0, other) for other in others]  # Rank 0 sends each task to every other rank.
+    return not broken.isdisjoint([*ring_links, *task_links])
 
 
 def _has_lost_device(state: State, instance: Instance) -> bool:
@@ -166,7 +177,7 @@ def _has_lost_device(state: State, instance: Instance) -> bool:
         if not shard.devices or shard.node_id not in state.nodes:
             continue
         devices = state.nodes[shard.node_id].facts.devices
-        if shard.offload is None:
+        if shard.offload is None:  # An MLX shard, whose devices have no llama.cpp name.
             offered: set[tuple[str, str | None]] = {(device.device_id, None) for device in devices if device.runs_mlx}
         else:
             offered = {(device.device_id, device.llamacpp_name) for device in devices}
@@ -179,41 +190,42 @@ def _is_out_of_disk(state: State, instance: Instance) -> bool:
     """Return whether an instance may be rescheduled and has a node without space for its weights."""
     is_movable = instance.placement is not None and instance.placement.reschedule and not is_serving(state, instance)
     node_ids = instance.weights_instance.node_ids
-    return is_movable and any(has_full_disk(state, key, instance.model_card) for key in node_ids)
+    return is_movable and any(has_full_disk(state, node_id, instance.model_card) for node_id in node_ids)
 
 
 def _is_stuck_downloading(state: State, instance: Instance) -> bool:
     """Return whether an instance that left its original nodes waits for a failing or large download.
 
-    A large one is worth the wait if the model has failed on those nodes.
+    A large download does not count if the placement has failed plans: the model has then failed on its former nodes.
     """
     original = instance.placement.original_shards if instance.placement else None
     has_moved = original is not None and {shard.node_id for shard in original} != set(instance.node_ids)
     if not has_moved or is_serving(state, instance):
         return False
-    max_bytes = inf if instance.failed_plans else LARGE_DOWNLOAD_BYTES
+    max_remaining_bytes = inf if instance.failed_plans else LARGE_DOWNLOAD_BYTES
     for component in instance.components:
         for shard in component.shards:
             progress = state.downloads.get(shard.node_id, {}).get(component.model_card.model_id)
             if progress is None or progress.has_layers(shard.partial_layers):
                 continue
-            if progress.kind == DownloadKind.FAILED or progress.total_bytes - progress.downloaded_bytes > max_bytes:
+            remaining_bytes = progress.total_bytes - progress.downloaded_bytes
+            if progress.kind == DownloadKind.FAILED or remaining_bytes > max_remaining_bytes:
                 return True
     return False
 
 
 def _plan_fail_back(state: State, instance: Instance) -> Plan | None:
     """Plan an instance on its original nodes, if they have returned."""
-    plan = _plan_layout(state, instance, _placement(instance).original_shards or ())
+    plan = _plan_same_layout(state, instance, _get_placement(instance).original_shards or ())
     return plan if isinstance(plan, Plan) and not plan.missing_bytes and not plan.shards_without_disk else None
 
 
 def replace_in_place(state: State, changed: Instance, command_id: str) -> Decision:
-    """Return the events that replace the instance with the ID of `changed` by one with its options and layout."""
-    plan = _plan_layout(without_instances(state, [changed]), changed, changed.shards)
+    """Return the events that reload an instance on the same nodes with the options of `changed`, its edited copy."""
+    plan = _plan_same_layout(without_instances(state, [changed]), changed, changed.shards)
     if isinstance(plan, Rejection):
         return plan
-    if plan.missing_bytes and not _placement(changed).force:
+    if plan.missing_bytes and not _get_placement(changed).force:
         return reject_insufficient_memory(plan)
     return _move_events(state, changed, plan, command_id)
 
@@ -227,12 +239,13 @@ def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) 
 # Planning
 
 
-def _plan_return(state: State, lost: Instance, *, allow_download: bool, may_shorten: bool) -> Plan | PlacementBlocked:
-    """Plan a replacement with the placement's context, or else with the longest that fits if it was a default.
+def _plan_to_fit(state: State, lost: Instance, *, allow_download: bool, may_shorten: bool) -> Plan | PlacementBlocked:
+    """Plan a replacement with the placement's full context, or return what blocks it.
 
-    While a node is absent, at least half of the context must fit, because a serving instance does not grow again.
+    If memory is short, exo chose the context and `may_shorten` is set, bisect for the longest context that fits. While
+    a node is absent, at least half of the context must fit, because a serving instance does not grow again.
     """
-    default_tokens = _placement(lost).default_context_tokens
+    default_tokens = _get_placement(lost).default_context_tokens
 
     def plan_with(context_tokens: int) -> Plan | PlacementBlocked:
         resized = copy_with(lost, {"context_tokens": context_tokens})
@@ -244,9 +257,10 @@ def _plan_return(state: State, lost: Instance, *, allow_download: bool, may_shor
     plan = plan_with(default_tokens or lost.context_tokens)
     if not default_tokens or not may_shorten or not is_short_of_memory(plan):
         return plan
+
     has_all_nodes = state.nodes.keys() >= {*lost.node_ids}
     min_tokens = 0 if has_all_nodes else min(default_tokens // 2, lost.context_tokens)
-    min_tokens = max(min_tokens, _placement(lost).min_context_tokens)
+    min_tokens = max(min_tokens, _get_placement(lost).min_context_tokens)
     lengths = sorted({max(length, min_tokens) for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP)})
     if not lengths:
         return plan
@@ -254,10 +268,10 @@ def _plan_return(state: State, lost: Instance, *, allow_download: bool, may_shor
     return plan_with(lengths[max(0, n_fitting - 1)])  # If none fits, the shortest tells what is missing.
 
 
-def _plan_correction(state: State, failed: Instance, avoided: Collection[str]) -> Plan | None:
-    """Plan the replacement of a failed instance. A default context is chosen again, as `exo place` would choose it."""
-    placement = _placement(failed)
-    if not placement.reschedule:
+def _plan_after_failure(state: State, failed: Instance, avoided: Collection[str]) -> Plan | None:
+    """Plan the replacement of a failed instance without the `avoided` nodes. Return None if nothing fits."""
+    placement = _get_placement(failed)
+    if not placement.reschedule:  # `--no-reschedule` allows only the same nodes.
         other_node_ids = state.nodes.keys() - {*failed.node_ids}
         avoided = {*avoided, *other_node_ids}
     state = replace(state, cordons=dict.fromkeys(avoided, Cordon()) | state.cordons)
@@ -268,6 +282,7 @@ def _plan_correction(state: State, failed: Instance, avoided: Collection[str]) -
 
     if not placement.default_context_tokens:
         return plan_with(failed.context_tokens)
+    # exo chose the context, so choose it again as `exo place` would, between the placement's minimum and its original.
     if (plan := plan_with(None)) is None:
         return None
     context_tokens = max(placement.min_context_tokens, min(plan.context_tokens, placement.default_context_tokens))
@@ -276,7 +291,7 @@ def _plan_correction(state: State, failed: Instance, avoided: Collection[str]) -
 
 def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> Plan | PlacementBlocked:
     """Return the plan of a replacement, or the reason to stay pending."""
-    placement = _placement(lost)
+    placement = _get_placement(lost)
     plan = _plan_replacement(state, lost)
     if plan is None:
         reason = PendingReason.INSUFFICIENT_NODES
@@ -293,40 +308,43 @@ def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> 
 
 
 def _plan_replacement(state: State, lost: Instance) -> Plan | None:
-    """Return the best plan within a placement's constraints, even if it does not fit."""
-    placement = _placement(lost)
-    original = placement.original_shards or lost.shards
+    """Return the best plan within a placement's constraints, even if it lacks memory, or None if there is none."""
+    placement = _get_placement(lost)
+    original_shards = placement.original_shards or lost.shards
+    # `--layers` allows only the original layout. `--force` keeps that layout if it overcommits its nodes.
     if placement.layers is not None or placement.force:
-        plan = _plan_layout(state, lost, original)
+        plan = _plan_same_layout(state, lost, original_shards)
         if isinstance(plan, Plan) and (placement.layers is not None or plan.missing_bytes):
             return plan
-    allowed = tuple(node_id for node_id in placement.nodes if node_id in state.nodes)
-    if placement.layers is not None or (placement.nodes and not allowed):
+    allowed_ids = tuple(node_id for node_id in placement.nodes if node_id in state.nodes)
+    if placement.layers is not None or (placement.nodes and not allowed_ids):
         return None
-    command = copy_with(replacement_command(lost), {"min_nodes": placement.min_nodes, "nodes": allowed})
-    plan = choose_plan(state, command, _describe_former(lost))
+    command = copy_with(replacement_command(lost), {"min_nodes": placement.min_nodes, "nodes": allowed_ids})
+    plan = choose_plan(state, command, _build_former_scope(lost))
     return plan if isinstance(plan, Plan) else None
 
 
 def _is_forced(placement: Placement, lost: Instance, plan: Plan) -> bool:
-    """Return whether `--force` covers a plan. It accepted overcommitting the original nodes, not any others."""
+    """Return whether `--force` lets a plan overcommit memory, which it does only on the placement's original nodes."""
     original = placement.original_shards or lost.shards
     return placement.force and plan.node_ids == tuple(shard.node_id for shard in original)
 
 
-def _describe_former(lost: Instance) -> Scope:
-    return Scope(former=(_placement(lost).original_shards or lost.shards, lost.shards))
+def _build_former_scope(lost: Instance) -> Scope:
+    """Tell placement which shards the instance had at first and last, since their nodes should still have the files."""
+    return Scope(former=(_get_placement(lost).original_shards or lost.shards, lost.shards))
 
 
-def _plan_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> Plan | Rejection:
-    """Plan the same split as `shards`, on the same nodes."""
+def _plan_same_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> Plan | Rejection:
+    """Plan an instance with the options of `lost`, and with the same nodes and split as `shards`."""
     strategy = lost.strategy
-    if _placement(lost).is_auto:  # The original instance may have had another strategy.
-        strategy = "tensor" if len(shards) > 1 and shards[0].partial_layers is None else "pipeline"
+    if _get_placement(lost).is_auto:  # The original instance may have had another strategy.
+        is_tensor_split = len(shards) > 1 and shards[0].partial_layers is None  # Each rank has all layers.
+        strategy = "tensor" if is_tensor_split else "pipeline"
     node_ids = tuple(shard.node_id for shard in shards)
     layers = split_counts(strategy, shards)
-    pins = {"strategy": strategy, "nodes": node_ids, "min_nodes": len(shards), "layers": layers}
-    return choose_plan(state, copy_with(replacement_command(lost), pins), _describe_former(lost))
+    constraints = {"strategy": strategy, "nodes": node_ids, "min_nodes": len(shards), "layers": layers}
+    return choose_plan(state, copy_with(replacement_command(lost), constraints), _build_former_scope(lost))
 
 
 class RescheduleTracker:
@@ -343,31 +361,32 @@ class RescheduleTracker:
         self, state: State, is_reachable: Callable[[str], bool], now: float
     ) -> Iterator[ReconcilePlacement]:
         """Yield the commands that would produce events, oldest first. The caller may apply each one to `state`."""
-        previous = self._noop_inputs
+        previous_noops = self._noop_inputs
         self._noop_inputs = {}
-        for command in self._candidates(state, now):
-            live = with_reachable_nodes(state, is_reachable)
-            inputs = (state.term, state.index, tuple(live.nodes))
-            if previous.get(command) != inputs and decide_reconcile(live, command, "dry-run"):
+        for command in self._list_candidates(state, now):
+            reachable_state = with_reachable_nodes(state, is_reachable)
+            inputs = (state.term, state.index, tuple(reachable_state.nodes))
+            # Skip the dry run if it had no effect for the same log position and reachable nodes.
+            if previous_noops.get(command) != inputs and decide_reconcile(reachable_state, command, "dry-run"):
                 yield command
             else:
                 self._noop_inputs[command] = inputs
 
     def _list_recoveries(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
         """Yield a command for each instance that needs recovery, and track how long ago it failed."""
-        previous = self._failed_since
+        previous_failed_since = self._failed_since
         self._failed_since = {}
         for instance in state.instances.values():
             if not needs_recovery(state, instance):
                 continue
             is_retry_due = False
             if (failures := state.failures.get(instance.instance_id)) is not None:
-                since = previous.get(failures.last_index, now)
-                self._failed_since[failures.last_index] = since
-                is_retry_due = now - since >= count_retry_seconds(failures)
+                failed_since = previous_failed_since.get(failures.last_index, now)
+                self._failed_since[failures.last_index] = failed_since
+                is_retry_due = now - failed_since >= count_retry_seconds(failures)
             yield ReconcilePlacement(placement_id=instance.placement_id, is_retry_due=is_retry_due)
 
-    def _candidates(self, state: State, now: float) -> list[ReconcilePlacement]:
+    def _list_candidates(self, state: State, now: float) -> list[ReconcilePlacement]:
         """Return a command for each placement that may need one: misplaced, failed, on a broken link or pending."""
         commands = [
             ReconcilePlacement(placement_id=instance.placement_id)
@@ -378,29 +397,33 @@ class RescheduleTracker:
             or _has_lost_device(state, instance)
         ]
         commands += self._list_recoveries(state, now)
-        broken = {*find_broken_links(state, state.nodes)}
-        previous = self._broken_since
+
+        # Each timer table is rebuilt, so that it keeps only the conditions that still hold.
+        broken_links = {*find_broken_links(state, state.nodes)}
+        previous_broken_since = self._broken_since
         self._broken_since = {}
         for instance_id, instance in state.instances.items():
-            if _must_leave_broken_link(instance, broken):
-                since = previous.get(instance_id, now)
+            if _must_leave_broken_link(instance, broken_links):
+                since = previous_broken_since.get(instance_id, now)
                 self._broken_since[instance_id] = since
                 allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
                 commands.append(ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download))
-        pending_since = self._pending_since
+
+        previous_pending_since = self._pending_since
         self._pending_since = {}
         for placement_id, pending in state.pending_placements.items():
             key = (pending.instance.instance_id, pending.since)
-            keep_alive = pending.instance.keep_alive_seconds
-            since = pending_since.get(key, now)
+            keep_alive_seconds = pending.instance.keep_alive_seconds
+            since = previous_pending_since.get(key, now)
             self._pending_since[key] = since
+            pending_seconds = now - since
             commands.append(
                 ReconcilePlacement(
                     placement_id=placement_id,
-                    allow_download=now - since >= DOWNLOAD_GRACE_SECONDS,
-                    is_expired=keep_alive is not None and now - since >= keep_alive,
-                    is_rejoin_overdue=now - since >= REJOIN_SECONDS,
-                    is_pause_over=now - since >= PAUSE_SECONDS,
+                    allow_download=pending_seconds >= DOWNLOAD_GRACE_SECONDS,
+                    is_expired=keep_alive_seconds is not None and pending_seconds >= keep_alive_seconds,
+                    is_rejoin_overdue=pending_seconds >= REJOIN_SECONDS,
+                    is_pause_over=pending_seconds >= PAUSE_SECONDS,
                 )
             )
         return commands

@@ -41,37 +41,40 @@ class RolloutFailure:
         """Return the refusal of the request, without advice to delete an instance that was only simulated."""
         error = refuse_request(self.state, request)
         advised = add_advice(error, self.state, request)
-        return error if any(instance_id in advised.message for instance_id in self.planned_ids) else advised
+        names_simulated_instance = any(instance_id in advised.message for instance_id in self.planned_ids)
+        return error if names_simulated_instance else advised
 
 
 def plan_rollout(
     state: State, requests: Sequence[PlacementRequest], obsolete: Sequence[Instance]
 ) -> list[RolloutStep] | RolloutFailure:
-    """Return a step for each request, in order, that deletes `obsolete` instances as late as memory allows.
+    """Return a step for each request, or the first failure. Delete `obsolete` instances as late as memory allows.
 
-    The target is the outcome of deleting all of them first. An obsolete instance stays until the end if the requests
-    can still be placed about as well as in the target.
+    The baseline is the outcome of deleting all of them first. An obsolete instance stays until the end if the requests
+    can still be placed about as well as in the baseline.
     """
-    target = _simulate(without_instances(state, obsolete), requests)
-    if isinstance(target, RolloutFailure) or not obsolete:
-        return target
-    ordered = _sort_for_eviction(state, requests, obsolete)
+    baseline = _simulate(without_instances(state, obsolete), requests)
+    if isinstance(baseline, RolloutFailure) or not obsolete:
+        return baseline
+    eviction_order = _sort_for_eviction(state, requests, obsolete)
     # A step that avoids an eviction may take the node that a later one needs. Then more must be deleted at the start.
-    for n_first in range(len(ordered)):
-        steps = _simulate(without_instances(state, ordered[:n_first]), requests, ordered[n_first:], target)
+    for n_upfront in range(len(eviction_order)):
+        upfront = eviction_order[:n_upfront]
+        steps = _simulate(without_instances(state, upfront), requests, eviction_order[n_upfront:], baseline)
         if not isinstance(steps, RolloutFailure):
-            return _evict_first(steps, ordered[:n_first])
-    return _evict_first(target, ordered)
+            return _evict_first(steps, upfront)
+    return _evict_first(baseline, eviction_order)
 
 
 def _sort_for_eviction(
     state: State, requests: Sequence[PlacementRequest], obsolete: Sequence[Instance]
 ) -> list[Instance]:
-    """Order instances by what their early deletion costs: an outage of a model that is to stay costs most."""
-    wanted = {(request.command.adapter or model.card).model_id for request in requests for model in request.formats}
+    """Sort instances by the harm of deleting them early, least first. An outage of a requested model harms most."""
+    models = {(request.command.adapter or model.card).model_id for request in requests for model in request.formats}
 
     def eviction_cost(instance: Instance) -> tuple[bool, bool, bool]:
-        return is_serving(state, instance), instance.served_card.model_id in wanted, is_in_use(state, instance, ())
+        is_requested = instance.served_card.model_id in models
+        return is_serving(state, instance), is_requested, is_in_use(state, instance, ())
 
     return sorted(obsolete, key=eviction_cost)
 
@@ -88,13 +91,13 @@ def _simulate(
     state: State,
     requests: Sequence[PlacementRequest],
     obsolete: Sequence[Instance] = (),
-    target: Sequence[RolloutStep] = (),
+    baseline: Sequence[RolloutStep] = (),
 ) -> list[RolloutStep] | RolloutFailure:
-    """Place the requests in turn. With a `target`, first evict what keeps each from matching its step there."""
+    """Place the requests in turn. First evict the `obsolete` instances that keep each from matching `baseline`."""
     steps = list[RolloutStep]()
     planned_ids = list[str]()
     for position, request in enumerate(requests):
-        evicted = _select_evictions(state, request, obsolete, target[position].plan) if obsolete else ()
+        evicted = _select_evictions(state, request, obsolete, baseline[position].plan) if obsolete else ()
         state = without_instances(state, evicted)
         obsolete = [instance for instance in obsolete if instance not in evicted]
         if (plan := plan_request(state, request)) is None:
@@ -108,28 +111,28 @@ def _simulate(
 
 
 def _select_evictions(
-    state: State, request: PlacementRequest, obsolete: Sequence[Instance], target: Plan
+    state: State, request: PlacementRequest, obsolete: Sequence[Instance], baseline: Plan
 ) -> tuple[Instance, ...]:
-    """Return the fewest evictions for a plan that is not lastingly worse than `target`, or else for any that fits."""
+    """Return the fewest evictions that allow a plan about as good as `baseline`, else any plan, else no evictions."""
 
     def plan_without(evicted: Sequence[Instance]) -> Plan | None:
         return plan_request(without_instances(state, evicted), request)
 
-    def count_shared_hosts(plan: Plan) -> int:
+    def count_colocated_replicas(plan: Plan) -> int:
         return plan.problem.measure_sharing(plan.node_ids).matching
 
-    def matches_target(evicted: Sequence[Instance]) -> bool:
+    def matches_baseline(evicted: Sequence[Instance]) -> bool:
         plan = plan_without(evicted)
         return (
             plan is not None
-            and plan.problem.card.model_id == target.problem.card.model_id
-            and plan.context_tokens >= min(target.context_tokens, CONTEXT_DEFAULT)
-            and len(plan.shards) <= len(target.shards)
-            and is_nearly_as_good(plan, target)
-            and count_shared_hosts(plan) <= count_shared_hosts(target)
+            and plan.problem.card.model_id == baseline.problem.card.model_id
+            and plan.context_tokens >= min(baseline.context_tokens, CONTEXT_DEFAULT)
+            and len(plan.shards) <= len(baseline.shards)
+            and is_nearly_as_good(plan, baseline)
+            and count_colocated_replicas(plan) <= count_colocated_replicas(baseline)
         )
 
-    evicted = find_minimal_evictions(obsolete, matches_target)
+    evicted = find_minimal_evictions(obsolete, matches_baseline)
     if evicted is None:
         evicted = find_minimal_evictions(obsolete, lambda instances: plan_without(instances) is not None)
     return evicted or ()

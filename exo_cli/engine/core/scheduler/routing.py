@@ -2,6 +2,7 @@
 
 The prediction adds the wait behind other requests, the prefill of what the replica has not cached, and the decode in
 its batch. Rates come from the speed model. Every node learns from the log which replica holds which prefix.
+A seat is one of a replica's slots for concurrent requests.
 """
 
 import hmac
@@ -56,13 +57,13 @@ class _Demand(NamedTuple):
     new_prefixes: tuple[str, ...] = ()
 
 
-class _Request(NamedTuple):
+class _LoadKey(NamedTuple):
     instance_id: str
     is_background: bool
 
 
-def _describe_request(instance_id: str, routing: Routing | None) -> _Request:
-    return _Request(instance_id, routing is not None and routing.is_background)
+def _build_load_key(instance_id: str, routing: Routing | None) -> _LoadKey:
+    return _LoadKey(instance_id, routing is not None and routing.is_background)
 
 
 class _Prefill(NamedTuple):
@@ -77,36 +78,36 @@ class RoutingTable:
         self._prefixes = OrderedDict[tuple[str, str], None]()
         self._output_tokens = deque[int](maxlen=_RECENT_OUTPUTS)
         self._prefills = dict[str, _Prefill]()
-        self._in_flight = dict[str, _Request]()
+        self._in_flight = dict[str, _LoadKey]()
 
     def observe(self, event: Event, now: datetime) -> None:
-        """Learn from an event of the log."""
+        """Update the table from a logged event: a routed task, a finished task, or a runner that stopped serving."""
         if isinstance(event, TaskCreated) and isinstance(event.task, GenerationTask):
-            if event.task.routing and event.task_id not in self._in_flight:
-                self._record(event.task_id, event.task.instance_id, event.task.routing, now)
+            if event.task.routing and event.task_id not in self._in_flight:  # `track_request` records local tasks.
+                self._record_routing(event.task_id, event.task.instance_id, event.task.routing, now)
         elif isinstance(event, TaskStatusUpdated) and event.task_status not in ACTIVE_TASK_STATUSES:
             self._prefills.pop(event.task_id, None)
             if event.tokens:
                 self._output_tokens.append(event.tokens)
         elif isinstance(event, RunnerStatusUpdated) and event.runner_status.type not in SERVING:
-            instance_id = instance_id_from_runner_id(event.runner_id)
+            instance_id = instance_id_from_runner_id(event.runner_id)  # Its prefix cache is gone.
             self._prefixes = OrderedDict.fromkeys(
                 (holder_id, digest) for holder_id, digest in self._prefixes if holder_id != instance_id
             )
 
     @contextmanager
     def track_request(self, task_id: str, instance_id: str, routing: Routing | None, now: datetime) -> Iterator[None]:
-        """Count one of this node's requests at once, since it reaches the log only after a second."""
-        self._in_flight[task_id] = _describe_request(instance_id, routing)
+        """Count a local request toward its replica's load while the block runs. The log shows it a second later."""
+        self._in_flight[task_id] = _build_load_key(instance_id, routing)
         if routing is not None:
-            self._record(task_id, instance_id, routing, now)
+            self._record_routing(task_id, instance_id, routing, now)
         try:
             yield
         finally:
             del self._in_flight[task_id]
             self._prefills.pop(task_id, None)
 
-    def _record(self, task_id: str, instance_id: str, routing: Routing, now: datetime) -> None:
+    def _record_routing(self, task_id: str, instance_id: str, routing: Routing, now: datetime) -> None:
         """Note the prefixes that a replica now caches, and when the task's prefill should end."""
         for digest in routing.prefixes:
             self._prefixes[instance_id, digest] = None
@@ -115,13 +116,16 @@ class RoutingTable:
             self._prefixes.popitem(last=False)
         self._prefills = {key: prefill for key, prefill in self._prefills.items() if prefill.ends_at > now}
         if routing.predictions:
-            seconds = routing.predictions[0].prefill_seconds
-            self._prefills[task_id] = _Prefill(instance_id, now + timedelta(seconds=seconds))
+            chosen = routing.predictions[0]
+            self._prefills[task_id] = _Prefill(instance_id, now + timedelta(seconds=chosen.prefill_seconds))
 
     def choose(
         self, state: State, replicas: Sequence[Instance], request: GenerationParams, now: datetime, key: bytes = b""
     ) -> tuple[Instance, Routing]:
-        """Return the quickest replica and the record of the choice. `key` keeps the digests from being guessed."""
+        """Return the replica predicted to finish first, and the routing record to log. Full queues rank last.
+
+        `key` is the HMAC key of the prefix digests, which keeps them from being guessed.
+        """
         demand = self._estimate_demand(request, key)
         routing = Routing(prefixes=demand.new_prefixes, is_background=is_background(request.client_id))
         if len(replicas) == 1:
@@ -129,20 +133,23 @@ class RoutingTable:
         load = self._count_requests(state)
         by_id = {replica.instance_id: replica for replica in replicas}
         predictions = list[ReplicaPrediction]()
-        for replica, rates in zip(replicas, _list_rates(state, replicas, now), strict=True):
+        for replica, rates in zip(replicas, _predict_replica_rates(state, replicas, now), strict=True):
             n_ahead = _count_requests_ahead(load, replica, routing)
             predictions.append(self._predict(replica, rates, demand, n_ahead, now))
 
         def rank(prediction: ReplicaPrediction) -> tuple[bool, float, int]:
-            is_full = prediction.n_requests >= _count_seats(by_id[prediction.instance_id]) + MAX_WAITING_TASKS - 1
+            capacity = _count_seats(by_id[prediction.instance_id]) + MAX_WAITING_TASKS
+            is_full = prediction.n_requests >= capacity - 1
             return is_full, prediction.seconds, prediction.n_requests
 
         predictions.sort(key=rank)
-        return by_id[predictions[0].instance_id], routing.model_copy(update={"predictions": tuple(predictions)})
+        best = predictions[0]
+        return by_id[best.instance_id], routing.model_copy(update={"predictions": tuple(predictions)})
 
-    def _count_requests(self, state: State) -> Counter[_Request]:
+    def _count_requests(self, state: State) -> Counter[_LoadKey]:
+        """Count the active requests by replica and priority: those in the log, and this node's own."""
         logged = {
-            task_id: _describe_request(task.instance_id, task.routing)
+            task_id: _build_load_key(task.instance_id, task.routing)
             for task_id, task in state.tasks.items()
             if isinstance(task, GenerationTask) and task.task_status in ACTIVE_TASK_STATUSES
         }
@@ -151,9 +158,9 @@ class RoutingTable:
     def _estimate_demand(self, request: GenerationParams, key: bytes) -> _Demand:
         """Estimate a request's prompt and output tokens, and digest the prefixes that a replica may have cached."""
         if isinstance(request, EmbeddingParams):
-            return _Demand(1 + sum(map(len, request.inputs)) // _CHARS_PER_TOKEN)
+            return _Demand(prompt_tokens=1 + sum(map(len, request.inputs)) // _CHARS_PER_TOKEN)
         if not isinstance(request, ChatParams):
-            return _Demand(1, _DEFAULT_OUTPUT_TOKENS)
+            return _Demand(prompt_tokens=1, output_tokens=_DEFAULT_OUTPUT_TOKENS)
         conversation = digest_conversation(request)
         prefixes = list[tuple[str, int]]()
         reply_sizes = {index: conversation.sizes[index] for index, _ in conversation.replies}
@@ -162,40 +169,44 @@ class RoutingTable:
             n_chars += conversation.sizes[index]
             # The replica that answered a prefix has also cached its answer.
             n_tokens = (n_chars + reply_sizes.get(index + 1, 0)) // _CHARS_PER_TOKEN
-            prefixes.append((hmac.digest(key, digest, "sha256")[:6].hex(), n_tokens))
+            keyed_digest = hmac.digest(key, digest, "sha256")[:6].hex()
+            prefixes.append((keyed_digest, n_tokens))
         last_system_prefix = prefixes[: conversation.n_system][-1:]  # empty without a system prompt
         new_prefixes = [*last_system_prefix, prefixes[-1]]
+
         prompt_tokens = len(request.prompt_token_ids or ()) or n_chars // _CHARS_PER_TOKEN
-        usual_tokens = fmean(self._output_tokens or [_DEFAULT_OUTPUT_TOKENS])
+        mean_output_tokens = fmean(self._output_tokens or [_DEFAULT_OUTPUT_TOKENS])
         return _Demand(
             prompt_tokens=1 + prompt_tokens,
-            output_tokens=min(usual_tokens, request.sampling.max_tokens or usual_tokens),
+            output_tokens=min(mean_output_tokens, request.sampling.max_tokens or mean_output_tokens),
             prefixes=prefixes,
             new_prefixes=() if request.count_only else tuple(digest for digest, _ in new_prefixes),
         )
 
     def _predict(
-        self, replica: Instance, rates: InstanceRates, demand: _Demand, n_requests: int, now: datetime
+        self, replica: Instance, rates: InstanceRates, demand: _Demand, n_ahead: int, now: datetime
     ) -> ReplicaPrediction:
+        """Predict a request's queue, prefill and decode time on a replica that has `n_ahead` competing requests."""
         instance_id = replica.instance_id
         n_seats = _count_seats(replica)
         hits = (n_tokens for digest, n_tokens in demand.prefixes if (instance_id, digest) in self._prefixes)
         cached_tokens = min(max(hits, default=0), demand.prompt_tokens)
         prefill_seconds = (demand.prompt_tokens - cached_tokens) / rates.prefill_tokens_per_second
-        batch_slowdown = 1 + DENSE_POSITION_COST * min(n_requests, n_seats - 1)
+        batch_slowdown = 1 + DENSE_POSITION_COST * min(n_ahead, n_seats - 1)
         decode_seconds = demand.output_tokens * batch_slowdown / rates.decode_tokens_per_second
         # A seat frees up `n_seats` times per response, if the requests ahead are like this one.
-        queue_seconds = max(0, n_requests + 1 - n_seats) * (prefill_seconds + decode_seconds) / n_seats
+        queue_position = max(0, n_ahead + 1 - n_seats)
+        queue_seconds = queue_position * (prefill_seconds + decode_seconds) / n_seats
         for prefill in self._prefills.values():
             if prefill.instance_id == instance_id:
                 queue_seconds += max(0, (prefill.ends_at - now).total_seconds())
         return ReplicaPrediction(
             instance_id=instance_id,
-            n_requests=n_requests,
+            n_requests=n_ahead,
             cached_tokens=cached_tokens,
-            queue_seconds=_round(queue_seconds),
-            prefill_seconds=_round(prefill_seconds),
-            decode_seconds=_round(decode_seconds),
+            queue_seconds=_round_seconds(queue_seconds),
+            prefill_seconds=_round_seconds(prefill_seconds),
+            decode_seconds=_round_seconds(decode_seconds),
             is_observed=rates.decode_source == "observed",
         )
 
@@ -203,10 +214,11 @@ class RoutingTable:
 def prefer_unimpaired(
     state: State, replicas: Sequence[Instance], conditions: Sequence[Condition], request: GenerationParams
 ) -> list[Instance]:
-    """Return the replicas without conditions, or else those that are only slow and not stuck, or else all."""
+    """Return the least impaired replicas: the healthy ones, else those that are only degraded, else all."""
     conditions = [condition for condition in conditions if not _is_tolerable(state, condition, request)]
 
     def rate_impairment(replica: Instance) -> int:
+        """Return 0 if no health condition affects a replica, 1 if all only call for avoiding it, and else 2."""
         impacts = (impact_of(condition) for condition in conditions if affects(condition, [replica]))
         return max((1 if impact is Impact.AVOID else 2 for impact in impacts), default=0)
 
@@ -215,19 +227,20 @@ def prefer_unimpaired(
 
 
 def _is_tolerable(state: State, condition: Condition, request: GenerationParams) -> bool:
-    """Return whether a condition is a throttled CPU that need not be avoided.
+    """Return whether routing may ignore a health condition, which it may only for a throttled CPU.
 
-    Such a CPU still adds to the rate of a background job. Once it has been timed, predictions decide for others too.
+    A background job ignores throttling, because a slow replica still adds throughput. Other requests ignore it once the
+    node's speed has been measured since the throttling began, because the predictions then account for it.
     """
     if condition.kind != ConditionKind.CPU_THROTTLED:
         return False
     if is_background(request.client_id):
         return True
-    newer = (speed for speed in state.speeds if condition.since and speed.last_at > condition.since)
-    return any(processor.node_id == condition.node_id for speed in newer for processor in speed.basis.processors)
+    speeds_since = (speed for speed in state.speeds if condition.since and speed.last_at > condition.since)
+    return any(processor.node_id == condition.node_id for speed in speeds_since for processor in speed.basis.processors)
 
 
-def _round(seconds: float) -> float:
+def _round_seconds(seconds: float) -> float:
     return min(float(f"{seconds:.3g}"), MAX_PREDICTED_SECONDS)
 
 
@@ -237,34 +250,36 @@ def _count_seats(instance: Instance) -> int:
     return MLX_SEATS if instance.engine == "mlx" else 1
 
 
-def _count_requests_ahead(load: Counter[_Request], replica: Instance, routing: Routing) -> int:
+def _count_requests_ahead(load: Counter[_LoadKey], replica: Instance, routing: Routing) -> int:
     """Count the requests that a new one competes with on a replica.
 
-    A foreground request passes the background requests that wait, and those that run leave it a seat.
+    A foreground request overtakes waiting background requests, and running ones always leave it a seat.
     """
-    n_foreground = load[_Request(replica.instance_id, is_background=False)]
-    n_background = load[_Request(replica.instance_id, is_background=True)]
+    n_foreground = load[_LoadKey(replica.instance_id, is_background=False)]
+    n_background = load[_LoadKey(replica.instance_id, is_background=True)]
     if not routing.is_background:
         n_background = min(n_background, max(0, _count_seats(replica) - 1 - n_foreground))
     return n_foreground + n_background
 
 
-def _list_rates(state: State, replicas: Sequence[Instance], now: datetime) -> list[InstanceRates]:
-    """Return each replica's rates, with optimism for those that no request has timed, so that they are tried.
+def _predict_replica_rates(state: State, replicas: Sequence[Instance], now: datetime) -> list[InstanceRates]:
+    """Return each replica's prefill and decode rates, optimistic for unmeasured replicas so that they get tried.
 
-    Such a replica is assumed to beat its estimate by a little more than any of the timed ones does.
+    An unmeasured replica's estimate is scaled by the best ratio of measured to estimated rate among the others. Its
+    decode rate is also raised by the measurement error, `MIN_SPEED_RATIO`.
     """
     recent = replace(state, speeds=tuple(speed for speed in state.speeds if now - speed.last_at < MAX_SPEED_AGE))
     rates = [predict_rates(recent, replica) or _UNKNOWN_RATES for replica in replicas]
-    observed = [index for index, rate in enumerate(rates) if rate.decode_source == "observed"]
-    if len(observed) in (0, len(replicas)):
+    measured = [index for index, rate in enumerate(rates) if rate.decode_source == "observed"]
+    if not measured or len(measured) == len(replicas):
         return rates
-    unobserved = replace(state, speeds=())
-    estimates = [predict_rates(unobserved, replica) or _UNKNOWN_RATES for replica in replicas]
-    prefill_gain = max(rates[i].prefill_tokens_per_second / estimates[i].prefill_tokens_per_second for i in observed)
-    decode_gain = max(rates[i].decode_tokens_per_second / estimates[i].decode_tokens_per_second for i in observed)
+
+    without_speeds = replace(state, speeds=())
+    estimates = [predict_rates(without_speeds, replica) or _UNKNOWN_RATES for replica in replicas]
+    prefill_gain = max(rates[i].prefill_tokens_per_second / estimates[i].prefill_tokens_per_second for i in measured)
+    decode_gain = max(rates[i].decode_tokens_per_second / estimates[i].decode_tokens_per_second for i in measured)
     for index, estimate in enumerate(estimates):
-        if index not in observed:
+        if index not in measured:
             rates[index] = estimate._replace(
                 prefill_tokens_per_second=estimate.prefill_tokens_per_second * prefill_gain,
                 decode_tokens_per_second=estimate.decode_tokens_per_second * decode_gain * MIN_SPEED_RATIO,

@@ -12,37 +12,38 @@ _SYSTEM_ROLES = frozenset({"system", "developer"})
 def find_cut_points(messages: Sequence[ChatMessage], step_bytes: int) -> list[int]:
     """Return the indexes at which a shortened conversation may start, in order, beginning with 0.
 
-    A cut never separates a tool call from its result. Cuts are about `step_bytes` apart and, except for the last,
-    depend only on earlier messages. Later turns therefore get the same cut and can reuse the prefix cache.
+    A cut falls before a user message, or before a tool call that follows a tool result, and never separates a call from
+    its result. Cuts are about `step_bytes` apart and, except for the last, depend only on earlier messages. Later turns
+    therefore get the same cut and can reuse the prefix cache.
     """
     result_indexes = {message.call_id: index for index, message in enumerate(messages) if message.role == "tool"}
     cuts = [0]
-    last_cut = 0
-    size_bytes = 0
-    exchange_end = -1
+    last_boundary = 0
+    bytes_since_cut = 0
+    last_result_index = -1
     for index, message in enumerate(messages):
         follows_result = index > 0 and messages[index - 1].role == "tool"
-        starts_exchange = message.role == "assistant" and message.calls and follows_result
-        has_droppable_messages = size_bytes > 0 or last_cut > 0
-        if has_droppable_messages and index > exchange_end and (message.role == "user" or starts_exchange):
-            last_cut = index
-            if size_bytes >= step_bytes:
+        is_follow_up_call = message.role == "assistant" and message.calls and follows_result
+        has_droppable_messages = bytes_since_cut > 0 or last_boundary > 0
+        are_calls_answered = index > last_result_index
+        if has_droppable_messages and are_calls_answered and (message.role == "user" or is_follow_up_call):
+            last_boundary = index
+            if bytes_since_cut >= step_bytes:
                 cuts.append(index)
-                size_bytes = 0
-        if message.role not in _SYSTEM_ROLES:
+                bytes_since_cut = 0
+        if message.role not in _SYSTEM_ROLES:  # System messages are never dropped.
             texts = (message.content, *(call.arguments for call in message.calls))
-            size_bytes += 1 + sum(len(text.encode(errors="replace")) for text in texts)
-            size_bytes += _IMAGE_BYTES * len(message.images)
+            bytes_since_cut += 1 + sum(len(text.encode(errors="replace")) for text in texts)
+            bytes_since_cut += _IMAGE_BYTES * len(message.images)
         for call in message.calls:
-            exchange_end = max(exchange_end, result_indexes.get(call.id, index))
-    return cuts if last_cut == cuts[-1] else [*cuts, last_cut]
+            last_result_index = max(last_result_index, result_indexes.get(call.id, index))
+    return cuts if last_boundary == cuts[-1] else [*cuts, last_boundary]
 
 
 def drop_messages(messages: Sequence[ChatMessage], cut: int) -> tuple[ChatMessage, ...]:
-    """Drop the messages before `cut`, except system messages and the user's request in a turn that is cut."""
-    turn_start = max(
-        (index for index, message in enumerate(messages[: cut + 1]) if message.role == "user"), default=cut
-    )
+    """Drop the messages before index `cut`, except system messages and the user message of the turn that is cut."""
+    user_indexes = (index for index, message in enumerate(messages[: cut + 1]) if message.role == "user")
+    turn_start = max(user_indexes, default=cut)
     return tuple(
         message
         for index, message in enumerate(messages)

@@ -63,14 +63,14 @@ class Profile:
 
 def list_trial_values(state: State, instance: Instance, key: str) -> list[object]:
     """Return the other values of an option that may be faster for an instance. None stands for the default."""
-    values = {
+    listers_by_key = {
         "processor": _list_processors,
         "threads": _list_threads,
         "batch_tokens": _list_batches,
         "expert_cache": _list_expert_caches,
         "draft": _list_drafts,
     }
-    return list(values[key](state, instance))
+    return list(listers_by_key[key](state, instance))
 
 
 def _list_processors(state: State, instance: Instance) -> Iterator[object]:
@@ -87,7 +87,7 @@ def _has_processor_choice(state: State, node_ids: Collection[str]) -> bool:
 
 
 def _list_threads(state: State, instance: Instance) -> Iterator[object]:
-    """Yield the thread counts to try. The nodes of a split would all get the same, so it only tries their defaults."""
+    """Yield other thread counts, with None for the default. A split tries only that, as its nodes share the count."""
     if not any(shard.uses_cpu for shard in instance.shards):
         return
     if len(instance.shards) > 1:
@@ -95,15 +95,15 @@ def _list_threads(state: State, instance: Instance) -> Iterator[object]:
             yield None
         return
     facts = state.nodes[instance.node_ids[0]].facts
-    default = facts.threads or facts.cores
-    counts = (default, max(1, default // 2), facts.cores, max(1, facts.cores // 2))
+    default_count = facts.threads or facts.cores
+    counts = (default_count, max(1, default_count // 2), facts.cores, max(1, facts.cores // 2))
     for count in dict.fromkeys(counts):
-        if count != (instance.threads or default):
-            yield None if count == default else count
+        if count != (instance.threads or default_count):
+            yield None if count == default_count else count
 
 
 def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
-    """Yield the prefill batch sizes to try.
+    """Yield the other prefill batch sizes to try, with None for the default. Only llama.cpp has this option.
 
     A CPU keeps its default, since a larger batch gains little, and delays cancellation and other clients.
     """
@@ -112,25 +112,27 @@ def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
     if instance.batch_tokens:
         yield None
     if any(shard.devices for shard in instance.shards):
-        min_tokens = offload.batch_tokens if instance.model_card.projector_bytes else 0  # Less would shrink images.
+        # For a vision model, a smaller batch would shrink images.
+        min_tokens = offload.batch_tokens if instance.model_card.projector_bytes else 0
         sizes = (size for size in _GPU_BATCH_TOKENS if min_tokens <= size <= instance.context_tokens // 2)
         yield from (size for size in sizes if size != offload.batch_tokens)
 
 
 def _list_expert_caches(_state: State, instance: Instance) -> Iterator[object]:
     """Yield the opposite of a single node's expert cache setting: None to drop the cache, or True to add one."""
-    shard, *others = instance.shards
+    shard, *other_shards = instance.shards
     layout = instance.model_card.gguf_layout
-    if others or layout is None or shard.offload is None:
+    if other_shards or layout is None or shard.offload is None:
         return
-    first_expert_layer = max(shard.offload.cpu_expert_layers, default=-1) + 1
+    first_gpu_expert_layer = max(shard.offload.cpu_expert_layers, default=-1) + 1
     if shard.offload.expert_cache_bytes:
         yield None
-    elif not instance.expert_cache and can_cache_experts(layout, len(shard.devices), first_expert_layer):
+    elif not instance.expert_cache and can_cache_experts(layout, len(shard.devices), first_gpu_expert_layer):
         yield True
 
 
 def _list_drafts(_state: State, instance: Instance) -> Iterator[object]:
+    """Yield the other speculative decoding modes that the model and engine support."""
     card = instance.model_card
     may_use_mtp = instance.engine == "llamacpp" and len(instance.shards) == 1
     for draft in ("none", "lookup", "mtp"):
@@ -162,29 +164,31 @@ def decide_save(state: State, command: SaveTuning) -> Decision:
 
 
 def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, str | None]:
-    """Give a command's unset options the values that were fastest on the nodes that it would get.
+    """Fill a command's unset options with the values that `exo bench --tune` saved for the nodes it would get.
 
-    Return the command, and a note for the user if there are such values.
+    Return the command, and a note for the user if there are such values. They are not applied if they would make the
+    draft invalid or change the nodes.
     """
-    subject = command.model_card.model_id, command.engine
-    tunings = [tuning for tuning in state.tunings if (tuning.model_id, tuning.engine) == subject]
+    model_and_engine = command.model_card.model_id, command.engine
+    tunings = [tuning for tuning in state.tunings if (tuning.model_id, tuning.engine) == model_and_engine]
     if not tunings or find_existing_instance(state, command):
         return command, None
-    node_ids = _find_nodes(state, command)
-    saved = next((tuning.options for tuning in tunings if {*tuning.node_ids} == node_ids), TunableOptions())
-    options = {key: value for key, value in saved if value is not None and getattr(command, key) is None}
-    if not _has_processor_choice(state, node_ids):  # A CPU that beat an integrated GPU must not keep a new card idle.
+    node_ids = _plan_node_ids(state, command)
+    saved_options = next((tuning.options for tuning in tunings if {*tuning.node_ids} == node_ids), TunableOptions())
+    options = {key: value for key, value in saved_options if value is not None and getattr(command, key) is None}
+    if not _has_processor_choice(state, node_ids):
+        # The CPU may have beaten an integrated GPU, but that must not leave a newly added discrete GPU idle.
         options.pop("processor", None)
     if not options:
         return command, None
     tuned = copy_with(command, options)
     flags = TunableOptions.model_validate(options).format()
     is_valid = validate_draft(tuned.model_card, tuned.draft, tuned.engine) is None
-    if not is_valid or _find_nodes(state, tuned) != node_ids:
+    if not is_valid or _plan_node_ids(state, tuned) != node_ids:
         return command, f"not using {flags} from exo bench --tune, which would not fit on the same nodes now"
     return tuned, f"using {flags} from exo bench --tune"
 
 
-def _find_nodes(state: State, command: PlaceInstance) -> set[str]:
+def _plan_node_ids(state: State, command: PlaceInstance) -> set[str]:
     _, plan = choose_plan_with_evictions(state, command)
     return {*plan.node_ids} if isinstance(plan, Plan) and not plan.missing_bytes else set()

@@ -37,8 +37,8 @@ def find_family(model_type: str) -> Family:
 def resolve_family(config: Mapping[str, object]) -> Family:
     """Return the family of the implementation that runs a config's language model.
 
-    The outer `model_type` selects that implementation, so it also decides the family, whatever `text_config` calls
-    itself. Only a wrapper takes the family that its `text_config` names.
+    The outer `model_type` selects that implementation, so it also decides the family. The exception is a wrapper (a
+    multimodal type that can hold any language model), whose `text_config` names the family.
     """
     model_type = str(config.get("model_type"))
     family = find_family(model_type)

@@ -35,7 +35,7 @@ def is_layer_above_limit(fields: Config, index: int) -> bool:
 
 
 def add_default_rope_scaling(fields: Config) -> None:
-    """Add a scaling that changes nothing, for implementations that require one."""
+    """If a config has no RoPE scaling, add one with a factor of 1, for implementations that require the setting."""
     if not fields.get("rope_scaling"):
         fields["rope_scaling"] = {"rope_type": "default", "factor": 1}
         if fields.get("rope_parameters"):

@@ -88,6 +88,7 @@ _DSML = "\uff5cDSML\uff5c"
 
 
 def _derive_kimi_linear(fields: Config) -> None:
+    """Build mlx-lm's `linear_attn_config` from the flat keys that transformers saves. Its layers count from 1."""
     layer_types = fields.get("layer_types")
     if layer_types and "linear_head_dim" in fields:
         fields["linear_attn_config"] = {

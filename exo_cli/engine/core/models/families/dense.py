@@ -40,6 +40,7 @@ def _derive_exaone4(fields: Config) -> None:
 
 
 def _derive_minicpm3(fields: Config) -> None:
+    """Adapt a MiniCPM3 config to mlx-lm. Raises ValueError if it has no low-rank query projection."""
     if not fields.get("q_lora_rank"):
         raise ValueError("q_lora_rank must be set")
     add_default_rope_scaling(fields)
@@ -48,6 +49,7 @@ def _derive_minicpm3(fields: Config) -> None:
 
 
 def _read_phi3_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) -> None:
+    """Add Phi-3's sliding window and LongRoPE settings to the config. LongRoPE needs both of its factor tensors."""
     metadata.require_default_head_size(config)
     config["sliding_window"] = metadata.get_number("attention.sliding_window", 0) or None
     config["original_max_position_embeddings"] = metadata.get_original_context(config)

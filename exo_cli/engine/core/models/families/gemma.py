@@ -48,7 +48,7 @@ def _read_gemma3_heads(fields: Fields, _shape: HeadShape, _is_sliding: bool) -> 
 
 
 def _infer_query_scalar(config: Config, n_27b_layers: int) -> int:
-    """GGUF does not store the query scale. llama.cpp also recognizes the one exception by its depth."""
+    """Return `query_pre_attn_scalar`, which GGUF lacks. Like llama.cpp, recognize the 27B model by its depth."""
     if config["num_hidden_layers"] == n_27b_layers:
         return int(config["hidden_size"] // config["num_attention_heads"])
     return int(config["head_dim"])
@@ -80,26 +80,28 @@ def _read_gemma4_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) ->
     }
     config["enable_moe_block"] = "ffn_gate_inp.weight" in shapes
     config["vocab_size_per_layer_input"] = shapes.get("per_layer_token_embd.weight", (0,))[0]
-    n_own_caches = len(is_sliding) - config["num_kv_shared_layers"]
-    # A layer without a cache needs an earlier one of its own type.
-    if n_own_caches < 1 or set(is_sliding[:n_own_caches]) != set(is_sliding):
+
+    # The last layers have no KV cache. Each reuses that of an earlier layer of its attention type, which must exist.
+    n_cached_layers = len(is_sliding) - config["num_kv_shared_layers"]
+    if n_cached_layers < 1 or set(is_sliding[:n_cached_layers]) != set(is_sliding):
         raise metadata.refuse("attention.shared_kv_layers")
     if tensors.ROPE_FREQS not in shapes:
         raise UnsupportedGgufError(f"model without the tensor {tensors.ROPE_FREQS}")
-    _read_gemma4_mlp_width(metadata, config, shapes, n_own_caches)
-    _read_gemma4_kv_heads(metadata, config, shapes, is_sliding[:n_own_caches])
+    _read_gemma4_mlp_width(metadata, config, shapes, n_cached_layers)
+    _read_gemma4_kv_heads(metadata, config, shapes, is_sliding[:n_cached_layers])
 
 
 def _count_rows(shapes: Shapes, layer: int, name: str) -> int:
     return shapes.get(f"blk.{layer}.{name}.weight", (0,))[0]
 
 
-def _read_gemma4_mlp_width(metadata: GgufMetadata, config: Config, shapes: Shapes, n_own_caches: int) -> None:
-    """Read the MLP width from the tensors. The layers that share a cache may have twice the width."""
+def _read_gemma4_mlp_width(metadata: GgufMetadata, config: Config, shapes: Shapes, n_cached_layers: int) -> None:
+    """Read the MLP width from the tensors. The layers after the first `n_cached_layers` may all be twice as wide."""
     widths = [_count_rows(shapes, layer, "ffn_up") for layer in range(config["num_hidden_layers"])]
     is_doubled = widths[-1] != widths[0]
     shared_width = 2 * widths[0] if is_doubled else widths[0]
-    if set(widths[:n_own_caches]) != {widths[0]} or any(width != shared_width for width in widths[n_own_caches:]):
+    has_uniform_cached_layers = set(widths[:n_cached_layers]) == {widths[0]}
+    if not has_uniform_cached_layers or any(width != shared_width for width in widths[n_cached_layers:]):
         raise metadata.refuse("feed_forward_length")
     config.update(intermediate_size=widths[0], use_double_wide_mlp=is_doubled)
 
@@ -110,31 +112,31 @@ def _read_gemma4_kv_heads(metadata: GgufMetadata, config: Config, shapes: Shapes
     Full attention may use its keys as values, and only then can it have another number of KV heads.
     """
     if False in is_sliding:
-        layer = is_sliding.index(False)
-        config["attention_k_eq_v"] = not _count_rows(shapes, layer, "attn_v")
-        n_rows = _count_rows(shapes, layer, "attn_k")
-        config["num_global_key_value_heads"] = max(1, n_rows // config["global_head_dim"])
-    default = HeadShape(config["num_attention_heads"], config["num_key_value_heads"], config["head_dim"])
-    for layer, flag in enumerate(is_sliding):
-        heads = _read_gemma4_heads(config, default, flag)
+        first_full_layer = is_sliding.index(False)
+        config["attention_k_eq_v"] = _count_rows(shapes, first_full_layer, "attn_v") == 0
+        n_key_rows = _count_rows(shapes, first_full_layer, "attn_k")
+        config["num_global_key_value_heads"] = max(1, n_key_rows // config["global_head_dim"])
+    sliding_shape = HeadShape(config["num_attention_heads"], config["num_key_value_heads"], config["head_dim"])
+    for layer, is_layer_sliding in enumerate(is_sliding):
+        heads = _read_gemma4_heads(config, sliding_shape, is_layer_sliding)
         if _count_rows(shapes, layer, "attn_k") != heads.n_kv_heads * heads.head_dim:
             raise metadata.refuse("attention.head_count_kv")
 
 
 def _is_shared_kv(config: Config, layer: int, name: str) -> bool:
-    """The first checkpoints had these tensors also in the layers that attend to the cache of another."""
+    """Return whether a tensor is an unused KV weight of a layer that shares a cache, as in the first checkpoints."""
     return name in _GEMMA4_KV_TENSORS and layer >= config["num_hidden_layers"] - config["num_kv_shared_layers"]
 
 
 def _list_gemma4_cuts(config: Config) -> range:
-    """Return the layers that can start a stage.
+    """Return the layers that can start a pipeline stage.
 
-    A layer without a cache attends to the last cache of its type, which must be in the same stage.
+    A layer without a KV cache attends to the last cache of its attention type, which must be in the same stage.
     """
     layer_types = config["layer_types"]
-    n_own_caches = len(layer_types) - config["num_kv_shared_layers"]
-    last_by_type = {kind: layer for layer, kind in enumerate(layer_types[:n_own_caches])}
-    last_cut = min((last_by_type[kind] for kind in layer_types[n_own_caches:]), default=len(layer_types) - 1)
+    n_cached_layers = len(layer_types) - config["num_kv_shared_layers"]
+    last_cached_by_type = {kind: layer for layer, kind in enumerate(layer_types[:n_cached_layers])}
+    last_cut = min((last_cached_by_type[kind] for kind in layer_types[n_cached_layers:]), default=len(layer_types) - 1)
     return range(1, last_cut + 1)
 
 
@@ -195,11 +197,12 @@ def _derive_gemma4(fields: Config) -> None:
 
 
 def _count_gemma4_image_tokens(hidden_size: int) -> int:
-    """In E2B and E4B, an image's tokens have causal attention, so they can span batches."""
+    """Return the batch size that an image needs, or 0 for E2B and E4B, whose causal image tokens can span batches."""
     return 0 if hidden_size in (1536, 2560) else 1120
 
 
 def _read_gemma4_heads(fields: Fields, shape: HeadShape, is_sliding: bool) -> HeadShape:
+    """Return a layer's head shape. `shape` is that of sliding attention, and full attention has its own settings."""
     if is_sliding:
         return shape
     n_kv_heads = shape.n_kv_heads

@@ -29,7 +29,7 @@ def _read_glm4_moe_gguf(_metadata: GgufMetadata, config: Config, shapes: Shapes)
 def _read_dsa_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
     """Read which layers have their own sparse attention indexer. The first must have one."""
     key = "attention.indexer.types"
-    # For a file of GLM-5.2 without this key, llama.cpp has a built-in list. It tells them by their context.
+    # Refuse a GLM-5.2 file without this key. llama.cpp recognizes it by its context length, and uses a built-in list.
     if config["max_position_embeddings"] >= _SHARED_INDEXERS_CONTEXT and not metadata.get(key):
         raise metadata.refuse(key)
     has_indexer = metadata.get_flags(key, [True] * config["num_hidden_layers"])
@@ -63,10 +63,11 @@ def _derive_indexer_types(fields: Config) -> None:
     if pattern := fields.get("index_topk_pattern"):
         fields["indexer_types"] = ["shared" if kind in ("S", "shared") else "full" for kind in pattern]
         return
+    # Without a pattern, the layers up to `first_layer` have an indexer, and after it every `interval`-th.
     interval = max(1, fields.get("index_topk_freq", 1))
-    first = fields.get("index_skip_topk_offset", 2) - 1
+    first_layer = fields.get("index_skip_topk_offset", 2) - 1
     layers = range(min(fields["num_hidden_layers"], _MAX_LAYERS))
-    fields["indexer_types"] = ["shared" if max(0, index - first) % interval else "full" for index in layers]
+    fields["indexer_types"] = ["full" if max(0, index - first_layer) % interval == 0 else "shared" for index in layers]
 
 
 FAMILIES = (

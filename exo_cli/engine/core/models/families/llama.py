@@ -50,7 +50,7 @@ def _read_smollm3_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) 
 
 
 def _derive_llama4(fields: Config) -> None:
-    """transformers follows `moe_layers` if there is such a list, and mlx-lm only the interval."""
+    """Derive the interval of expert layers, which mlx-lm reads, from `moe_layers`, which transformers follows."""
     if (moe_layers := fields.get("moe_layers")) is not None:
         fields["interleave_moe_layer_step"] = min(moe_layers, default=fields["num_hidden_layers"]) + 1
 

@@ -19,6 +19,7 @@ from exo_cli.engine.core.models.tool_syntax import NAME, ToolSyntax
 
 
 def _read_ministral3_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
+    """Add Ministral 3's attention temperature and YaRN scale settings to the config."""
     config["rope_parameters"] = {
         "llama_4_scaling_beta": metadata.get_number("attention.temperature_scale", 0.0),
         "original_max_position_embeddings": metadata.get_original_context(config),

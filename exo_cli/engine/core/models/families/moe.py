@@ -34,12 +34,12 @@ def _derive_mimo(fields: Config) -> None:
     """Translate between the published keys and those of transformers, whichever the config lacks."""
     layer_types = fields.get("layer_types")
     is_moe = list_moe_flags(fields)
-    if not layer_types:
+    if not layer_types:  # The config is as published.
         layer_type_by_flag = ("full_attention", "sliding_attention")
         fields["layer_types"] = [layer_type_by_flag[flag] for flag in fields["hybrid_layer_pattern"]]
         # The published window size leaves out the query's own position.
         fields["sliding_window"] = fields["sliding_window_size"] = fields["sliding_window_size"] + 1
-    elif is_moe:
+    elif is_moe:  # transformers has saved the config.
         fields["hybrid_layer_pattern"] = [int(kind == "sliding_attention") for kind in layer_types]
         fields["moe_layer_freq"] = [int(flag) for flag in is_moe]
         fields["sliding_window_size"] = fields["sliding_window"]
@@ -48,6 +48,7 @@ def _derive_mimo(fields: Config) -> None:
 
 
 def _read_step_heads(fields: Fields, shape: HeadShape, is_sliding: bool) -> HeadShape:
+    """Return a Step 3.5 layer's head shape. For sliding layers, `attention_other_setting` overrides the counts."""
     if is_sliding:
         fields = {**fields, **as_mapping(fields.get("attention_other_setting"))}
     n_heads = read_size(fields, "num_attention_heads", default=shape.n_heads)

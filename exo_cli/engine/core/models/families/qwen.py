@@ -31,7 +31,7 @@ _VISION = VisionFamily(
 
 
 def _merge_vl_config(config: Config, fields: Config) -> None:
-    """mlx-lm requires these settings in `text_config`, but some models have them only at the top level, or nowhere."""
+    """Add to a vision model's text config the settings that mlx-lm requires there, but that some models omit."""
     model_type = config.get("model_type")
     if model_type in ("qwen2_vl", "qwen2_5_vl", "qwen3_vl") and "tie_word_embeddings" in config:
         fields.setdefault("tie_word_embeddings", config["tie_word_embeddings"])
@@ -53,11 +53,12 @@ _EXPERTS_WITH_SHARED: Tensors = {
 
 
 def _read_qwen3_5_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
+    """Add Qwen3.5's linear attention head size and each layer's attention type to the config."""
     if config["linear_num_key_heads"] > _MAX_KEY_HEADS:
         raise metadata.refuse("ssm.group_count")
     config["linear_value_head_dim"] = metadata.get_number("ssm.inner_size") // config["linear_num_value_heads"]
-    default = flag_all_but_every(config["full_attention_interval"], config["num_hidden_layers"])
-    is_recurrent = metadata.get_flags("attention.recurrent_layers", default)
+    default_flags = flag_all_but_every(config["full_attention_interval"], config["num_hidden_layers"])
+    is_recurrent = metadata.get_flags("attention.recurrent_layers", default_flags)
     config["layer_types"] = ["linear_attention" if flag else "full_attention" for flag in is_recurrent]
 
 
@@ -89,7 +90,10 @@ _QWEN3_5_MOE_GGUF = replace(
 
 
 def _take_from_key_heads(list_sizes: Callable[[Config], list[int]], *parts: int) -> Callable[[Config], list[Rows]]:
-    """Select parts from a tensor that has, for each key head in turn, parts with these numbers of rows."""
+    """Return a function that selects the row ranges of some `parts` of a fused projection, such as Q, K and V.
+
+    The tensor stores all parts of one key head, then all of the next. `list_sizes` gives each part's rows per key head.
+    """
 
     def select_rows(config: Config) -> list[Rows]:
         sizes = list_sizes(config)

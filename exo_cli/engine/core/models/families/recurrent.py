@@ -38,6 +38,7 @@ def _list_nemotron_blocks(fields: Fields) -> list[str]:
 
 
 def _read_nemotron_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) -> None:
+    """Add Nemotron-H's Mamba settings to the config, and infer each layer's block type from its tensors."""
     pattern = []
     for layer in range(config["num_hidden_layers"]):
         blocks = [block for block, name in _NEMOTRON_MARKERS.items() if f"blk.{layer}.{name}.weight" in shapes]
