@@ -28,7 +28,7 @@ def _normalize_subject(host: Host, subject: str, *, use_presets: bool) -> str:
 
         if preset := PresetStore.in_model_directory(host.paths.models).get(name):
             name = preset.model
-    if not name.startswith("/"):
+    if not name.startswith("/"):  # It is not a path.
         return name or subject
     from exo_cli.engine.store.inventory import model_name_from_path
     from exo_cli.engine.store.locations import find_sole_gguf
@@ -74,7 +74,8 @@ def replay(ctx: typer.Context, **values: Any) -> None:
     host = Host.of(ctx)
     for name in ("why", "explain", "node"):
         if values[name]:
-            values[name] = _normalize_subject(host, values[name], use_presets=not values["logs"] and name != "node")
+            use_presets = not values["logs"] and name != "node"  # Presets name models, and only in the local log.
+            values[name] = _normalize_subject(host, values[name], use_presets=use_presets)
     values["output"] = host.resolve_format(values["output"], is_given=is_option_set(ctx, "output"))
     args = ReplayArgs(host=host, implicit_options=frozenset(implicit_options(ctx)), **values)
     module, _, function = select_mode(args).handler.partition(":")

@@ -15,16 +15,16 @@ from exo_cli.ui.console import sanitize
 
 def run_compare(args: ReplayArgs) -> int:
     """Print each log's lag, divergence and unreported failures, or with --explain an entity's history."""
-    skip_policy = SkipPolicy(args.skip_bad, args.skip_unknown or not args.strict)
+    skip_policy = SkipPolicy(args.skip_bad, skip_unknown=args.skip_unknown or not args.strict)
     if args.explain is None:
         result = compare_logs(args.paths, check=args.check, skip_policy=skip_policy)
         fill_in_log_path(args, result["item"]["incidents"], result["item"]["authoritative_log"])
         return args.print_report("LogComparison", result, lambda item: _print_comparison(args, item))
-    explained, path = explain_across_logs(args.paths, args.explain, check=args.check, skip_policy=skip_policy)
-    fill_in_log_path(args, explained["item"]["incidents"], path)
-    names = Names(explained["item"]["hosts"])
+    history_result, path = explain_across_logs(args.paths, args.explain, check=args.check, skip_policy=skip_policy)
+    fill_in_log_path(args, history_result["item"]["incidents"], path)
+    names = Names(history_result["item"]["hosts"])
     return args.print_report(
-        "Replay", explained, lambda item: print_history(args, names.substitute_prose(item["history"]))
+        "Replay", history_result, lambda item: print_history(args, names.substitute_prose(item["history"]))
     )
 
 
@@ -35,9 +35,9 @@ def _print_comparison(args: ReplayArgs, item: LogComparison) -> None:
     # Hide the empty log that a node abandons when it first joins a cluster.
     visible_logs = [log for log in item["logs"] if log["current"] or log["last_index"] >= 0]
     table = views.build_table(ui_replay.LOG_ALIGNMENT, visible_logs)
-    hosts = {node_id: sanitize(names.format_host(node_id)) for node_id in names.hosts}
+    host_labels = {node_id: sanitize(names.format_host(node_id)) for node_id in names.hosts}
     node_column = table.headers.index("NODE")
-    console.table(replace(table, value_labels={**table.value_labels, node_column: hosts}))
+    console.table(replace(table, value_labels={**table.value_labels, node_column: host_labels}))
     console.data("")
     args.print_lines(
         replay_incidents.format_incident_list(item["incidents"], item["incidents_omitted"]),

@@ -48,9 +48,9 @@ def run_rerun(args: ReplayArgs) -> int:
 
 def run_shrink(args: ReplayArgs) -> int:
     """Print a test that reproduces a finding with a minimal set of events."""
-    finding, events, test = debug_modes.shrink_log(args.path, args.shrink or "")
+    finding, events, test_source = debug_modes.shrink_log(args.path, args.shrink or "")
     args.host.console.info(f"{finding.kind} of {finding.id}: reduced to {format_count(len(events), 'event')}")
-    args.host.console.text(test)
+    args.host.console.text(test_source)
     return 0
 
 
@@ -66,10 +66,10 @@ def run_edit(args: ReplayArgs) -> int:
     insertions = [_parse_insertion(spec) for spec in args.added or ()]
     result = debug_modes.check_edited_log(args.path, args.without or (), insertions)
     if args.output is ReplayFormat.TEXT:
-        keys: Final = ("removed", "new", "findings")
-        for name in keys:
-            console.data(f"{name}: {len(result[name])}")
-            for finding in Names(result["hosts"]).substitute_prose(result[name]):
+        sections: Final = ("removed", "new", "findings")
+        for section in sections:
+            console.data(f"{section}: {len(result[section])}")
+            for finding in Names(result["hosts"]).substitute_prose(result[section]):
                 console.data(replay.format_finding(finding))
     else:
         args.print_json(views.item_document("EditCheck", None, result))
@@ -77,8 +77,10 @@ def run_edit(args: ReplayArgs) -> int:
 
 
 def _parse_insertion(text: str) -> tuple[int, str]:
-    index, _, file = text.partition("=")
+    """Parse a --with value, INDEX=FILE, into a non-negative index and a path."""
+    index_text, _, file = text.partition("=")
     with suppress(ValueError):
-        if file and (number := int(index)) >= 0:
-            return number, file
+        index = int(index_text)
+        if file and index >= 0:
+            return index, file
     raise UsageError(f"invalid --with value {text!a}: expected INDEX=FILE", "exo replay LOG --with 97=event.json")

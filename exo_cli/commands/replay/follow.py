@@ -17,7 +17,7 @@ def run_follow(args: ReplayArgs) -> int:
         if args.output is not ReplayFormat.TEXT:
             host.console.json_line({"finding": finding})
             return
-        # A single-record finding is never resolved, so it is printed once, with its remedy.
+        # A finding is printed when it starts and when it is over. One about a single record only ever starts.
         is_new = finding["until_index"] in {None, finding["since_index"]}
         label = "finding" if is_new else "over"
         host.console.prose(f"{label:>8}{ui_replay.format_finding(query.names.substitute_prose(finding))}")

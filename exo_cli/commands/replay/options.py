@@ -184,7 +184,7 @@ class ReplayArgs(ReplayOptions):
 
     @cached_property
     def first_index(self) -> int | None:
-        """The --from value as an index. For a time after the log's end, that is the next record to be written."""
+        """The --from value as an index, or None if unset. A time after the log's end gives the next unwritten index."""
         if not isinstance(self._range_start, datetime):
             return self._range_start
         from exo_cli.engine.replay.time_range import find_first_index, find_last_index
@@ -197,7 +197,7 @@ class ReplayArgs(ReplayOptions):
 
     @cached_property
     def last_index(self) -> int | None:
-        """The --to value as an index."""
+        """The --to value as an index, or None if unset. Raises UsageError if it is a time before --from."""
         end = self._range_end
         if not isinstance(end, datetime):
             return end
@@ -285,8 +285,8 @@ def _list_active_options(args: ReplayArgs) -> list[str]:
     """Return the non-default options on the command line or, if there are none, those from the settings."""
     options = [field for field in fields(ReplayOptions) if field.name != "logs"]
     non_default = [option.name for option in options if getattr(args, option.name) not in (option.default, [])]
-    typed = [name for name in non_default if name not in args.implicit_options]
-    return typed or non_default
+    on_command_line = [name for name in non_default if name not in args.implicit_options]
+    return on_command_line or non_default
 
 
 def _unsupported_option_error(mode: ReplayMode, option: str, active_options: list[str]) -> UsageError:
@@ -296,8 +296,9 @@ def _unsupported_option_error(mode: ReplayMode, option: str, active_options: lis
             "only --check and --explain are supported with multiple logs", "exo replay LOG LOG --explain ID"
         )
     if mode is REPORT_MODE:
-        owner = next(candidate for candidate in MODES if option in candidate.accepts)
-        return UsageError(f"{_format_flag(option)} requires {_format_flag(owner.selected_by[0])}", "exo replay --help")
+        accepting_mode = next(candidate for candidate in MODES if option in candidate.accepts)
+        required_flag = _format_flag(accepting_mode.selected_by[0])
+        return UsageError(f"{_format_flag(option)} requires {required_flag}", "exo replay --help")
     selector = next(name for name in active_options if name in mode.selected_by)
     accepted_flags = ", ".join(map(_format_flag, mode.accepts)) or "none"
     return UsageError(

@@ -34,6 +34,7 @@ def run_report(args: ReplayArgs) -> int:
         last=args.last_index,
     )
     query.since, query.until = args.time_range
+    # A JSON document collects the events. Text and JSON Lines print each one while the log is read.
     if args.prints_events and args.output is ReplayFormat.JSON:
         query.on_event = records.append
     elif args.prints_events:
@@ -116,23 +117,28 @@ def print_history(args: ReplayArgs, history: History) -> None:
     args.print_lines(ui_replay.format_event_trace(history), incidents)
 
 
+def _print_causes(args: ReplayArgs, item: Replay, names: Names) -> None:
+    """Print the answer to --why: the causes, then the reasons of each node's planner."""
+    cause_lines = list(replay_incidents.format_causes(item["causes"]))
+    if not item["why"]:
+        cause_lines = cause_lines[:-1]  # Nothing follows, so drop the final blank line.
+    for reason in item["why"]:
+        reason["node_id"] = names.format_host(reason["node_id"])
+    args.print_lines(cause_lines, ui_replay.format_planner_reasons(item["why"]))
+
+
 def _print_text_report(args: ReplayArgs, item: Replay) -> None:
     """Print the query results. Without a query, or with --check, print the incidents, summary and findings."""
     console = args.host.console
     names = Names(item["hosts"])
     logs = args.paths
-    item = names.substitute_prose(item)
+    item = names.substitute_prose(item)  # Show names instead of IDs.
     if "history" in item:
         print_history(args, item["history"])
     if "request" in item:
         args.print_lines(format_request_report(item["request"], names.substitute))
     elif "why" in item:
-        cause_lines = list(replay_incidents.format_causes(item["causes"]))
-        if not item["why"]:
-            cause_lines = cause_lines[:-1]  # Nothing follows, so drop the final blank line.
-        for reason in item["why"]:
-            reason["node_id"] = names.format_host(reason["node_id"])
-        args.print_lines(cause_lines, ui_replay.format_planner_reasons(item["why"]))
+        _print_causes(args, item, names)
     if (statistics := item.get("statistics")) is not None:
         entity_ids = (*statistics["nodes"], *(entry["id"] for entry in statistics["busiest"]))
         labels = {entity_id: sanitize(names.substitute(entity_id)) for entity_id in entity_ids}
@@ -143,7 +149,7 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
     has_query_output = args.prints_events or any(name in item for name in _QUERY_RESULTS)
     if has_query_output and not args.check:
         return
-    if has_query_output and statistics is None:
+    if has_query_output and statistics is None:  # The statistics' tables already end with a blank line.
         console.data("")
     args.print_lines(replay_incidents.format_incident_list(item["incidents"], item["incidents_omitted"]))
     console.table(ui_replay.build_replay_summary(item, checked=args.check), headers=False)

@@ -69,7 +69,7 @@ def run_stepper(args: ReplayArgs) -> int:
     if not Screen.is_supported():
         raise UsageError("--step requires stdin and stdout to be a terminal", "exo replay LOG --events")
     index, _, _ = resolve_negative_indexes(args.path, args.stop_point, None, None)
-    if isinstance(index, str):
+    if isinstance(index, str):  # --at is a time.
         index = find_last_index(args.path, parse_timestamp(index))
     log, names = debug_modes.load_log_with_names(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
     if not log.placed:
@@ -94,16 +94,17 @@ def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: N
     """Draw the record at `position` and handle keys, which move or search, until the user quits."""
     search_text = ""
     prompt: str | None = None  # the text typed after `/`, or None while the search prompt is closed
-    note = ""
+    status_note = ""
     while True:
         columns, lines = screen.measure()
         view = cursor.view_at(position, min(CONTEXT_ROWS, max(1, lines // 6)))
-        status_line = f"record {view.rows[view.selected_row]['index']} ({position + 1} of {len(cursor)}){note}"
+        index = view.rows[view.selected_row]["index"]
+        status_line = f"record {index} ({position + 1} of {len(cursor)}){status_note}"
         screen.draw(render_stepper(view, status_line, columns, lines, prompt, names.substitute, color=color))
         key = screen.read_key()
-        note = ""
-        direction = None
-        if key == "gone" or (key == "q" and prompt is None):
+        status_note = ""
+        direction = None  # 1 or -1 if this key starts a search forward or backward
+        if key == "gone" or (key == "q" and prompt is None):  # "gone" is EOF on the terminal.
             return
         if prompt is not None:
             prompt, search_text, direction = _handle_search_key(prompt, search_text, key)
@@ -114,7 +115,7 @@ def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: N
         if direction is not None:
             match_position = cursor.search(search_text, position, direction, names.substitute)
             if match_position is None:
-                note = f": no match for {search_text!a}"
+                status_note = f": no match for {search_text!a}"
             else:
                 position = match_position
 
@@ -165,11 +166,13 @@ def run_timeline(args: ReplayArgs) -> int:
     timeline = query.build_timeline(item, path)
     named_timeline = query.names.substitute_prose(timeline)
     end = item["last_index"] if query.last is None else query.last
-    if query.first is not None and query.first > min(end, item["last_index"]):
+    is_range_empty = query.first is not None and query.first > min(end, item["last_index"])
+    if is_range_empty:
         raise NotFoundError(
             f"the log {path} has no records from {query.first} to {end}; the last record is {item['last_index']}",
             f"exo replay {quote(path)}",
         )
+
     if args.html is not None:
         _output_html(args, args.html, replay_timeline.render_html_timeline(_get_display_name(path), named_timeline))
     if args.timeline and args.output is ReplayFormat.TEXT:

@@ -28,7 +28,7 @@ class CursorView:
 
 @dataclass(slots=True)
 class LogCursor:
-    """Random access to an in-memory log. A position is a zero-based list offset; an index is a log index."""
+    """Random access to the events in `log.placed`. A position is an offset in that list; an index is a log index."""
 
     log: InMemoryLog
     findings: Sequence[Finding] = ()
@@ -62,9 +62,8 @@ class LogCursor:
             state = self.log.apply_event(state, entry)
             if row_position == position:
                 state_after = state.copy()
-        return CursorView(
-            rows, position - first, state_after, related_ids, self._get_active_findings(state_after.index)
-        )
+        findings = self._get_active_findings(state_after.index)
+        return CursorView(rows, position - first, state_after, related_ids, findings)
 
     def find_position(self, index: int) -> int | None:
         """Return the position of the first record at or after a log index, or None past the end."""

@@ -21,7 +21,7 @@ def diff_decisions(recorded: dict[str, Any], actual: dict[str, Any]) -> tuple[Js
 
 
 def _mask_text(value: object) -> object:
-    """Copy a JSON value with its messages blanked. Tags and keys here are serialized names, not Python names."""
+    """Copy a JSON value with its human-readable messages blanked. Tags and keys are those of the recording format."""
     if isinstance(value, list):
         return [_mask_text(item) for item in cast("list[object]", value)]
     if not isinstance(value, dict):
@@ -30,9 +30,10 @@ def _mask_text(value: object) -> object:
     match masked:
         case {"type": "Refusal" | "Leave"}:
             masked.update(reason="", hint="")
-        case {"nearest": dict(suggestion)}:
+        case {"nearest": dict(suggestion)}:  # The alternative that a rejection suggests.
             suggestion["what"] = ""
-        case {"type": "Note", "kind": kind, "fields": dict(fields)} if kind != "dropped":  # its `why` names a counter
+        # A journal entry. In a "dropped" entry, `why` is the name of a counter rather than prose.
+        case {"type": "Note", "kind": kind, "fields": dict(fields)} if kind != "dropped":
             fields.update(why="", reason="")
         case {"type": "EndTask"}:
             masked["error"] = ""
@@ -41,7 +42,7 @@ def _mask_text(value: object) -> object:
         case {"type": "Batch", "lines": list(lines)}:
             masked["lines"] = [_mask_log_line(line) if isinstance(line, str) else line for line in lines]
         case {"raised": str(exception)}:
-            masked["raised"] = exception.partition(":")[0]
+            masked["raised"] = exception.partition(":")[0]  # Keep only the exception's type.
         case _:
             pass
     return masked

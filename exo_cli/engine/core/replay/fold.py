@@ -99,10 +99,10 @@ class LogFold:
         elif isinstance(line, SegmentHeader):
             self._handle_header(line)
         elif isinstance(line, SegmentFooter):
-            self._handle_closing(line)
+            self._handle_footer(line)
 
     def skip_line(self, *, unknown: bool) -> None:
-        """Count a skipped line: a record with an `unknown` event type, or a corrupt line with no usable index."""
+        """Count a skipped line. Unlike a corrupt line, a record of `unknown` type takes an index and is a finding."""
         self._is_complete = False
         self._count_skipped("unknown_events" if unknown else "damaged_lines")
         if unknown:
@@ -172,17 +172,19 @@ class LogFold:
         }
 
     def _serialize_finding(self, finding: Finding) -> FindingJson:
+        """Serialize a finding. In an upstream (untimed) log, its remedy is rewritten for upstream's HTTP API."""
         if not self.timed and finding.id != LOG_ENTITY_ID:
-            remedy, look = split_remedy(self._translator.suggest_remedy(finding.kind, finding.id))
-            finding = replace(finding, remedy=remedy, look=look)
+            remedy, inspect_command = split_remedy(self._translator.suggest_remedy(finding.kind, finding.id))
+            finding = replace(finding, remedy=remedy, look=inspect_command)
         return finding.to_dict()
 
     def _apply_record(self, record: Record) -> None:
         """Apply a record, unless it is past the stop index or time. Signals and observers see the state before it."""
         state = self.state
         index = record.index
-        if index != state.index + 1 or record.term < state.term:
-            if index > self._stop_index:
+        is_out_of_order = index != state.index + 1 or record.term < state.term
+        if is_out_of_order:
+            if index > self._stop_index:  # A gap skipped the stop index.
                 self.is_done = True
                 return
             self._report_out_of_order(record)
@@ -191,10 +193,11 @@ class LogFold:
             return
         if self.first_index is None:
             self.first_index = index
-        if not self.timed:
+        if not self.timed:  # An exported upstream log, whose timestamps are placeholders.
             self._apply_untimed_event(record.event, index, self._line_bytes)
             self.is_done = index == self._stop_index
             return
+
         self.last_at = record.at
         extract = SIGNAL_EXTRACTORS.get(type(record.event))
         signal = extract(state, record.event) if extract else None
@@ -233,7 +236,7 @@ class LogFold:
         self.events += 1
 
     def _notify_observers(self, indexed_event: IndexedEvent, size: int) -> None:
-        """Pass an event to the observers, marked with `is_back` if its runner had already shut down."""
+        """Pass an event to the observers. Set `is_back` on the status of a runner that reappears after its shutdown."""
         event = indexed_event.event
         if type(event) is RunnerStatusUpdated:
             if type(event.runner_status) is RunnerShutdown:
@@ -260,7 +263,7 @@ class LogFold:
         if not self._has_header and self.first_index is None:
             self._restore_from_header(header)
         elif header.base_index != self.state.index:
-            if header.adopted_from is None:
+            if header.adopted_from is None:  # A jump is expected only if the node installed another node's snapshot.
                 description = f"a segment starting at {header.base_index + 1} appears"
                 self.findings.add(make_gap_finding(header.base_index + 1, self.state.index, description))
             self._restore_from_header(header)
@@ -288,16 +291,17 @@ class LogFold:
         if self._checker is not None:
             self._checker.install_snapshot(state)
 
-    def _handle_closing(self, closing: SegmentFooter) -> None:
-        if closing.index != self.state.index:
-            description = f"a closing line for record {closing.index} appears"
-            self.findings.add(make_gap_finding(closing.index + 1, self.state.index, description))
+    def _handle_footer(self, footer: SegmentFooter) -> None:
+        """Verify the state against a segment's footer, or report a gap if the footer is for another index."""
+        if footer.index != self.state.index:
+            description = f"a closing line for record {footer.index} appears"
+            self.findings.add(make_gap_finding(footer.index + 1, self.state.index, description))
             self._is_complete = False
         elif self._is_complete:
-            self._verify_state_hash(closing.state_hash, closing.index, None)
+            self._verify_state_hash(footer.state_hash, footer.index, None)
 
     def _verify_state_hash(self, recorded: str, index: int, version: str | None) -> None:
-        """Report the first state hash mismatch only, since later ones follow from it."""
+        """Compare the state's hash with the recorded one. Report only the first mismatch, which causes later ones."""
         if not recorded or self.diverged:
             return
         computed = self.state.hash()
@@ -327,13 +331,13 @@ class LogFold:
 
     def _dominant_entity_note(self) -> dict[str, object]:
         """Return a note if one entity accounts for a large share of a long log, which may indicate an event flood."""
-        longest = self._checker.find_longest_trace() if self._checker is not None else None
-        if longest is None:
+        busiest = self._checker.find_longest_trace() if self._checker is not None else None
+        if busiest is None:
             return {}
-        (entity_type, entity_id), events = longest
-        if events < max(DOMINANT_MIN_EVENTS, DOMINANT_MIN_SHARE * self.events):
+        (entity_type, entity_id), n_events = busiest
+        if n_events < max(DOMINANT_MIN_EVENTS, DOMINANT_MIN_SHARE * self.events):
             return {}
-        return {"dominant_entity": {"entity_type": entity_type, "id": entity_id, "events": events}}
+        return {"dominant_entity": {"entity_type": entity_type, "id": entity_id, "events": n_events}}
 
 
 UPSTREAM_FORMAT = "exo-explore/events"

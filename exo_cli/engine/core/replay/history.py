@@ -365,9 +365,8 @@ class EntityHistory:
 
     def observe(self, state: State, entry: IndexedEvent) -> None:
         """Record an event if it relates to a matching entity. `state` is the state before the event."""
-        matches = [
-            entity for entity in iter_related_entities(state, entry.event) if entity[1].startswith(self.id_prefix)
-        ]
+        related = iter_related_entities(state, entry.event)
+        matches = [(kind, entity_id) for kind, entity_id in related if entity_id.startswith(self.id_prefix)]
         if matches:
             self.add_row(matches, build_event_row(state, entry))
 
@@ -442,6 +441,7 @@ def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool 
 
 
 def _describe_final_runner_state(state: State, runner_id: str, shutdown_suffix: str) -> str:
+    """Describe a runner's final status, noting if it outlived its instance or node. `shutdown_suffix` ends the note."""
     runner = state.runners.get(runner_id)
     instance = state.instance_of_runner(runner_id)
     if runner is None:

@@ -136,6 +136,7 @@ class LogDiff:
     def _record_divergence(
         self, log_number: int, record: ComparableRecord, authoritative: ComparableRecord, row: AlignedRecords
     ) -> None:
+        """Mark a log as diverged at `record`. The first current log to diverge also sets `first_difference`."""
         log = self.logs[log_number]
         log.divergence_index = record.index
         log.divergence_kind = "contested" if record.term == authoritative.term else "abandoned"
@@ -213,7 +214,7 @@ class UnreportedFailures:
                     self._in_abandoned_records.add(key)
 
     def iter_findings(self, state: State) -> Iterable[Finding]:
-        """Yield a finding for each unreported failure, with a remedy based on the final state."""
+        """Yield a finding for each unreported failure, once, with a remedy based on the final state."""
         for failure in self.failures:
             key = (failure.id, failure.attempt)
             if key not in self._reported:
@@ -235,6 +236,7 @@ class UnreportedFailures:
 
 
 def _get_failure_key(event: Event | None) -> tuple[str, int | None] | None:
+    """Return the ID and attempt of the runner or download that an event reports as failed, or None for other events."""
     match event:
         case RunnerStatusUpdated(runner_status=RunnerFailed()):
             return event.runner_id, event.attempt

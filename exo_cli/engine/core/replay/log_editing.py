@@ -4,6 +4,7 @@ Each experiment replays the events from the log's base state. Edits change every
 hashes and command outcomes are ignored.
 """
 
+import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -37,7 +38,7 @@ class InMemoryLog:
         """Append an event. `state` is the state before it, and is copied if it is the base or a new snapshot."""
         if not self.placed:
             self.base = state.copy()
-        elif state is not self._last_state:
+        elif state is not self._last_state:  # The fold mutates its state, so a new object is an installed snapshot.
             self.adopted[placed.index] = state.copy()
         self._last_state = state
         self.placed.append(placed)
@@ -52,7 +53,7 @@ class InMemoryLog:
         return state
 
     def check_invariants(self, placed: Sequence[IndexedEvent]) -> Findings:
-        """Replay the given events from the base state and return the invariant violations."""
+        """Replay the events in `placed` from the base state and return the invariant violations."""
         state = self.base.copy()
         findings = Findings()
         checker = InvariantChecker(state, findings, timed=self.timed)
@@ -87,9 +88,9 @@ class InMemoryLog:
             result += [IndexedEvent(entry.index, event, entry.at) for event in insertions.get(entry.index, ())]
             if entry.index not in removed_indexes:
                 result.append(entry)
-        end = (self.placed[-1].index if self.placed else self.base.index) + 1
-        at = self.placed[-1].at if self.placed else None
-        return result + [IndexedEvent(end, event, at) for event in insertions.get(end, ())]
+        end_index = (self.placed[-1].index if self.placed else self.base.index) + 1
+        last_at = self.placed[-1].at if self.placed else None
+        return result + [IndexedEvent(end_index, event, last_at) for event in insertions.get(end_index, ())]
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,11 +108,9 @@ def evaluate_edit(log: InMemoryLog, edited: Sequence[IndexedEvent]) -> EditResul
     after = log.check_invariants(edited)
     original_keys = set(map(get_finding_key, before.sorted_by_index()))
     edited_keys = set(map(get_finding_key, after.sorted_by_index()))
-    return EditResult(
-        after,
-        [finding for finding in before.sorted_by_index() if get_finding_key(finding) not in edited_keys],
-        [finding for finding in after.sorted_by_index() if get_finding_key(finding) not in original_keys],
-    )
+    vanished = [finding for finding in before.sorted_by_index() if get_finding_key(finding) not in edited_keys]
+    new = [finding for finding in after.sorted_by_index() if get_finding_key(finding) not in original_keys]
+    return EditResult(after, vanished, new)
 
 
 def get_finding_signature(finding: Finding) -> tuple[Key, str]:
@@ -140,12 +139,13 @@ def minimize_events(log: InMemoryLog, finding: Finding) -> list[IndexedEvent]:
 
 
 def _iter_candidate_subsets(log: InMemoryLog, subject_id: str) -> Iterator[list[IndexedEvent]]:
-    """Yield growing subsets of the events around an entity.
+    """Yield three growing subsets of the log's events around the entity `subject_id`.
 
-    Start with events that relate to it, add those whose subject is its instance or node, then all that relate to those.
+    The first has the events that relate to the entity. The second adds the events whose subject (first related ID) is
+    its instance or node. The third has every event that relates to any of these entities.
     """
     state = log.base.copy()
-    related_ids = {subject_id, *subject_id.split("/", 1)}
+    related_ids = {subject_id, *subject_id.split("/", 1)}  # A download's ID is NODE/MODEL.
     ids_by_entry: list[tuple[IndexedEvent, list[str]]] = []
     for entry in log.placed:
         entities = list(iter_related_entities(state, entry.event))
@@ -166,7 +166,7 @@ def _delta_debug(
     remaining = list(entries)
     n_chunks = 2
     for _ in range(MAX_SHRINK_ROUNDS):
-        chunk_size = max(1, -(-len(remaining) // n_chunks))
+        chunk_size = max(1, math.ceil(len(remaining) / n_chunks))
         for start in range(0, len(remaining), chunk_size):
             candidate = remaining[:start] + remaining[start + chunk_size :]
             if reproduces(candidate):

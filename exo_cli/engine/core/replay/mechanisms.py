@@ -1,4 +1,9 @@
-"""Which fault can cause which, by host and mechanism. Nearness in time is necessary, but never sufficient."""
+"""Rules for which fault can cause which, by host and mechanism. Nearness in time is necessary, but never sufficient.
+
+A fault is an `Incident`. It runs from `start` to `cleared` (None while it lasts), and was logged at `detected`; `end`
+is when its models had recovered too. `a.is_within(seconds, b)` means `a <= b + seconds`. A condition is a logged
+impairment of a node, of a link (`peer_id` is set) or of a runner (`runner_id` is set).
+"""
 
 from collections.abc import Mapping
 from typing import Final
@@ -12,9 +17,10 @@ from exo_cli.engine.core.replay.incidents.faults import CONDITION_DETECTION_SECO
 
 _LINK_KINDS: Final = frozenset({"link_lost", "port_blocked"})
 _INSTANCE_KINDS: Final = RUNNER_KINDS | _LINK_KINDS | {"download_failed", "files_damaged", "request_migrated"}
+_HOST_DOWN_KINDS: Final = HOST_KINDS - {"version_mismatch"}
 # No condition causes these.
 _UNEXPLAINED_KINDS: Final = frozenset({"log_gap", "address_changed", "node_restarted", "files_damaged", "cluster_down"})
-# These say that something does not move, and leave open why.
+# These conditions report a lack of progress without its cause.
 _SYMPTOM_CONDITIONS: Final = (ConditionKind.LOG_LAGGING, ConditionKind.RUNNER_STALLED)
 # A rank that loses a peer may show any of these.
 _UNSPECIFIC_CAUSES: Final = (None, FailureCause.STALL, FailureCause.HEALTH_CHECK, FailureCause.ENGINE_ERROR)
@@ -23,12 +29,12 @@ Instances = Mapping[str, InstanceInfo]
 
 def are_independent(first: Incident, second: Incident) -> bool:
     """Return whether two faults other than conditions have different causes, although they may overlap."""
-    return _excludes(first, second) or _excludes(second, first)
+    return _rules_out_common_cause(first, second) or _rules_out_common_cause(second, first)
 
 
-def _excludes(host_fault: Incident, other: Incident) -> bool:
+def _rules_out_common_cause(host_fault: Incident, other: Incident) -> bool:
     """Return whether what is known about a host's loss, stop or restart rules out a common cause with `other`."""
-    if host_fault.kind not in HOST_KINDS - {"version_mismatch"}:
+    if host_fault.kind not in _HOST_DOWN_KINDS:
         return False
     if _is_too_early(host_fault, other):
         return True
@@ -38,13 +44,13 @@ def _excludes(host_fault: Incident, other: Incident) -> bool:
         return host_fault.node_id != other.peer_id  # A host takes down only the links that lead to it.
     if other.failure_cause not in _UNSPECIFIC_CAUSES:
         return True  # The other fault has a known cause of its own.
-    # Hosts that joined after a restart have shown that it did not affect them.
-    has_joined_since = host_fault.reason == "alone" and host_fault.start.index < other.start.index
-    if _has_local_cause(host_fault) or has_joined_since:
-        return other.kind in {*HOST_KINDS, "address_changed"} - {"version_mismatch"}
-    # One master times out the nodes that went silent together at the same time.
-    has_same_observer = host_fault.kind == other.kind == "node_lost" and host_fault.peer_id == other.peer_id
-    return has_same_observer and not other.detected.is_within(LOST_SECONDS / 2, host_fault.detected)
+    # A restart without peers ("alone") cannot have affected a host that joined later.
+    is_after_lone_restart = host_fault.reason == "alone" and host_fault.start.index < other.start.index
+    if _has_local_cause(host_fault) or is_after_lone_restart:
+        return other.kind in _HOST_DOWN_KINDS or other.kind == "address_changed"
+    # A master (`peer_id`) would have timed out both nodes together if they had gone silent together.
+    has_same_master = host_fault.kind == other.kind == "node_lost" and host_fault.peer_id == other.peer_id
+    return has_same_master and not other.detected.is_within(LOST_SECONDS / 2, host_fault.detected)
 
 
 def _has_local_cause(host_fault: Incident) -> bool:
@@ -53,7 +59,7 @@ def _has_local_cause(host_fault: Incident) -> bool:
 
 
 def _is_new_fault_of_host(host_fault: Incident, other: Incident) -> bool:
-    """Return whether a host came back from one fault and then had a second, rather than another sign of the first."""
+    """Return whether `other` is a second fault of a host that had returned, not another sign of `host_fault`."""
     has_returned = host_fault.cleared is not None and host_fault.cleared.index <= other.detected.index
     if not has_returned or other.kind not in HOST_KINDS:
         return False
@@ -61,41 +67,46 @@ def _is_new_fault_of_host(host_fault: Incident, other: Incident) -> bool:
 
 
 def _is_too_early(host_fault: Incident, other: Incident) -> bool:
-    """Return whether a fault came too long before that of a host to be its symptom, or part of one power cut."""
-    if other.kind in HOST_KINDS - {"version_mismatch"} and other.node_id != host_fault.node_id:
+    """Return whether `other` came too long before `host_fault` to be its symptom, or part of the same power cut."""
+    if other.kind in _HOST_DOWN_KINDS and other.node_id != host_fault.node_id:
         return not host_fault.detected.is_within(DETECTION_SECONDS, other.detected)
     return other.kind in _INSTANCE_KINDS and not host_fault.may_precede(other.start)
 
 
 def rank_condition(condition: Condition) -> int:
-    """Order conditions so that one can only be a consequence of another of lower rank, or of its own kind."""
+    """Return a condition's causal rank. A condition can be caused only by one of lower rank or of its own kind."""
     kinds = [kind for kind in ConditionKind if kind not in _SYMPTOM_CONDITIONS]
     return [*kinds, *_SYMPTOM_CONDITIONS].index(condition.kind)
 
 
 def explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
-    """Return whether one fault accounts for another, where a condition or a version mismatch is involved."""
+    """Return whether `cause` accounts for `symptom`. Only pairs with a condition or a version mismatch can match."""
     if _is_mismatch(cause) and _is_upgrade_step(cause, symptom):
         return True
-    if cause.condition is None:
-        if cause.kind == "version_mismatch" and symptom.kind == "node_stopped" and symptom.cleared is not None:
-            # The upgraded node's own log, in which it is the others that have the wrong version.
-            is_after_restart = symptom.cleared.index <= cause.start.index
-            return is_after_restart and cause.start.is_within(DETECTION_SECONDS, symptom.cleared)
-        return symptom.condition is not None and _explains_condition(cause, symptom, symptom.condition)
+    if cause.condition is not None:
+        return _condition_explains(cause, cause.condition, symptom, instances)
+    if cause.kind == "version_mismatch" and symptom.kind == "node_stopped" and symptom.cleared is not None:
+        # An upgraded node's own log shows its clean stop, its restart, and then peers with the wrong version.
+        is_after_restart = symptom.cleared.index <= cause.start.index
+        return is_after_restart and cause.start.is_within(DETECTION_SECONDS, symptom.cleared)
+    return symptom.condition is not None and _loss_explains_condition(cause, symptom, symptom.condition)
+
+
+def _condition_explains(cause: Incident, condition: Condition, symptom: Incident, instances: Instances) -> bool:
+    """Return whether `condition`, whose incident is `cause`, accounts for an overlapping fault or other condition."""
     if not _overlaps(cause, symptom):
         return False
     if symptom.condition is not None:
-        if _is_same_impairment(cause, symptom, cause.condition, symptom.condition):
+        if _is_same_impairment(cause, symptom, condition, symptom.condition):
             return True
         return (
             symptom.condition.kind in _SYMPTOM_CONDITIONS
-            and rank_condition(cause.condition) < rank_condition(symptom.condition)
-            and _obstructs(cause, cause.condition, symptom, instances)
+            and rank_condition(condition) < rank_condition(symptom.condition)
+            and _obstructs(cause, condition, symptom, instances)
         )
-    if _explains_condition(symptom, cause, cause.condition):
-        return False  # It is the other way round.
-    return _explains_fault(cause, cause.condition, symptom, instances)
+    if _loss_explains_condition(symptom, cause, condition):
+        return False  # The supposed symptom caused the condition.
+    return _explains_fault(cause, condition, symptom, instances)
 
 
 def _is_mismatch(fault: Incident) -> bool:
@@ -105,17 +116,17 @@ def _is_mismatch(fault: Incident) -> bool:
 def _is_upgrade_step(mismatch: Incident, fault: Incident) -> bool:
     """Return whether a fault is a finished step of the rolling upgrade that a version mismatch is part of."""
     if fault.cleared is None or fault.end is None:
-        return False  # It needs its own remedy.
-    if fault.kind in {"node_stopped", "node_restarted"}:  # The restart that ended the mismatch.
+        return False  # An ongoing fault stays separate, because it needs its own remedy.
+    if fault.kind in {"node_stopped", "node_restarted"}:  # A restart is a step only if it ended the mismatch.
         return (
             mismatch.cleared is not None
             and mismatch.start.index < fault.start.index <= mismatch.cleared.index
             and mismatch.cleared.is_within(CONDITION_DETECTION_SECONDS, fault.cleared)
         )
-    is_same_or_earlier = fault.node_id == mismatch.node_id or fault.detected.index < mismatch.detected.index
-    if _is_mismatch(fault) and is_same_or_earlier:
+    is_later_on_other_node = fault.node_id != mismatch.node_id and fault.detected.index >= mismatch.detected.index
+    if _is_mismatch(fault) and not is_later_on_other_node:
         return False
-    # A changed package, another upgraded node, or the other side's view of the same mismatch.
+    # Any overlapping version fault is a step: a changed package, another upgraded node, or the peer's own report.
     return (
         fault.root_cause == "version"
         and _lasts_until(mismatch.cleared, fault.start, DETECTION_SECONDS)
@@ -124,15 +135,17 @@ def _is_upgrade_step(mismatch: Incident, fault: Incident) -> bool:
 
 
 def _overlaps(condition: Incident, fault: Incident) -> bool:
-    """Return whether a fault began while a condition held, or was present shortly before that was noticed."""
+    """Return whether `fault` began while `condition` was active, or lasted until shortly before that was noticed."""
     if condition.cleared is not None and fault.start.index > condition.cleared.index:
         # A timeout that the condition started can expire after it.
         return fault.start.is_within(LOST_SECONDS, condition.cleared)
-    slack_seconds = CONDITION_DETECTION_SECONDS if condition.peer_id or fault.condition else DETECTION_SECONDS
+    needs_long_window = bool(condition.peer_id) or fault.condition is not None  # a link, or two conditions
+    slack_seconds = CONDITION_DETECTION_SECONDS if needs_long_window else DETECTION_SECONDS
     return _lasts_until(fault.cleared, condition.start, slack_seconds)
 
 
 def _lasts_until(end: Position | None, position: Position, slack_seconds: float) -> bool:
+    """Return whether a fault that ends at `end` (None if ongoing) lasts until `slack_seconds` before `position`."""
     return end is None or position.is_within(slack_seconds, end)
 
 
@@ -140,27 +153,34 @@ def _are_close(first: Position, second: Position, seconds: float) -> bool:
     return first.is_within(seconds, second) and second.is_within(seconds, first)
 
 
-def _is_same_impairment(first: Incident, second: Incident, one: Condition, other: Condition) -> bool:
-    """Return whether two conditions are views of one fault: from two observers, directions, peers or ranks."""
-    if (rank_condition(one), first.detected.index) >= (rank_condition(other), second.detected.index):
-        return False  # Of two views, only the one that comes first in this order explains the other.
-    began_together = _are_close(first.start, second.start, CONDITION_DETECTION_SECONDS)
-    is_same_kind = one.kind is other.kind
-    is_same_node = one.node_id == other.node_id
-    if first.peer_id and second.peer_id:  # Both concern links.
-        shared_ends = {one.node_id, one.peer_id} & {other.node_id, other.peer_id}
-        if len(shared_ends) == 2:
+def _is_same_impairment(
+    cause: Incident, symptom: Incident, cause_condition: Condition, symptom_condition: Condition
+) -> bool:
+    """Return whether two conditions report one fault, as seen from two observers, directions, peers or ranks."""
+    cause_order = (rank_condition(cause_condition), cause.detected.index)
+    symptom_order = (rank_condition(symptom_condition), symptom.detected.index)
+    if cause_order >= symptom_order:
+        return False  # Only the report of lower rank, or else the earlier one, explains the other.
+    began_together = _are_close(cause.start, symptom.start, CONDITION_DETECTION_SECONDS)
+    is_same_kind = cause_condition.kind is symptom_condition.kind
+    is_same_node = cause_condition.node_id == symptom_condition.node_id
+    if cause.peer_id and symptom.peer_id:  # Both concern links.
+        cause_ends = {cause_condition.node_id, cause_condition.peer_id}
+        shared_ends = cause_ends & {symptom_condition.node_id, symptom_condition.peer_id}
+        if len(shared_ends) == 2:  # The same link, in either direction.
             return is_same_kind or began_together
-        is_concurrent = is_same_kind and _lasts_until(first.cleared, second.start, 0)
-        return is_concurrent and (is_same_node or (bool(shared_ends) and began_together))
-    shares_instance = not first.exposed.keys().isdisjoint(second.exposed)
+        # Two links fail for one reason only through a host that they share.
+        if not is_same_kind or not _lasts_until(cause.cleared, symptom.start, slack_seconds=0):
+            return False
+        return is_same_node or (bool(shared_ends) and began_together)
+    shares_instance = not cause.exposed.keys().isdisjoint(symptom.exposed)
     return is_same_kind and (is_same_node or shares_instance)
 
 
 def _obstructs(cause: Incident, condition: Condition, symptom: Incident, instances: Instances) -> bool:
-    """Return whether a condition can hold up the node or the instance that shows a symptom."""
-    can_obstruct = cause.peer_id or cause.runner_id or impact_of(condition) is not Impact.NONE
-    if not can_obstruct or cause.root_cause == "version":
+    """Return whether `condition`, whose incident is `cause`, can block the node, link or instance of `symptom`."""
+    is_harmless_on_host = not cause.peer_id and not cause.runner_id and impact_of(condition) is Impact.NONE
+    if is_harmless_on_host or cause.root_cause == "version":
         return False
     is_node_fault = symptom.kind in {"node_lost", "master_changed", "download_failed"}
     is_node_condition = symptom.condition is not None and not symptom.runner_id
@@ -169,8 +189,9 @@ def _obstructs(cause: Incident, condition: Condition, symptom: Incident, instanc
     if symptom.kind in _LINK_KINDS:
         impaired_ids = {cause.node_id, cause.peer_id} - {""}
         return not cause.runner_id and impaired_ids <= {symptom.node_id, symptom.peer_id}
-    instance_ids = [*symptom.exposed, *(outage.instance_ids[0] for outage in symptom.outages)]
-    return any(bears_on(cause, instances[key]) for key in instance_ids if key in instances)
+    # Any other symptom is that of instances, one of which must use the impaired runner, link or host.
+    affected_ids = [*symptom.exposed, *(outage.instance_ids[0] for outage in symptom.outages)]
+    return any(bears_on(cause, instances[instance_id]) for instance_id in affected_ids if instance_id in instances)
 
 
 def _explains_fault(cause: Incident, condition: Condition, fault: Incident, instances: Instances) -> bool:
@@ -180,9 +201,9 @@ def _explains_fault(cause: Incident, condition: Condition, fault: Incident, inst
         return _explains_restart(cause, condition, fault)
     if fault.is_deliberate or fault.kind in _UNEXPLAINED_KINDS:
         return False
-    if fault.reason == "impaired":
+    if fault.reason == "impaired":  # The master removed the node, which it does only for a disabling condition.
         return is_on_host and impact_of(condition) is Impact.DISABLE
-    if is_on_host and cause.root_cause == "version":
+    if is_on_host and cause.root_cause == "version":  # A mismatch keeps the node out; a changed package breaks runners.
         if condition.kind is ConditionKind.VERSION_MISMATCH:
             return fault.kind in {"node_lost", "version_mismatch"}
         return fault.kind in RUNNER_KINDS
@@ -193,12 +214,13 @@ def _explains_fault(cause: Incident, condition: Condition, fault: Incident, inst
     if fault.kind == "node_lost":
         return _was_unreachable(cause, condition, fault) and _obstructs(cause, condition, fault, instances)
     if fault.kind in {"runner_crashed", "placement_failed", "download_failed"} and not fault.is_timeout:
+        # Other conditions can only cause a timeout. An outright failure needs a condition of the same runner.
         return bool(cause.runner_id) and cause.runner_id == fault.runner_id
     return _obstructs(cause, condition, fault, instances)
 
 
 def _explains_by_resource(cause: Incident, condition: Condition, fault: Incident) -> bool:
-    """Return whether a host's memory or disk caused a fault there, or holds up the reload after a single crash."""
+    """Return whether a host's memory or disk condition caused `fault` there, or delays the reload after one crash."""
     if fault.root_cause == cause.root_cause:
         return cause.root_cause in {"memory", "disk"}
     if condition.kind is not ConditionKind.DISK_SLOW or fault.kind != "runner_crashed" or fault.count > 1:
@@ -209,37 +231,42 @@ def _explains_by_resource(cause: Incident, condition: Condition, fault: Incident
 
 
 def _explains_restart(cause: Incident, condition: Condition, restart: Incident) -> bool:
-    """Return whether a node's stop or restart was a condition's remedy, or the condition kept the node out after it."""
-    if restart.detected.index > cause.detected.index:
+    """Return whether a node's stop or restart belongs to `condition`, whose incident is `cause`."""
+    if restart.detected.index > cause.detected.index:  # A later restart belongs if it is the condition's remedy.
         is_on_host = restart.node_id == cause.node_id
         return is_on_host and diagnose_condition(condition).command.startswith("exo node restart")
-    is_kept_out = restart.cleared is None or restart.cleared.index > cause.detected.index
-    return is_kept_out and CONDITION_TYPES[condition.kind].needs_action
+    # An earlier restart belongs if the condition, which lasts until someone intervenes, kept the node from rejoining.
+    was_still_away = restart.cleared is None or restart.cleared.index > cause.detected.index
+    return was_still_away and CONDITION_TYPES[condition.kind].needs_action
 
 
 def _was_unreachable(cause: Incident, condition: Condition, loss: Incident) -> bool:
-    """Return whether a lost node may have been cut off by a condition, rather than switched off."""
+    """Return whether the node of `loss` may have been cut off by `condition`, rather than switched off."""
     began_together = _are_close(cause.start, loss.detected, DETECTION_SECONDS)
     if loss.cleared is None:
-        # A node that is still away may be off, which a condition that it had long before does not explain.
-        return began_together or (cause.cleared is None and not cause.awaited_ids)
-    if loss.root_cause == "partition":
+        # The node is still away and may be off, so an older condition counts only while a member still observes it.
+        is_still_observed = cause.cleared is None and not cause.awaited_ids
+        return began_together or is_still_observed
+    if loss.root_cause == "partition":  # The node returned without a restart.
         return True
-    # People restart a node that a firewall keeps out.
+    # It restarted or moved, which a user may have done because a lasting link condition (a firewall) kept it out.
     return began_together and bool(cause.peer_id) and CONDITION_TYPES[condition.kind].needs_action
 
 
-def _explains_condition(cause: Incident, symptom: Incident, condition: Condition) -> bool:
-    """Return whether a condition only shows a lost node or link, which was detected more slowly."""
+def _loss_explains_condition(cause: Incident, symptom: Incident, condition: Condition) -> bool:
+    """Return whether `condition`, whose incident is `symptom`, is only a side effect of the lost node or link `cause`.
+
+    The loss is detected more slowly, so it may be logged after the condition.
+    """
     if cause.kind not in HOST_KINDS | _LINK_KINDS or cause.reason == "impaired":
         return False
-    is_during = cause.may_precede(symptom.start) and _lasts_until(cause.cleared, symptom.start, 0)
-    if condition.kind is ConditionKind.RUNNER_STALLED:
-        return is_during and any(outage.instance_ids[0] in symptom.exposed for outage in cause.outages)
-    if condition.kind is ConditionKind.LOG_LAGGING:
-        return is_during and cause.kind in _LINK_KINDS and symptom.node_id in {cause.node_id, cause.peer_id}
+    began_during_loss = cause.may_precede(symptom.start) and _lasts_until(cause.cleared, symptom.start, slack_seconds=0)
+    if condition.kind is ConditionKind.RUNNER_STALLED:  # The loss must have taken down the runner's instance.
+        return began_during_loss and any(outage.instance_ids[0] in symptom.exposed for outage in cause.outages)
+    if condition.kind is ConditionKind.LOG_LAGGING:  # The lagging node must be at one end of a lost link.
+        return began_during_loss and cause.kind in _LINK_KINDS and symptom.node_id in {cause.node_id, cause.peer_id}
     if not symptom.peer_id or CONDITION_TYPES[condition.kind].needs_action:
         return False
-    # Probes fail while a node is silent, before it times out.
+    # A transient link condition arises because probes fail while a node is silent, before it times out.
     began_in_silence = _are_close(cause.detected, symptom.start, LOST_SECONDS)
     return began_in_silence and cause.kind in HOST_KINDS and cause.node_id in {symptom.node_id, symptom.peer_id}

@@ -44,7 +44,7 @@ _LARGER_DISK_CACHE = Hint(
 
 
 def explain_miss(miss: CacheMiss, *, saves_prefixes: bool) -> MissReport:
-    """Describe a miss. `saves_prefixes` says whether all of the instance's nodes already had that option."""
+    """Describe a cache miss and its remedy. `saves_prefixes` is whether its nodes all ran with `--save-prefixes`."""
     template, remedy = _EXPLANATIONS[miss.cause]
     what = template.format(previous=miss.previous_task_id, message=miss.message)
     if miss.changed_at_token:

@@ -54,7 +54,7 @@ class SpanTracker:
         self._has_started = False
 
     def observe(self, state: State, event: Event, at: datetime) -> None:
-        """Process an event, given the state before it."""
+        """Open or close the spans that an event begins or ends. `state` is the state before the event."""
         if not self._has_started:  # A log may begin with a snapshot.
             self._has_started = True
             for condition in state.conditions:
@@ -110,6 +110,7 @@ class SpanTracker:
         self.begin(Span("condition", str(condition.key), describe_condition(condition), node_ids, start))
 
     def _on_instance_created(self, instance: Instance, at: datetime) -> None:
+        """End the pause of the instance's placement, if there is one, and begin the span of its load."""
         if (pause := self._open.get(("pause", instance.placement_id))) is not None:
             self.add(replace(pause, node_ids=(*pause.node_ids, *instance.node_ids), end=at))
         if instance.is_resumed:
@@ -125,6 +126,7 @@ class SpanTracker:
         self.begin(Span("load", instance.instance_id, what, instance.node_ids, at))
 
     def _on_instance_deleted(self, instance: Instance, event: InstanceDeleted, at: datetime) -> None:
+        """End the instance's load span, and begin a pause if its model will resume or be rescheduled."""
         self.end("load", instance.instance_id, at)
         is_rescheduled = event.reason is DeleteReason.NODE_LOST and instance.placement and instance.placement.reschedule
         if event.is_paused or is_rescheduled:
@@ -133,10 +135,11 @@ class SpanTracker:
             self.begin(Span("pause", instance.placement_id, what, instance.node_ids, at))
 
     def _on_runner_status(self, state: State, instance: Instance, event: RunnerStatusUpdated, at: datetime) -> None:
+        """Record a failure, begin a load span when a runner restarts, or end it once every runner is serving."""
         status = event.runner_status
         if isinstance(status, RunnerFailed):
             what = f"runner {event.runner_id} failed: {summarize_error(status.error_message)}"
-            self.add(Span("runner_failed", event.runner_id, what, instance.node_ids, at, at))
+            self.add(Span("runner_failed", event.runner_id, what, instance.node_ids, start=at, end=at))
         elif status.type == "RunnerIdle":
             self._begin_load(instance, "restarting", at)
         elif status.type in SERVING and is_serving(state, instance, ignoring=event.runner_id):

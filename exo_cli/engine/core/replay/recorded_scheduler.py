@@ -57,44 +57,46 @@ class RecordedScheduler(Scheduler):
         super().__init__()
         self._effects: JsonObject = {}
         self._records: list[Record] | None = None
-        self._unclaimed_rejections: deque[Rejection] = deque()
-        self._rejections: dict[str, Rejection] = {}
-        self._eventless_ids: set[str] = set()
+        self._unmatched_rejections: deque[Rejection] = deque()
+        self._rejection_by_command: dict[str, Rejection] = {}
+        self._commands_without_events: set[str] = set()
         self._n_refused_moves = 0
 
     def begin_step(self, effects: JsonObject) -> None:
         """Set the recorded effects of the step that the replica runs next."""
         self._effects = effects
         self._records = None
-        self._rejections = {}
-        self._unclaimed_rejections = deque(_list_rejections(effects))
+        self._rejection_by_command = {}
+        self._unmatched_rejections = deque(_list_rejections(effects))
 
     def complete_results(self, actual: JsonObject) -> None:
-        """Copy into `actual` why placement commands were rejected, or which instance made them unnecessary.
+        """Copy the recorded `refusal` and `subject` into the `actual` results of placement commands that had no events.
 
-        Only a command's result has these, and it can be sent several steps after the decision.
+        Those fields say why a command was rejected, or which instance made it unnecessary. Only its result has them,
+        and that can be sent several steps after the decision.
         """
-        if not self._eventless_ids:
+        if not self._commands_without_events:
             return
         for result in _list_results(actual):
             recorded = self._find_result(result["command_id"])
-            if recorded is not None and result["command_id"] in self._eventless_ids:
+            if recorded is not None and result["command_id"] in self._commands_without_events:
                 result.update({key: recorded[key] for key in ("refusal", "subject") if key in recorded})
 
     # Commands
 
     def decide(self, state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:
         """Decide a command. One that was rejected earlier in this step gets the same rejection again."""
-        if command_id in self._rejections:
-            return self._rejections[command_id]
+        if command_id in self._rejection_by_command:
+            return self._rejection_by_command[command_id]
         decision = self._decide_once(state, command, command_id, busy)
         if isinstance(decision, Rejection):
-            self._rejections[command_id] = decision
-            if self._unclaimed_rejections:
-                self._unclaimed_rejections.popleft()
+            self._rejection_by_command[command_id] = decision
+            if self._unmatched_rejections:
+                self._unmatched_rejections.popleft()  # This command accounts for the next recorded rejection.
         return decision
 
     def _decide_once(self, state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:
+        """Read a placement, reconciliation or move from the recording, and decide any other command as usual."""
         match command:
             case PlaceInstance():
                 return self._read_decision(state, command, command_id)
@@ -108,7 +110,10 @@ class RecordedScheduler(Scheduler):
                 return super().decide(state, command, command_id, busy)
 
     def _decide_restart(self, state: State, command: RestartInstance, command_id: str) -> Decision:
-        """Read the decision if it reschedules, or if either release lacks the memory. Otherwise, make it again."""
+        """Decide a restart as usual, unless the decision depends on the planner, in which case read the recorded one.
+
+        That is so if the placement is pending, or if the recorded or the current release finds too little memory.
+        """
         if placement_status(state, command.instance_id).pending is not None:
             return self._read_decision(state, command, command_id)
         decision = super().decide(state, command, command_id)
@@ -118,21 +123,22 @@ class RecordedScheduler(Scheduler):
         return decision
 
     def _read_decision(self, state: State, command: PlaceInstance | RestartInstance, command_id: str) -> Decision:
+        """Return a command's recorded events, or else its recorded rejection. An empty tuple means it was a no-op."""
         if events := self._find_events(state, command_id):
-            self._eventless_ids.discard(command_id)
+            self._commands_without_events.discard(command_id)
             return events
-        self._eventless_ids.add(command_id)
+        self._commands_without_events.add(command_id)
         if self._was_noop(state, command, command_id):
             return ()
         return self._next_rejection() or ()
 
     def _was_noop(self, state: State, command: PlaceInstance | RestartInstance, command_id: str) -> bool:
-        """Return whether a command without events succeeded, so that the next rejection is that of a later command."""
+        """Return whether a command that logged no events succeeded as a no-op, rather than being rejected."""
         if (result := self._find_result(command_id)) is not None:
             return result.get("status") == "committed"
         if any(result.get("status") == "refused" for result in _list_results(self._effects)):
-            return True  # This step sends its rejections at once.
-        # A peer's batch is answered only after its append, so only the state can tell.
+            return True  # This step sent its rejections at once, and this command is not among them.
+        # A peer's batch is answered in a later step, after its append, so infer the outcome from the state.
         if isinstance(command, RestartInstance):
             failures = state.failures.get(command.instance_id)
             return command.instance_id in state.instances and not (failures and failures.terminal)
@@ -143,6 +149,7 @@ class RecordedScheduler(Scheduler):
     def due_reconciliations(
         self, state: State, is_reachable: Callable[[str], bool], now: float
     ) -> Iterator[ReconcilePlacement]:
+        """Yield a command for each reconciliation that comes next in the step's recorded events."""
         previous_index = None
         while state.index != previous_index:  # The caller applies the events of each command before it asks again.
             events = _match_reconciliation(state, self._next_events(state))
@@ -154,19 +161,20 @@ class RecordedScheduler(Scheduler):
     def due_moves(
         self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
     ) -> list[MoveInstance]:
-        """Return a command for each move in the step's next records, and for each move that it rejected."""
+        """Return a command for each move in the step's next records, and for each one rejected as infeasible."""
         instance_ids: list[str] = []
         remaining = self._next_events(state)
         while events := _match_move(remaining):
             instance_ids.append(_find_moved_instance_id(events))
             remaining = remaining[len(events) :]
-        for _ in filter(_is_infeasible, self._unclaimed_rejections):
-            # An earlier move took the memory. The journal names no instance, and a repeated ID would be a retry.
+        for _ in filter(_is_infeasible, self._unmatched_rejections):
+            # An earlier move took the memory. The journal names no instance, so invent a unique ID to avoid a retry.
             self._n_refused_moves += 1
             instance_ids.append(f"refused-{self._n_refused_moves}")
         return [MoveInstance(instance_id=instance_id, at=at) for instance_id in instance_ids]
 
     def must_unload(self, state: State, shard: Shard) -> bool:
+        """Return whether the recorded step shut down the runner of a paused shard."""
         actions = _list_objects(self._effects.get("act"))
         shutdowns = (action for action in actions if action.get("type") == "Shutdown")
         return any(shutdown.get("runner_id") == shard.runner_id for shutdown in shutdowns)
@@ -183,10 +191,10 @@ class RecordedScheduler(Scheduler):
         return tuple(record.event for record in self._next_records(state))
 
     def _next_rejection(self) -> Rejection | None:
-        return self._unclaimed_rejections[0] if self._unclaimed_rejections else None
+        return self._unmatched_rejections[0] if self._unmatched_rejections else None
 
     def _find_events(self, state: State, command_id: str) -> tuple[Event, ...]:
-        """Return the next events up to the one that completes a user command; none if the step has no such event."""
+        """Return the step's next events, up to the one that completes `command_id`. Return () if none completes it."""
         records = self._next_records(state)
         for n_records, record in enumerate(records, 1):
             if record.by.command_id == command_id:
@@ -205,7 +213,10 @@ def _is_infeasible(decision: Decision | None) -> bool:
 
 
 def _match_reconciliation(state: State, events: tuple[Event, ...]) -> tuple[Event, ...]:
-    """Match one placement event, a recovery with any replacement, or the creation of a rescheduled instance."""
+    """Return the leading events that one reconciliation produced, or () if `events` does not start with one.
+
+    That is a single placement event, a recovery with any replacement, or the creation of a rescheduled instance.
+    """
     if not events:
         return ()
     first = events[0]
@@ -233,7 +244,7 @@ def _match_move(events: tuple[Event, ...]) -> tuple[Event, ...]:
 
 
 def _match_creation(events: tuple[Event, ...]) -> tuple[Event, ...]:
-    """Match the retries of failed downloads, and then an `InstanceCreated`."""
+    """Return the leading download retries and the `InstanceCreated` after them, or () if `events` starts otherwise."""
     for n_events, event in enumerate(events, 1):
         if not isinstance(event, NodeDownloadProgress):
             return events[:n_events] if isinstance(event, InstanceCreated) else ()
@@ -241,7 +252,7 @@ def _match_creation(events: tuple[Event, ...]) -> tuple[Event, ...]:
 
 
 def _match_deletion(events: tuple[Event, ...]) -> tuple[Event, ...]:
-    """Match the ends of tasks, and then the deletion of an instance that was moved or evicted."""
+    """Return the leading task endings and the deletion of a moved or evicted instance, or () if there is none."""
     for n_events, event in enumerate(events, 1):
         if not isinstance(event, TaskStatusUpdated):
             is_move = isinstance(event, InstanceDeleted) and event.reason in {DeleteReason.MOVED, DeleteReason.EVICTED}
@@ -279,7 +290,10 @@ def _decode_records(effects: JsonObject) -> list[Record]:
 
 
 def _list_rejections(effects: JsonObject) -> Iterator[Rejection]:
-    """Yield the decider's rejections in order. Those for a missing quorum or a premature join come before it runs."""
+    """Yield the decider's rejections from a step's journal entries, in order.
+
+    Skip "unavailable" (no quorum, or a premature join), because the replica rejects those before the decider runs.
+    """
     for entry in _list_objects(effects.get("note")):
         match entry:
             case {"kind": "refused", "fields": {"code": str(code), "reason": str(reason)}} if code != "unavailable":
@@ -298,5 +312,6 @@ def _list_results(effects: JsonObject) -> Iterator[dict[str, Any]]:
 
 
 def _list_objects(value: object) -> list[dict[str, Any]]:
+    """Return the JSON objects in `value`, or an empty list if it is not a list."""
     items = cast("list[object]", value) if isinstance(value, list) else []
     return [cast("dict[str, Any]", item) for item in items if isinstance(item, dict)]

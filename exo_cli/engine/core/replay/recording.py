@@ -149,9 +149,9 @@ class RecordingHeader(FrozenModel):
     voted: Vote = Vote()
 
     def predates(self, version: str) -> bool:
-        """Return whether a release older than `version` made the recording.
+        """Return whether the recording was made with an older peer protocol, or by a release older than `version`.
 
-        The build does not count, because a rerun exists to show what a change to the source decides differently.
+        Only release numbers are compared, not builds, because a rerun exists to show the effect of a source change.
         """
         if (self.facts.protocol or 1) < PROTOCOL_VERSION:
             return True
@@ -160,7 +160,7 @@ class RecordingHeader(FrozenModel):
 
 
 def _parse_release(version: str) -> tuple[int, ...]:
-    """Return the leading numbers of a version, such as (0, 5, 0) for `0.5.0.dev1`; none if it has none."""
+    """Return the leading numbers of a version, such as (0, 5, 0) for `0.5.0.dev1`, or () if it has none."""
     match = re.match(r"[0-9]{1,9}(\.[0-9]{1,9})*", version)
     return tuple(map(int, match[0].split("."))) if match else ()
 
@@ -195,7 +195,6 @@ class ReplyHandleIds:
     """Numbers reply handles from 0 in order of first appearance, holding only weak references."""
 
     def __init__(self) -> None:
-        """Start with no handles."""
         self._ids: WeakKeyDictionary[object, int] = WeakKeyDictionary()
         self._next_id = 0
 
@@ -346,7 +345,7 @@ class RecordingReplayer:
     """Feeds recorded inputs to a fresh replica and compares the effects. `steps` counts the steps replayed."""
 
     def __init__(self, header: RecordingHeader, state: State, *, checks_placements: bool = True) -> None:
-        """Construct a replica with the recorded arguments. Without `checks_placements`, it takes them as recorded."""
+        """Construct the recorded replica. If not `checks_placements`, it reuses the recorded placement decisions."""
         self._recorded_scheduler = None if checks_placements else RecordedScheduler()
         self.steps = 0
         self._handle_ids = ReplyHandleIds()
@@ -363,7 +362,7 @@ class RecordingReplayer:
         )
 
     def replay_step(self, step: RecordedStep, step_input: StepInput) -> StepDifference | None:
-        """Run one step and return its difference, if any. Results after the first difference are meaningless."""
+        """Run one step and return how its effects differ, or None. Steps after the first difference are meaningless."""
         self.steps += 1
         if step.open_streams is not None:
             self.replica.context.open_streams = step.open_streams
@@ -376,6 +375,7 @@ class RecordingReplayer:
         return StepDifference(self.steps, step, changes) if changes else None
 
     def _compute_effects(self, step: RecordedStep, step_input: StepInput) -> JsonObject:
+        """Run an input through the replica, and serialize its effects or the exception that it raised."""
         try:
             if isinstance(step_input, Start):
                 return serialize_effects(self.replica.start(step.now), self._handle_ids)

@@ -1,4 +1,8 @@
-"""Merge the incidents of a fault that keeps returning, and measure its pattern."""
+"""Merge the incidents of a fault that keeps returning, and measure its pattern.
+
+An incident's `start`, `detected`, `cleared` (the fault ended) and `end` (its models recovered) are log positions. One
+incident may stand for `count` occurrences, the oldest at `first_start`. `a.is_within(s, b)` means `a <= b + s`.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -27,7 +31,7 @@ class Pattern:
 
 
 def merge_recurrences(incidents: Iterable[Incident]) -> list[Incident]:
-    """Return the incidents, oldest first, with each series of one fault as one incident."""
+    """Return the incidents, oldest first, with the repeats of a fault merged if they are frequent enough."""
     chains: list[list[Incident]] = []
     for incident in incidents:
         for chain in reversed(chains):
@@ -46,20 +50,21 @@ def merge_recurrences(incidents: Iterable[Incident]) -> list[Incident]:
 
 
 def measure_pattern(incident: Incident) -> Pattern:
-    """Return the pattern of an incident's root cause. Its count is 1 if that occurred once."""
+    """Return the count, period and typical length of an incident's root cause. The count is 1 if it occurred once."""
     occurrences = incident.occurrences or [incident]
     repeats = [fault for occurrence in occurrences for fault in _list_repeats(occurrence)]
     count = sum(fault.count for fault in repeats)
-    origin = min(map(_find_first_occurrence, repeats), key=lambda position: position.index)
-    first = origin.earliest(incident.start)
-    last = max((fault.detected for fault in repeats), key=lambda at: at.index)
-    span = None if last.has_clock_step_since(origin) else last.seconds_since(origin)
-    lengths = [length for fault in repeats if (length := _measure_length(fault)) is not None]
-    period = span / (count - 1) if span and count > 1 else None
-    return Pattern(count, first, last, period, median(lengths) if lengths else None)
+    first_occurrence = min(map(_find_first_occurrence, repeats), key=lambda position: position.index)
+    first = first_occurrence.earliest(incident.start)  # The incident may start earlier, at a symptom.
+    last = max((fault.detected for fault in repeats), key=lambda position: position.index)
+    elapsed_seconds = None if last.has_clock_step_since(first_occurrence) else last.seconds_since(first_occurrence)
+    lengths = [length for length in map(_measure_length, repeats) if length is not None]
+    period_seconds = elapsed_seconds / (count - 1) if elapsed_seconds and count > 1 else None
+    return Pattern(count, first, last, period_seconds, typical_seconds=median(lengths) if lengths else None)
 
 
 def _find_first_occurrence(fault: Incident) -> Position:
+    """Return when a fault first occurred. If it repeated, `detected` is its latest report and cannot be used."""
     if fault.first_start:
         return fault.first_start
     return fault.detected if fault.count == 1 else fault.start
@@ -77,9 +82,10 @@ def _count(incident: Incident) -> int:
 
 def _measure_length(fault: Incident) -> float | None:
     """Return how many seconds a fault lasted, or None if that is unknown or zero."""
+    # A condition or a lost node lasts until it clears, and any other fault until its models have recovered.
     end = fault.cleared if fault.condition is not None or fault.kind == "node_lost" else fault.end
-    spans_repeats = fault.count > 1 and fault.first_start is None
-    if end is None or end.has_clock_step_since(fault.start) or spans_repeats:
+    covers_several_occurrences = fault.count > 1 and fault.first_start is None
+    if end is None or end.has_clock_step_since(fault.start) or covers_several_occurrences:
         return None
     seconds = end.seconds_since(fault.start)
     if seconds is not None and fault.reason == "silent":
@@ -89,7 +95,7 @@ def _measure_length(fault: Incident) -> float | None:
 
 
 def _is_dropout(incident: Incident) -> bool:
-    """Return whether an incident is one of the forms that a network outage takes, depending on its length."""
+    """Return whether an incident is a network outage, whose length makes it a link condition, loss or partition."""
     if incident.condition is not None:
         return bool(incident.peer_id) and not CONDITION_TYPES[incident.condition.kind].needs_action
     return incident.root_cause in {"partition", "link"}
@@ -114,8 +120,10 @@ def _is_same_fault(old: Incident, new: Incident) -> bool:
         return False
     if (old.node_id, old.root_cause, old.downed_ids) != (new.node_id, new.root_cause, new.downed_ids):
         return False
+    if old.root_cause in {"host", "address"}:
+        return True  # These concern the whole node, whichever models it ran.
     is_same_failure = (old.kind, old.failure_cause) == (new.kind, new.failure_cause)
-    return old.root_cause in {"host", "address"} or (is_same_failure and _list_models(old) == _list_models(new))
+    return is_same_failure and _list_models(old) == _list_models(new)
 
 
 def _list_models(incident: Incident) -> set[str]:
@@ -123,7 +131,7 @@ def _list_models(incident: Incident) -> set[str]:
 
 
 def _extends(chain: Sequence[Incident], incident: Incident) -> bool:
-    """Return whether an incident repeats a fault of a chain soon after the chain's last one ended."""
+    """Return whether `incident` repeats a fault in `chain` within RECURRENCE_SECONDS of the chain's end."""
     end = chain[-1].end or chain[-1].cleared
     is_recent = end is not None and incident.start.at is not None and incident.start.is_within(RECURRENCE_SECONDS, end)
     return is_recent and any(_is_same_fault(old, incident) for old in chain)
@@ -139,9 +147,12 @@ def _is_series(chain: Sequence[Incident]) -> bool:
 
 
 def _merge(chain: Sequence[Incident]) -> Incident:
-    """Merge a series under its most specific occurrence, or the latest of several that are equally specific."""
-    root = max(
-        reversed(chain),
-        key=lambda item: (item.condition is not None, not _is_still_silent(item), item.kind == "node_lost"),
-    )
+    """Merge a series into one incident, whose root is the most specific occurrence, or on a tie the latest."""
+
+    def specificity(incident: Incident) -> tuple[bool, bool, bool]:
+        is_condition = incident.condition is not None
+        has_known_cause = not _is_still_silent(incident)
+        return is_condition, has_known_cause, incident.kind == "node_lost"
+
+    root = max(reversed(chain), key=specificity)
     return replace(combine(root, (item for item in chain if item is not root)), occurrences=list(chain))

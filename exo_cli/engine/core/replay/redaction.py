@@ -83,6 +83,7 @@ def allowed_strings() -> frozenset[str]:
 
 
 def _iter_schema_constants(schema: Any) -> Iterator[str]:
+    """Yield every `const` and `enum` string in a JSON Schema, at any depth."""
     if isinstance(schema, list):
         for item in cast("list[object]", schema):
             yield from _iter_schema_constants(item)
@@ -98,7 +99,6 @@ class Redactor:
     """Replaces sensitive strings with aliases. Use one redactor per log to keep the aliases consistent."""
 
     def __init__(self) -> None:
-        """Start with no aliases."""
         self.aliases: dict[str, str] = {}
         self._alias_counts: Counter[str] = Counter()
 
@@ -111,9 +111,10 @@ class Redactor:
         """Return a redacted segment header for `state`, with the hash of the redacted state."""
         redacted = self.redact_state(state)
         ids = {key: self._redact_string(key, getattr(header, key)) for key in ("cluster_id", "node_id")}
-        position = header.adopted_from
-        adopted = None if position is None else {key: position[key] for key in ("index", "term") if key in position}
-        state_fields = {"state": redacted.dump(), "state_hash": redacted.hash(), "adopted_from": adopted}
+        adopted_from = header.adopted_from
+        if adopted_from is not None:  # Any key besides the log position could be sensitive text.
+            adopted_from = {key: adopted_from[key] for key in ("index", "term") if key in adopted_from}
+        state_fields = {"state": redacted.dump(), "state_hash": redacted.hash(), "adopted_from": adopted_from}
         return header.model_copy(update=ids | state_fields)
 
     def redact_state(self, state: State) -> State:
@@ -126,7 +127,7 @@ class Redactor:
                     self._redact_string(_MAP_KEY_FIELDS[section], key): self._redact_map_entry(section, item)
                     for key, item in entries.items()
                 }
-            elif section == "edges":
+            elif section == "edges":  # An edge's key is made of its fields, so rebuild it from the redacted ones.
                 edges = map(self._redact_fields, entries.values())
                 redacted[section] = {f"{item['source']} {item['sink']} {item['address']}": item for item in edges}
             else:
@@ -137,9 +138,8 @@ class Redactor:
         """Redact free text on a best-effort basis: aliased strings, secrets, addresses and home directories."""
         for pattern, replacement in _SENSITIVE_PATTERNS:
             text = pattern.sub(replacement, text)
-        originals = sorted(
-            (original for original in self.aliases if len(original) >= _MIN_REPLACED_LENGTH), key=len, reverse=True
-        )
+        originals = [original for original in self.aliases if len(original) >= _MIN_REPLACED_LENGTH]
+        originals.sort(key=len, reverse=True)  # The longest alternative must match first.
         if not originals:
             return text
         originals_pattern = re.compile(rf"(?<!\w)(?:{'|'.join(map(re.escape, originals))})(?!\w)")
@@ -147,10 +147,10 @@ class Redactor:
 
     def _redact_map_entry(self, section: str, value: Any) -> Any:
         if section == "used_at":
-            return value
+            return value  # a timestamp
         if section == "downloads":
             return {self._redact_string("model_id", model): self._redact_fields(item) for model, item in value.items()}
-        return self._redact_value("", value)
+        return self._redact_value(key="", value=value)
 
     def _redact_fields(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         # `source` is a node ID in an edge, but a constant in a model card.
@@ -167,6 +167,7 @@ class Redactor:
         return value
 
     def _redact_string(self, key: str, text: str) -> str:
+        """Return the alias for the value of field `key`. A timestamp or a known constant is returned unchanged."""
         if key == "runner_id":
             return self._redact_runner_id(text)
         if key == "digest" and len(text) == _SHA256_HEX_CHARS:

@@ -42,7 +42,7 @@ class ReducerDiff:
         """
         record = entry.to_record()
         self.n_records += 1
-        if self._custom_state is not None:
+        if self._custom_state is not None:  # Once diverged, the custom reducer continues from its own state.
             self._custom_state = self._apply_custom_reducer(self._custom_state, record)
             return
         custom_state = self._apply_custom_reducer(_copy_for_mutation(state), record)
@@ -57,15 +57,15 @@ class ReducerDiff:
 
     def to_dict(self, state: State) -> ReducerDivergence:
         """Serialize the first divergence and the differences from the final built-in state."""
-        at_end: list[StateDifference] = []
+        final_differences: list[StateDifference] = []
         if self._custom_state is not None:
-            self._custom_state.index = state.index  # count-only upstream events advance just the index
-            at_end = diff_states(state, self._custom_state)
+            self._custom_state.index = state.index  # Ignored upstream events advance the index but reach no reducer.
+            final_differences = diff_states(state, self._custom_state)
         return {
             "records": self.n_records,
             "diverging_record": self.event,
             "first_differences": self.paths,
-            "final_differences": at_end,
+            "final_differences": final_differences,
         }
 
     def _apply_custom_reducer(self, state: State, record: Record) -> State:

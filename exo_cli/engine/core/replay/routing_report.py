@@ -8,7 +8,7 @@ from exo_cli.engine.core.tasks import ReplicaPrediction, Routing
 
 
 def explain_routing(routing: Routing | None, hosts: Mapping[str, list[str]]) -> RoutingReport | None:
-    """Describe a choice, or return None if there was none. `hosts` has the host names of each candidate."""
+    """Explain the router's choice of a replica, or return None if it had no choice. `hosts` is per replica."""
     if routing is None:
         return None
     reasons = [_compare(*routing.predictions[:2])] if len(routing.predictions) > 1 else []
@@ -25,13 +25,14 @@ def _compare(chosen: ReplicaPrediction, next_best: ReplicaPrediction) -> str:
         return f"it was predicted to be as quick as {next_best.instance_id}"
     if chosen.seconds > next_best.seconds:
         return f"the queue of {next_best.instance_id} was full"
-    speed = "it is faster" if chosen.is_observed or not next_best.is_observed else "it had not been timed yet"
-    prefill = "it held more of the prompt" if chosen.cached_tokens > next_best.cached_tokens else speed
-    decode = "it was less busy" if chosen.n_requests < next_best.n_requests else speed
-    _, reason = max(
+    is_only_chosen_untimed = next_best.is_observed and not chosen.is_observed
+    speed_reason = "it had not been timed yet" if is_only_chosen_untimed else "it is faster"
+    prefill_reason = "it held more of the prompt" if chosen.cached_tokens > next_best.cached_tokens else speed_reason
+    decode_reason = "it was less busy" if chosen.n_requests < next_best.n_requests else speed_reason
+    _seconds_saved, reason = max(
         (next_best.queue_seconds - chosen.queue_seconds, "its queue was shorter"),
-        (next_best.prefill_seconds - chosen.prefill_seconds, prefill),
-        (next_best.decode_seconds - chosen.decode_seconds, decode),
+        (next_best.prefill_seconds - chosen.prefill_seconds, prefill_reason),
+        (next_best.decode_seconds - chosen.decode_seconds, decode_reason),
     )
     times = f"{format_latency(chosen.seconds)} against {format_latency(next_best.seconds)} on {next_best.instance_id}"
     return f"{reason} (predicted {times})"

@@ -151,8 +151,8 @@ def iter_snapshot_signals(state: State) -> Iterator[Signal]:
         if is_serving(state, instance):
             yield Signal("instance_ready", instance_id=instance.instance_id)
         elif (failures := state.failures.get(instance.instance_id)) is not None:
-            is_network = failures.network_count == failures.count
-            status = RunnerFailed(error_message=failures.last_error, is_network_error=is_network, cause=failures.cause)
+            all_network = failures.network_count == failures.count
+            status = RunnerFailed(error_message=failures.last_error, is_network_error=all_network, cause=failures.cause)
             yield _make_failure_signal(state, instance, failures.runner_id, status)._replace(is_repeat=True)
     for pending in state.pending_placements.values():
         yield _make_pending_signal(pending.instance, f"its instance on {', '.join(pending.node_names)} was lost")
@@ -165,17 +165,20 @@ def iter_snapshot_signals(state: State) -> Iterator[Signal]:
 
 
 def _make_condition_signal(state: State, kind: SignalKind, condition: Condition) -> Signal:
-    """`peer_id` is the master, whose clock times the record."""
+    """Return a condition's signal. Its `peer_id` is the master, whose clock timestamps the record."""
     return Signal(kind, condition.node_id, peer_id=state.master, conditions=(condition.model_dump_json(),))
 
 
 def _make_node_signal(node_id: str, facts: NodeFacts, incarnation: int) -> Signal:
+    """Return a "node_reported" signal with a node's name and addresses, and its endpoints if they are reliable."""
     # Ports are ignored, because a node may listen on a different one after each start.
     addresses = tuple(sorted({address.rpartition(":")[0] or address for address in facts.addresses}))
     signal = Signal("node_reported", node_id, detail=facts.name, incarnation=incarnation, addresses=addresses)
     signal = signal._replace(is_client=facts.is_client)
-    if any(endpoint.interface for endpoint in facts.endpoints) and not facts.endpoints[0].interface:
-        return signal  # The advertised address has just vanished, and another endpoint may be its replacement.
+    knows_interfaces = any(endpoint.interface for endpoint in facts.endpoints)
+    if knows_interfaces and not facts.endpoints[0].interface:
+        # The first endpoint, the advertised address, has just left its interface. Another may be its replacement.
+        return signal
     return signal._replace(endpoints=tuple(endpoint.address.rpartition(":")[0] for endpoint in facts.endpoints))
 
 
@@ -196,15 +199,17 @@ def _make_pending_signal(instance: Instance, cause: str) -> Signal:
 
 
 def _make_failure_signal(state: State, instance: Instance, runner_id: str, status: RunnerFailed) -> Signal:
-    """Describe a runner's failure, with nodes in place of ranks. A blocked ring port explains a network error."""
+    """Return the signal for a failed runner: "port_blocked" if that explains a network error, else "runner_failed"."""
     message = status.error_message or ""
     node_id = state.node_of_runner(runner_id) or ""
     is_network = status.is_network_error or bool(_FORMAT_1_NETWORK_ERROR.search(message))
     blocked_edge = find_blocked_hop(state, instance) if is_network else None
     if blocked_edge is not None:
         return _make_link_signal("port_blocked", blocked_edge, (instance.instance_id,))
-    hosts = {str(rank): host for rank, host in enumerate(instance.node_ids)}
-    detail = summarize_error(_RANK.sub(lambda match: hosts.get(match[1], match[0]), message))
+    node_by_rank = {str(rank): rank_node_id for rank, rank_node_id in enumerate(instance.node_ids)}
+    message_with_nodes = _RANK.sub(lambda match: node_by_rank.get(match[1], match[0]), message)
+    detail = summarize_error(message_with_nodes)
+    # Without a logged cause, infer a memory shortage from the message, or from a likely OOM kill.
     cause = status.cause or (FailureCause.HOST_MEMORY if _OUT_OF_MEMORY.search(message) else None)
     if cause is None and status.signal == _SIGKILL and _is_low_on_memory(state, node_id):
         cause = FailureCause.HOST_MEMORY
@@ -214,7 +219,7 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
         node_id,
         instance.instance_id,
         detail=detail,
-        peer_id=_find_lost_peer(message, node_id, hosts) if is_network else "",
+        peer_id=_find_lost_peer(message, node_id, node_by_rank) if is_network else "",
         is_network=is_network,
         failure_cause=cause,
         is_repeat=_has_failed_sibling(state, instance, runner_id),
@@ -224,12 +229,12 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
     )
 
 
-def _find_lost_peer(message: str, node_id: str, hosts: Mapping[str, str]) -> str:
-    """Return the first other node whose rank an error names, else the only other one, else "". `hosts` is by rank."""
-    candidates = [hosts[rank] for rank in _RANK.findall(message) if rank in hosts]
-    if len(hosts) == 2:
-        candidates += hosts.values()
-    return next((host for host in candidates if host != node_id), "")
+def _find_lost_peer(message: str, node_id: str, node_by_rank: Mapping[str, str]) -> str:
+    """Return the node that `node_id` lost: the first other rank in the error, or the only other rank, or else ""."""
+    candidates = [node_by_rank[rank] for rank in _RANK.findall(message) if rank in node_by_rank]
+    if len(node_by_rank) == 2:
+        candidates += node_by_rank.values()
+    return next((candidate for candidate in candidates if candidate != node_id), "")
 
 
 def _has_failed_sibling(state: State, instance: Instance, runner_id: str) -> bool:
@@ -251,9 +256,9 @@ def _make_link_signal(kind: SignalKind, edge: Edge, instance_ids: tuple[str, ...
 def _make_download_signal(progress: DownloadProgress) -> Signal | None:
     if progress.kind is DownloadKind.FAILED:
         error = summarize_error(progress.error_message)
-        is_full = bool(progress.missing_disk_bytes or _OUT_OF_DISK.search(error))
+        is_disk_full = bool(progress.missing_disk_bytes or _OUT_OF_DISK.search(error))
         signal = Signal("download_failed", progress.node_id, model_id=progress.model_id, detail=error)
-        cause = FailureCause.DISK_FULL if is_full else progress.cause
+        cause = FailureCause.DISK_FULL if is_disk_full else progress.cause
         return signal._replace(failure_cause=cause, is_timeout=bool(_TIMEOUT.search(error)))
     if progress.kind is DownloadKind.COMPLETED:
         return Signal("download_completed", progress.node_id, model_id=progress.model_id)
@@ -261,6 +266,7 @@ def _make_download_signal(progress: DownloadProgress) -> Signal | None:
 
 
 def _on_download_progress(_state: State, event: NodeDownloadProgress) -> Signal | None:
+    """Signal a download's failure or completion, and any damaged files that it replaces. Otherwise return None."""
     progress = event.download_progress
     signal = _make_download_signal(event.download_progress)
     if not progress.damaged_files:
@@ -284,14 +290,15 @@ def _on_runner_status(state: State, event: RunnerStatusUpdated) -> Signal | None
     status = event.runner_status
     previous = state.runners.get(event.runner_id)
     was_serving = previous is not None and previous.status.type in SERVING
-    if was_serving == (status.type in SERVING) and type(status) is not RunnerFailed:
-        return None  # the hot path
+    is_now_serving = status.type in SERVING
+    if was_serving == is_now_serving and type(status) is not RunnerFailed:
+        return None  # The common case: availability is unchanged.
     if (instance := state.instance_of_runner(event.runner_id)) is None:
         return None
     if type(status) is RunnerFailed:
         return _make_failure_signal(state, instance, event.runner_id, status)
     if not is_serving(state, instance, ignoring=event.runner_id):
-        return None
+        return None  # Another runner keeps the instance down either way.
     instance_id = instance.instance_id
     if was_serving:
         return Signal("instance_down", instance_id=instance_id, task_ids=_list_active_requests(state, instance_id))
@@ -299,14 +306,15 @@ def _on_runner_status(state: State, event: RunnerStatusUpdated) -> Signal | None
 
 
 def _on_instance_deleted(state: State, event: InstanceDeleted) -> Signal:
+    """Signal an instance's deletion, with its placement's ID if that placement will have or has another instance."""
     task_ids = _list_active_requests(state, event.instance_id)
     signal = Signal("instance_deleted", instance_id=event.instance_id, detail=event.reason.value, task_ids=task_ids)
     instance = state.instances.get(event.instance_id)
     if instance is None or instance.placement is None:
         return signal
     is_rescheduled = event.is_paused or (event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule)
-    survives = is_rescheduled or len(placement_instances(state, instance.placement_id)) > 1
-    return signal._replace(placement_ids=(instance.placement_id,)) if survives else signal
+    placement_survives = is_rescheduled or len(placement_instances(state, instance.placement_id)) > 1
+    return signal._replace(placement_ids=(instance.placement_id,)) if placement_survives else signal
 
 
 def _on_placement_blocked(_state: State, event: PlacementBlocked) -> Signal:
@@ -315,6 +323,7 @@ def _on_placement_blocked(_state: State, event: PlacementBlocked) -> Signal:
 
 
 def _on_task_created(_state: State, event: TaskCreated) -> Signal | None:
+    """Signal a request that resumes an interrupted one (a migration). Return None for any other task."""
     task = event.task
     if type(task) is not TextGeneration and type(task) is not TextEmbedding:
         return None
@@ -347,6 +356,7 @@ def _on_node_timed_out(state: State, event: NodeTimedOut) -> Signal | None:
 
 
 def _on_node_info(state: State, event: NodeGatheredInfo) -> Signal | None:
+    """Signal a node's clean shutdown, or a change in its name or addresses. Ignore client nodes."""
     if event.facts.is_client:
         return None
     if event.facts.is_stopping:
@@ -367,28 +377,32 @@ def _on_edge_changed(state: State, event: TopologyEdgeCreated | TopologyEdgeDele
     """Signal a link that works again, or one that an instance needs and that was lost or has a blocked port."""
     edge = event.edge
     is_deleted = type(event) is TopologyEdgeDeleted
-    old = state.edges.get(edge_key(edge.source, edge.sink, edge.address))
-    if edge.carries_ring and not is_deleted:
-        return None if old and old.carries_ring else _make_link_signal("link_restored", edge)
+    old_edge = state.edges.get(edge_key(edge.source, edge.sink, edge.address))
+    if edge.carries_ring and not is_deleted:  # It is neither broken nor blocked.
+        return None if old_edge and old_edge.carries_ring else _make_link_signal("link_restored", edge)
     is_lost = is_deleted or edge.is_broken
-    if is_lost and (old is None or old.is_broken or old.rtt_seconds is None):
-        return None  # it did not work before either
-    affected = tuple(key for key, instance in state.instances.items() if _needs_link(state, instance, edge, is_lost))
-    if not affected:
+    was_working = old_edge is not None and not old_edge.is_broken and old_edge.rtt_seconds is not None
+    if is_lost and not was_working:
         return None
-    return _make_link_signal("link_lost" if is_lost else "port_blocked", edge, affected)
+    instance_ids = tuple(key for key, item in state.instances.items() if _needs_link(state, item, edge, is_lost))
+    if not instance_ids:
+        return None
+    return _make_link_signal("link_lost" if is_lost else "port_blocked", edge, instance_ids)
 
 
 def _needs_link(state: State, instance: Instance, edge: Edge, is_lost: bool) -> bool:
-    """Return whether an instance's ring runs over a link, or may try to. A firewall spares an established ring."""
+    """Return whether an instance's ring is affected by a link that is lost or, if not `is_lost`, has a blocked port."""
     if edge.source not in instance.node_ids or edge.sink not in instance.node_ids:
         return False
     sink_rank = instance.node_ids.index(edge.sink)
-    runner = state.runners.get(instance.runner_ids[sink_rank])
+    sink_runner = state.runners.get(instance.runner_ids[sink_rank])
     link_host = address_host(edge.address)
-    if not is_serving(state, instance):
-        return runner is None or not runner.ring_endpoint or address_host(runner.ring_endpoint) == link_host
-    return is_lost and runner is not None and address_host(runner.ring_endpoint or "") == link_host
+    if not is_serving(state, instance):  # The ring may yet try this link, unless the sink has chosen another address.
+        if sink_runner is None or not sink_runner.ring_endpoint:
+            return True
+        return address_host(sink_runner.ring_endpoint) == link_host
+    # A firewall spares established connections, so only the loss of the link in use affects a serving ring.
+    return is_lost and sink_runner is not None and address_host(sink_runner.ring_endpoint or "") == link_host
 
 
 def _on_term_started(state: State, event: TermStarted) -> Signal | None:

@@ -33,7 +33,7 @@ _LOAD_STATUSES = frozenset({"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp"})
 
 @dataclass(frozen=True, slots=True)
 class LoggedRequest:
-    """A task and its place. `end` is None while it runs. `neighbor_ids` are all nodes on its hosts."""
+    """A request and where it ran. `end` is its final status, if any. `neighbor_ids` are all nodes on its hosts."""
 
     task: GenerationTask
     model: str | None
@@ -95,7 +95,7 @@ class RequestAnalyzer:
         self._last_at = datetime.min
 
     def observe(self, state: State, entry: IndexedEvent, _size: int) -> None:
-        """Process an event, given the state before it. Upstream logs have no times, and so no requests."""
+        """Track requests, spans and model loads. `state` precedes the event. Untimed (upstream) events are skipped."""
         event = entry.event
         at = entry.at
         if at is None:
@@ -112,22 +112,22 @@ class RequestAnalyzer:
         else:
             self._spans.observe(state, event, at)
             if isinstance(event, RunnerStatusUpdated) and event.runner_status.type in _LOAD_STATUSES:
-                self._cold_instance_ids.add(instance_id_from_runner_id(event.runner_id))
+                self._cold_instance_ids.add(instance_id_from_runner_id(event.runner_id))  # until its first request
             elif isinstance(event, InstanceDeleted):
                 self._cold_instance_ids.discard(event.instance_id)
 
-    def _is_subject(self, task_id: str) -> bool:
-        """Return whether a task is the one in question. A full ID takes precedence over those it is a prefix of."""
+    def _matches_prefix(self, task_id: str) -> bool:
+        """Return whether `task_id` equals `id_prefix`, or starts with it while no task has matched it exactly."""
         return task_id == self.id_prefix or (task_id.startswith(self.id_prefix) and self.id_prefix not in self.matches)
 
     def _admit(self, state: State, task: GenerationTask, at: datetime) -> None:
         """Begin to track a request. One that matches the ID prefix also gets the details that its report needs."""
         model, node_ids = find_model_and_nodes(state, task.instance_id)
         request = LoggedRequest(task, model, node_ids, at)
-        if task.task_id == self.id_prefix:
+        if task.task_id == self.id_prefix:  # An exact match replaces all prefix matches.
             self.matches.clear()
             self._spans.period = None
-        if self._is_subject(task.task_id) and len(self.matches) < _MAX_MATCHES:
+        if self._matches_prefix(task.task_id) and len(self.matches) < _MAX_MATCHES:
             candidate_ids = [prediction.instance_id for prediction in task.routing.predictions] if task.routing else []
             request = replace(
                 request,
@@ -142,13 +142,13 @@ class RequestAnalyzer:
         self._spans.begin(request.to_span())
 
     def _finish(self, end: TaskStatusUpdated, at: datetime) -> None:
-        """End a request's span. Keep it if it is a match, and otherwise as a sample of its model's usual times."""
+        """End a request's span. Update it in `matches`, or else keep it as a sample of its model's usual times."""
         request = self._running.pop(end.task_id)
         timing = end.timing
         seconds = end.seconds or 0
         if timing:
             seconds = timing.queue_seconds + timing.prefill_seconds + timing.decode_seconds
-        # A task is first logged after a second, or when it ends.
+        # A task is first logged only after a second or when it ends, so its duration gives the real admission time.
         admitted_at = min(request.admitted_at, _subtract(at, seconds))
         request = replace(request, admitted_at=admitted_at, end=end, ended_at=at)
         self._spans.add(request.to_span())
@@ -157,20 +157,21 @@ class RequestAnalyzer:
             request = replace(request, is_first_since_load=True)
         if end.task_id in self.matches:
             self.matches[end.task_id] = request
-            self._spans.period = request.started_at, at
+            self._spans.period = (request.started_at, at)  # From now on, only spans that overlap it are kept.
         elif end.task_status is TaskStatus.COMPLETE and timing and _is_typical(request.task, end):
             samples = self._samples[request.model, request.task.type]
-            if self._spans.period is None or len(samples) < BASELINE_REQUESTS:
+            is_before_match = self._spans.period is None
+            if is_before_match or len(samples) < BASELINE_REQUESTS:  # Later samples must not evict earlier ones.
                 samples.append(_Sample(timing, count_decode_steps(request.task, end)))
 
     def _list_overlaps(self, request: LoggedRequest, start: datetime, stop: datetime) -> tuple[list[Overlap], int]:
-        """Return what overlapped a request, longest first but with other requests last, and the number of those."""
+        """Return the spans that overlapped a request, and how many other requests did so (not all are listed)."""
         task = request.task
         resumed_id = task.migration.task_id if task.migration else None
         overlaps = list[Overlap]()
         n_requests = 0
         spans = self._spans.find_overlaps(request.neighbor_ids, start, stop)
-        for span, seconds in sorted(spans, key=lambda pair: (pair[0].kind == "request", -pair[1])):
+        for span, seconds in sorted(spans, key=_rank_overlap):
             if span.kind == "request":
                 if span.subject in (task.task_id, resumed_id):
                     continue
@@ -181,7 +182,7 @@ class RequestAnalyzer:
         return overlaps, n_requests
 
     def build_report(self, format_host: Callable[[str], str]) -> RequestReport:
-        """Describe the one request in `matches`."""
+        """Return the latency report of the request in `matches`, which must hold exactly one."""
         [request] = self.matches.values()
         task = request.task
         end = request.end or TaskStatusUpdated(task_id=task.task_id, task_status=TaskStatus.RUNNING)
@@ -190,11 +191,12 @@ class RequestAnalyzer:
         start = request.started_at
         stop = request.ended_at or self._last_at
         overlaps, n_requests = self._list_overlaps(request, start, stop)
-        item = finished_task_item(task, end, request.ended_at, request.model, [*map(format_host, request.node_ids)])
+        hosts = [format_host(node_id) for node_id in request.node_ids]
+        task_item = finished_task_item(task, end, request.ended_at, request.model, hosts)
         miss = end.timing.cache_miss if end.timing else None
         return {
-            "task": item,
-            "why": _summarize(phases, item) if end.timing else _explain_missing_timing(end, stop - start),
+            "task": task_item,
+            "why": _summarize(phases, task_item) if end.timing else _explain_missing_timing(end, stop - start),
             "phases": phases,
             "compared_requests": len(samples),
             "overlaps": overlaps,
@@ -203,6 +205,12 @@ class RequestAnalyzer:
             "cache_miss": explain_miss(miss, saves_prefixes=request.saves_prefixes) if miss else None,
             "routing": explain_routing(task.routing, request.name_candidate_hosts(format_host)),
         }
+
+
+def _rank_overlap(overlap: tuple[Span, float]) -> tuple[bool, float]:
+    """Return a sort key that puts other requests last, and otherwise the longest overlap first."""
+    span, seconds = overlap
+    return span.kind == "request", -seconds
 
 
 def _find_neighbors(state: State, node_ids: Sequence[str]) -> frozenset[str]:
@@ -216,43 +224,48 @@ def _saves_prefixes(state: State, node_ids: Sequence[str]) -> bool:
 
 
 def _is_typical(task: GenerationTask, end: TaskStatusUpdated) -> bool:
-    """Exclude the tasks that only count a prompt's tokens, and those that also prefill an earlier attempt's output."""
+    """Return False for a task that only counts a prompt's tokens, or that also prefills an earlier attempt's output."""
     return task.migration is None and (task.type != "TextGeneration" or bool(end.tokens))
 
 
 def _compare_phases(request: LoggedRequest, end: TaskStatusUpdated, samples: Sequence[_Sample]) -> list[Phase]:
-    """Return each phase with its median among the samples, scaled to this request's token counts without a miss."""
+    """Return each phase of a request with its actual and its usual time.
+
+    The usual time is the median among `samples`, scaled to this request's token counts as if it had no cache miss.
+    """
     task = request.task
     phases = list[Phase]()
 
-    def add(name: str, seconds: float, others: Sequence[float], detail: str) -> None:
-        usual = round(median(others), 3) if others else None
+    def add_phase(name: str, seconds: float, sample_seconds: Sequence[float], detail: str) -> None:
+        usual = round(median(sample_seconds), 3) if sample_seconds else None
         phases.append({"phase": name, "seconds": seconds, "usual_seconds": usual, "detail": detail})
 
     if migration := task.migration:
         detail = f"resumed {migration.task_id} after {format_count(migration.tokens, 'token')}"
-        add("pause", migration.pause_seconds, [0.0], f"{detail} ({migration.cause.replace('_', ' ')})")
+        detail += f" ({migration.cause.replace('_', ' ')})"
+        add_phase("pause", migration.pause_seconds, sample_seconds=[0.0], detail=detail)
     if (timing := end.timing) is None:
         return phases
-    own = _Sample(timing, count_decode_steps(task, end))
+    own_sample = _Sample(timing, count_decode_steps(task, end))
     timings = [sample.timing for sample in samples]
-    add("load", timing.load_seconds, [other.load_seconds for other in timings], "waiting for a ready instance")
-    add("queue", timing.queue_seconds, [other.queue_seconds for other in timings], "waiting for the engine")
+    add_phase("load", timing.load_seconds, [other.load_seconds for other in timings], "waiting for a ready instance")
+    add_phase("queue", timing.queue_seconds, [other.queue_seconds for other in timings], "waiting for the engine")
 
     # The time per token depends on the prompt's length, so only the most similar prompts are compared.
-    similar = sorted(samples, key=lambda sample: abs(math.log(sample.n_prefilled / own.n_prefilled)))[:_SIMILAR_PROMPTS]
-    n_new = own.n_prefilled - (timing.cache_miss.lost_tokens if timing.cache_miss else 0)
-    scaled = [sample.timing.prefill_seconds * n_new / sample.n_prefilled for sample in similar]
-    add("prefill", timing.prefill_seconds, scaled, _describe_prompt(request, timing))
+    by_similarity = sorted(samples, key=lambda sample: abs(math.log(sample.n_prefilled / own_sample.n_prefilled)))
+    similar = by_similarity[:_SIMILAR_PROMPTS]
+    n_tokens_without_miss = own_sample.n_prefilled - (timing.cache_miss.lost_tokens if timing.cache_miss else 0)
+    scaled = [sample.timing.prefill_seconds * n_tokens_without_miss / sample.n_prefilled for sample in similar]
+    add_phase("prefill", timing.prefill_seconds, scaled, _describe_prompt(request, timing))
 
     step_seconds = [sample.timing.decode_seconds / sample.n_steps for sample in samples if sample.n_steps]
     detail = format_count(end.tokens or 0, "token")
-    if own.n_steps and timing.decode_seconds:
-        detail += f" at {own.n_steps / timing.decode_seconds:.1f}/s"
+    if own_sample.n_steps and timing.decode_seconds:
+        detail += f" at {own_sample.n_steps / timing.decode_seconds:.1f}/s"
         usual_step_seconds = median(step_seconds) if step_seconds else 0
         if usual_step_seconds:
             detail += f" (usually {1 / usual_step_seconds:.1f}/s)"
-    add("decode", timing.decode_seconds, [seconds * own.n_steps for seconds in step_seconds], detail)
+    add_phase("decode", timing.decode_seconds, [seconds * own_sample.n_steps for seconds in step_seconds], detail)
     return phases
 
 
@@ -266,6 +279,7 @@ def _describe_prompt(request: LoggedRequest, timing: RequestTiming) -> str:
 
 
 def _summarize(phases: Sequence[Phase], item: rpc.FinishedTask) -> str:
+    """Explain a request's latency in one sentence: by its cache miss if that was the main cost, else by its phases."""
     if miss := item.get("cache_miss"):
         total = item["seconds"] or 0
         lost = miss.get("lost_seconds", 0)
@@ -275,6 +289,8 @@ def _summarize(phases: Sequence[Phase], item: rpc.FinishedTask) -> str:
 
 
 def _compare_totals(phases: Sequence[Phase]) -> str:
+    """Compare a request's total time with the usual one. Name its longest phase or, if slow, the most delayed."""
+
     def usual_seconds(phase: Phase) -> float:
         return phase["seconds"] if phase["usual_seconds"] is None else phase["usual_seconds"]
 
@@ -285,9 +301,10 @@ def _compare_totals(phases: Sequence[Phase]) -> str:
         return f"took {format_latency(total)}, mostly {longest}; the log has no other request of this model to compare"
     if total <= max(_SLOW_RATIO * usual, usual + _SLOW_SECONDS):
         return f"took {format_latency(total)}, mostly {longest}; {format_latency(usual)} is usual for its size"
-    worst = max(phases, key=lambda phase: phase["seconds"] - usual_seconds(phase))
-    excess = format_latency(worst["seconds"] - usual_seconds(worst))
-    return f"took {format_latency(total)} instead of the usual {format_latency(usual)}; {worst['phase']} added {excess}"
+    most_delayed = max(phases, key=lambda phase: phase["seconds"] - usual_seconds(phase))
+    excess = format_latency(most_delayed["seconds"] - usual_seconds(most_delayed))
+    comparison = f"took {format_latency(total)} instead of the usual {format_latency(usual)}"
+    return f"{comparison}; {most_delayed['phase']} added {excess}"
 
 
 def _explain_missing_timing(end: TaskStatusUpdated, elapsed: timedelta) -> str:

@@ -64,6 +64,7 @@ class LogStatistics:
     def _count_entity_event(
         self, entity: tuple[str, str], event_type: str, entry: IndexedEvent, size: int, minute: str | None
     ) -> None:
+        """Update the totals and the peak rate of one entity and event type. `minute` is None without timestamps."""
         counters = self._entity_counters.get((*entity, event_type))
         if counters is None:
             if len(self._entity_counters) >= MAX_TRACKED_ENTITIES:
@@ -79,12 +80,15 @@ class LogStatistics:
 
     def _evict_quiet_entities(self) -> None:
         """Drop the half of the entity counters with the fewest events, which are unlikely to rank among the busiest."""
-        busiest = sorted(self._entity_counters.items(), key=lambda entry: -entry[1].events)[: MAX_TRACKED_ENTITIES // 2]
-        self._entity_counters = dict(busiest)
+        self._entity_counters = self._find_busiest(MAX_TRACKED_ENTITIES // 2)
+
+    def _find_busiest(self, limit: int) -> dict[tuple[str, str, str], _EntityCounters]:
+        keys = sorted(self._entity_counters, key=lambda key: -self._entity_counters[key].events)
+        return {key: self._entity_counters[key] for key in keys[:limit]}
 
     def to_dict(self) -> Statistics:
         """Serialize the statistics, highest counts first."""
-        busiest = sorted(self._entity_counters.items(), key=lambda entry: -entry[1].events)[:MAX_BUSIEST_ENTITIES]
+        busiest = self._find_busiest(MAX_BUSIEST_ENTITIES)
         return {
             "types": [
                 {"type": event_type, "events": count, "bytes": self.type_bytes[event_type]}
@@ -92,12 +96,13 @@ class LogStatistics:
             ],
             "nodes": dict(self.nodes.most_common()),
             "hours": dict(sorted(self.hours.items())),
-            "busiest": [self._counters_to_dict(key, counters) for key, counters in busiest],
+            "busiest": [self._counters_to_dict(key, counters) for key, counters in busiest.items()],
         }
 
     def _counters_to_dict(self, key: tuple[str, str, str], counters: _EntityCounters) -> EntityCount:
         entity_type, entity_id, event_type = key
-        if counters.minute is not None:
+        has_timestamps = counters.minute is not None
+        if has_timestamps:
             is_flood = counters.peak_per_minute > FLOOD_PER_MINUTE
         else:
             is_flood = self.events >= FLOOD_MIN_LOG_EVENTS and counters.events >= FLOOD_SHARE * self.events
@@ -107,7 +112,7 @@ class LogStatistics:
             "type": event_type,
             "events": counters.events,
             "bytes": counters.bytes,
-            "peak_per_minute": counters.peak_per_minute if counters.minute is not None else None,
+            "peak_per_minute": counters.peak_per_minute if has_timestamps else None,
             "first_index": counters.first_index,
             "last_index": counters.last_index,
             "flood": is_flood,

@@ -38,8 +38,8 @@ _TIMELINE_EVENTS = frozenset(
     }
 )
 PRESENT, IMPAIRED, LOST, PLACED = "Present", "Impaired", "Lost", "Placed"
-# By the reason of `NodeTimedOut`. The lane of a node that left for good ends.
-_ABSENCES = {"stopped": "Stopped", "impaired": IMPAIRED, "left": None, "retired": None}
+# The status for each reason of `NodeTimedOut`, if it is not LOST. None ends the lane of a node that left for good.
+_STATUS_BY_LOSS_REASON = {"stopped": "Stopped", "impaired": IMPAIRED, "left": None, "retired": None}
 
 Key = tuple[str, str]
 
@@ -80,8 +80,8 @@ class Span:
         }
 
 
-def _describe_member(node_id: str, conditions: Iterable[Condition]) -> tuple[str, str | None]:
-    """Return the status of a member's lane, and what impairs it."""
+def _describe_present_node(node_id: str, conditions: Iterable[Condition]) -> tuple[str, str | None]:
+    """Return a present node's lane status, and a description of its conditions (impairments) or None."""
     error = "; ".join(describe_condition(condition) for condition in conditions if condition.node_id == node_id)
     return (IMPAIRED, error) if error else (PRESENT, None)
 
@@ -113,12 +113,12 @@ class TimelineBuilder:
     _last_state: State | None = None
 
     def observe(self, state: State, entry: IndexedEvent) -> None:
-        """Update the spans for an event. `state` is the state before the event."""
+        """Update the spans for an event within the range. `state` is the state before the event."""
         if self.from_index is not None and entry.index < self.from_index:
             if type(entry.event) is NodeTimedOut:
                 # The state does not list lost nodes, so they are remembered for the first spans.
                 self._absences.pop(entry.event.node_id, None)
-                if status := _ABSENCES.get(entry.event.reason, LOST):
+                if status := _STATUS_BY_LOSS_REASON.get(entry.event.reason, LOST):
                     self._absences[entry.event.node_id] = Span(status, entry.index, entry.at)
             return
         if self.first_index is None:
@@ -127,26 +127,30 @@ class TimelineBuilder:
             self._last_state = state
         if self.to_index is not None and entry.index > self.to_index:
             return
-        if state is not self._last_state:
+        if state is not self._last_state:  # The fold mutates its state, so a new object is an installed snapshot.
             self._install_snapshot(state, entry)
             self._last_state = state
         self.last_at = entry.at
-        if type(entry.event) not in _TIMELINE_EVENTS:  # fast path: `match` tests its cases one by one
-            return
+        if type(entry.event) in _TIMELINE_EVENTS:  # fast path: `match` tests its cases one by one
+            self._update_lanes(state, entry)
+
+    def _update_lanes(self, state: State, entry: IndexedEvent) -> None:
+        """Start or close a span in the lane of the node, instance or runner that an event changes."""
         match entry.event:
             case RunnerStatusUpdated():
                 self._on_runner_status(state, entry, entry.event)
             case InstanceCreated(instance=instance):
                 self._register_runners(instance)
                 self._start_span(("instance", instance.instance_id), PLACED, state, entry)
-            case InstanceDeleted(instance_id=name):
-                self._close_span(("instance", name), entry)
-            case NodeJoined(node_id=name) | NodeGatheredInfo(node_id=name):
-                if isinstance(entry.event, NodeJoined) or name not in state.nodes:
-                    status, error = _describe_member(name, state.conditions)
-                    self._start_span(("node", name), status, state, entry, error)
-            case NodeTimedOut(node_id=name, reason=reason):
-                self._on_node_lost(state, entry, name, _ABSENCES.get(reason, LOST))
+            case InstanceDeleted(instance_id=instance_id):
+                self._close_span(("instance", instance_id), entry)
+            case NodeJoined(node_id=node_id) | NodeGatheredInfo(node_id=node_id):
+                # An upstream node joins with its first report.
+                if isinstance(entry.event, NodeJoined) or node_id not in state.nodes:
+                    status, error = _describe_present_node(node_id, state.conditions)
+                    self._start_span(("node", node_id), status, state, entry, error)
+            case NodeTimedOut(node_id=node_id, reason=reason):
+                self._on_node_lost(state, entry, node_id, _STATUS_BY_LOSS_REASON.get(reason, LOST))
             case ConditionRaised(condition=condition) | ConditionCleared(condition=condition):
                 self._on_condition(state, entry, condition)
             case _:
@@ -158,21 +162,21 @@ class TimelineBuilder:
         """Serialize the lanes: nodes first, then each instance followed by its runners. `state` is the final state."""
         if self.first_index is None:
             self._open_initial_spans(state, state.index)
-        last = state.index if self.to_index is None else min(self.to_index, state.index)
-        is_truncated = last < state.index
-        first = min(self.first_index or 0, last)
-        # Most journal entries have a timestamp but no index, so they cannot be positioned on a truncated timeline.
+        last_index = state.index if self.to_index is None else min(self.to_index, state.index)
+        is_truncated = last_index < state.index
+        first_index = min(self.first_index or 0, last_index)
+        # Rejections are journal entries. Most have no index, and so cannot be positioned on a truncated timeline.
         rejections_in_range = list[Mapping[str, Any]]()
         for rejection in rejections:
             index = rejection.get("index")
-            is_in_range = first <= index <= last if isinstance(index, int) else not is_truncated
+            is_in_range = first_index <= index <= last_index if isinstance(index, int) else not is_truncated
             if is_in_range:
                 rejections_in_range.append(rejection)
         all_findings = list(findings)
-        rejections_by_runner = self._group_rejections_by_runner(rejections_in_range, last)
+        rejections_by_runner = self._group_rejections_by_runner(rejections_in_range, last_index)
         return {
-            "first_index": first,
-            "last_index": last,
+            "first_index": first_index,
+            "last_index": last_index,
             "first_at": format_rfc3339(self.first_at),
             "last_at": format_rfc3339(self.last_at),
             "spans_omitted": self.n_omitted,
@@ -208,7 +212,7 @@ class TimelineBuilder:
     def _iter_state_spans(self, state: State) -> Iterator[tuple[Key, Span]]:
         """Yield an open span for each node, instance and runner in a state."""
         for name, node in state.nodes.items():
-            status, error = _describe_member(name, state.conditions)
+            status, error = _describe_present_node(name, state.conditions)
             yield ("node", name), Span(status, node.since_index, error=error)
         for instance in state.instances.values():
             self._register_runners(instance)
@@ -223,6 +227,7 @@ class TimelineBuilder:
         self._instance_by_runner.update((runner_id, instance.instance_id) for runner_id in instance.runner_ids)
 
     def _on_node_lost(self, state: State, entry: IndexedEvent, node_id: str, status: str | None) -> None:
+        """Start a span with a lost node's new status, or end its lane if `status` is None."""
         key = ("node", node_id)
         if status is None:
             self._close_span(key, entry)
@@ -232,11 +237,11 @@ class TimelineBuilder:
             self._start_span(key, status, state, entry)
 
     def _on_condition(self, state: State, entry: IndexedEvent, condition: Condition) -> None:
-        """Show a member as impaired while it has a condition. An absent node keeps its span."""
+        """Show a node as impaired while it has any condition. An absent node keeps its span."""
         if condition.node_id in state.nodes:
             others = [other for other in state.conditions if other.key != condition.key]
             conditions = [*others, condition] if isinstance(entry.event, ConditionRaised) else others
-            status, error = _describe_member(condition.node_id, conditions)
+            status, error = _describe_present_node(condition.node_id, conditions)
             self._start_span(("node", condition.node_id), status, state, entry, error)
 
     def _on_runner_status(self, state: State, entry: IndexedEvent, event: RunnerStatusUpdated) -> None:
@@ -247,9 +252,8 @@ class TimelineBuilder:
             return
         current_span = self._get_open_span(key)
         if current_span is None or (current_span.status, current_span.attempt) != (status, event.attempt):
-            self._start_span(
-                key, status, state, entry, getattr(event.runner_status, "error_message", None), event.attempt
-            )
+            error = getattr(event.runner_status, "error_message", None)
+            self._start_span(key, status, state, entry, error, event.attempt)
 
     def _get_open_span(self, key: Key) -> Span | None:
         spans = self._lanes.get(key)
@@ -293,20 +297,25 @@ class TimelineBuilder:
         self.n_omitted += len(evicted_ids)
 
     def _sort_closed_span_ids(self) -> list[int]:
-        """Return the `id` of each closed span, oldest first. An instance's span comes after those of its runners."""
+        """Return the `id()` of each closed span in eviction order, which is by start index.
+
+        An instance's span counts as starting with its runners' newest span, so that it is evicted after all of theirs.
+        """
         latest_runner_start: dict[str, float] = {}
         for (entity_type, name), spans in self._lanes.items():
             instance_id = self._instance_by_runner.get(name)
             if entity_type == "runner" and instance_id is not None:
-                newest = math.inf if spans[-1].to_index is None else spans[-1].from_index
-                latest_runner_start[instance_id] = max(latest_runner_start.get(instance_id, newest), newest)
+                is_open = spans[-1].to_index is None
+                start = math.inf if is_open else spans[-1].from_index
+                latest_runner_start[instance_id] = max(latest_runner_start.get(instance_id, start), start)
         sort_keys = list[tuple[float, bool, int]]()
         for (entity_type, name), spans in self._lanes.items():
             is_instance = entity_type == "instance"
             min_start = latest_runner_start.get(name, -1) if is_instance else -1
             for span in spans:
                 if span.to_index is not None:
-                    sort_keys.append((max(span.from_index, min_start), is_instance, id(span)))
+                    effective_start = max(span.from_index, min_start)
+                    sort_keys.append((effective_start, is_instance, id(span)))  # On a tie, runners come first.
         return [span_id for _, _, span_id in sorted(sort_keys)]
 
     def _list_lane_ids(self, entity_type: str) -> list[str]:
@@ -332,7 +341,7 @@ class TimelineBuilder:
     def _group_rejections_by_runner(
         self, rejections: Iterable[Mapping[str, Any]], last_index: int
     ) -> dict[str, list[reports.Rejection]]:
-        """Group rejected reports by the runner IDs that appear as words in their reasons."""
+        """Group rejected reports by the runner IDs in their reasons. One without an index is shown at `last_index`."""
         rejections_by_runner: dict[str, list[reports.Rejection]] = {
             runner_id: [] for entity_type, runner_id in self._lanes if entity_type == "runner"
         }
@@ -352,6 +361,7 @@ class TimelineBuilder:
         entity_type, entity_id = key
         lane_findings = [finding for finding in findings if finding["id"] == entity_id]
         is_runner = entity_type == "runner"
+        # A runner's lane maps to its instance, an instance's lane to itself, and a node's lane to none.
         instance = self._instances.get(self._instance_by_runner.get(entity_id, entity_id))
         shard = instance.shard_for_runner(entity_id) if instance else None
         runner_node_id = shard.node_id if shard else None

@@ -61,18 +61,18 @@ def parse_instance(value: Any) -> Instance:
     """Convert an upstream instance, with its shards sorted by rank."""
     _, payload = split_tagged_union(value)
     assignments = payload["shard_assignments"]
-    nodes = {str(runner): str(node) for node, runner in assignments["node_to_runner"].items()}
-    kinds: set[str] = set()
+    node_by_runner = {str(runner): str(node) for node, runner in assignments["node_to_runner"].items()}
+    shard_kinds: set[str] = set()
     shards: list[Shard] = []
     card: Fields = {}
     for runner_id, tagged_shard in assignments["runner_to_shard"].items():
         kind, shard = split_tagged_union(tagged_shard)
-        kinds.add(kind)
+        shard_kinds.add(kind)
         card = shard["model_card"]
         shards.append(
             Shard(
                 runner_id=runner_id,
-                node_id=nodes[runner_id],
+                node_id=node_by_runner[runner_id],
                 rank=shard["device_rank"],
                 world_size=shard["world_size"],
                 start_layer=shard["start_layer"],
@@ -83,7 +83,7 @@ def parse_instance(value: Any) -> Instance:
     return Instance(
         instance_id=payload["instance_id"],
         model_card=parse_model_card(card),
-        strategy="tensor" if "TensorShardMetadata" in kinds else "pipeline",
+        strategy="tensor" if "TensorShardMetadata" in shard_kinds else "pipeline",
         context_tokens=max(1, int(card.get("context_length") or 0)),
         shards=tuple(sorted(shards, key=lambda shard: shard.rank)),
     )
@@ -206,14 +206,15 @@ def _normalize_upstream_instance(payload: Fields) -> list[object]:
 
 
 def _normalize_upstream_downloads(nodes: Fields) -> Iterator[tuple[str, list[object]]]:
+    """Yield each download as `NODE/MODEL` with [status, downloaded bytes, total bytes], as in the replayed state."""
     for node_id, entries in nodes.items():
         for entry in entries:
             kind, payload = split_tagged_union(entry)
             progress = payload.get("downloadProgress", payload)
-            total = progress["total"]["inBytes"]
-            downloaded_bytes = total if kind == "DownloadCompleted" else progress["downloaded"]["inBytes"]
+            total_bytes = progress["total"]["inBytes"]
+            downloaded_bytes = total_bytes if kind == "DownloadCompleted" else progress["downloaded"]["inBytes"]
             _, shard = split_tagged_union(payload["shardMetadata"])
-            yield f"{node_id}/{shard['modelCard']['modelId']}", [kind, downloaded_bytes, total]
+            yield f"{node_id}/{shard['modelCard']['modelId']}", [kind, downloaded_bytes, total_bytes]
 
 
 MAX_COMMAND_IDS = 10_000
@@ -229,7 +230,6 @@ class UpstreamTranslator:
     """Translate upstream events in log order. `counters` tallies information that our state does not model."""
 
     def __init__(self) -> None:
-        """Start at the beginning of a log."""
         self.counters: Counter[str] = Counter()
         self._facts: dict[str, NodeFacts] = {}
         self._nodes_with_identity: set[str] = set()
@@ -238,7 +238,7 @@ class UpstreamTranslator:
         self._command_ids: dict[str, str] = {}
 
     def suggest_remedy(self, kind: str, subject: str) -> str:
-        """Return a finding's remedy, a `Hint`, for upstream's HTTP API."""
+        """Return a `Hint` whose upstream API call fixes a finding of `kind` about `subject`, or else inspects it."""
         if kind == "orphan_task" and (command_id := self._command_ids.get(subject)):
             return f"curl -X POST {_UPSTREAM_API_URL}/v1/cancel/{command_id}"
         if kind in {"no_progress", "overwritten_instance"}:
@@ -274,6 +274,7 @@ class UpstreamTranslator:
                 del self._command_ids[next(iter(self._command_ids))]
 
     def _translate_node_info(self, fields: Fields) -> Event | None:
+        """Merge an upstream report, which has only some of a node's facts, with its earlier ones into one event."""
         node_id = str(fields["node_id"])
         info = cast("Fields", fields["info"])
         old_facts = self._facts.get(node_id) or _make_empty_facts(node_id)
@@ -283,6 +284,7 @@ class UpstreamTranslator:
 
     def _extract_node_facts(self, node_id: str, info: Fields) -> dict[str, object]:
         """Return the `NodeFacts` fields that one upstream report sets, and note a node that reports its identity."""
+        # A memory report has its sizes at the top level or in macmon's metrics. Any other report is `{tag: fields}`.
         memory = info if "ram_total" in info else cast("Fields", info.get("MacmonMetrics") or {}).get("memory")
         if memory:
             return {
@@ -325,6 +327,7 @@ class UpstreamTranslator:
         return RunnerStatusUpdated.model_validate({"runner_id": runner_id, "runner_status": status})
 
     def _track_prefill_port(self, runner_id: str, port: object) -> None:
+        """Count the times that a runner becomes ready without a prefill port while upstream keeps its earlier one."""
         if port is not None:
             self._runners_with_port.add(runner_id)
         elif runner_id in self._runners_with_port:
@@ -341,15 +344,15 @@ class UpstreamTranslator:
         self.counters["downloads_merged"] += int(is_other_shard)
         self._shards[node_id, model_id] = shard_key
         sizes = payload.get("download_progress") or payload
-        total = parse_byte_size(sizes.get("total"))
-        downloaded_bytes = total if kind == DownloadKind.COMPLETED else parse_byte_size(sizes.get("downloaded"))
+        total_bytes = parse_byte_size(sizes.get("total"))
+        downloaded_bytes = total_bytes if kind == DownloadKind.COMPLETED else parse_byte_size(sizes.get("downloaded"))
         return NodeDownloadProgress(
             download_progress=DownloadProgress(
                 node_id=node_id,
                 model_id=model_id,
                 kind=DownloadKind(kind),
                 downloaded_bytes=downloaded_bytes,
-                total_bytes=total,
+                total_bytes=total_bytes,
                 error_message=payload.get("error_message"),
             )
         )

@@ -1,4 +1,4 @@
-"""Track logged conditions as faults. Every kind in `core.health` takes this path."""
+"""Track each logged condition (an impairment of a node, link or runner; see `core.health`) as a fault."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -28,14 +28,14 @@ _ROOT_CAUSES: Final[Mapping[ConditionKind, RootCause]] = {
 
 
 def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open a fault for a condition, or continue the one that never ended."""
+    """Open a fault for a raised condition, or reopen its last one, and record the instances that it affects."""
     condition = Condition.model_validate_json(signal.conditions[0])
     for node_id, name in ((condition.node_id, condition.host), (condition.peer_id, condition.peer_host)):
         if node_id and name:  # a node may be impaired before it ever joins
             history.host_names.setdefault(node_id, name)
     fault = _find_latest(history, condition)
     if fault is None or not _continues(history, fault, condition, now):
-        start = _find_onset(condition, signal.peer_id, now)
+        start = _find_onset(condition, master=signal.peer_id, now=now)
         fault = Incident("condition", _classify(condition), start, condition.node_id, cause="", logged=now)
         if condition.kind in LINK_KINDS:
             fault.peer_id = condition.peer_id or ""
@@ -43,10 +43,11 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
             fault.runner_id = condition.subject
         fault.latency_seconds = CONDITION_DETECTION_SECONDS + (now.seconds_since(start) or 0.0)
         history.add_incident(fault)
+
     fault.condition = condition
     fault.cleared = None
     fault.awaited_ids = []
-    # The report replaces IDs with names that are current and unambiguous.
+    # Without host names the diagnosis uses IDs, which the report replaces with current, unambiguous names.
     fault.cause, fault.remedy = diagnose_condition(condition.model_copy(update={"host": "", "peer_host": ""}))
     for instance_id, instance in history.instances.items():
         if bears_on(fault, instance):
@@ -69,7 +70,7 @@ def on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
 
 
 def confirm_recovery(history: FaultHistory, node_id: str, now: Position) -> None:
-    """Stop waiting for a node that is back, and end each condition that waits for no other absent node."""
+    """Note that a node has rejoined, and end each cleared condition that was waiting for no other absent node."""
     for fault in history.iter_uncleared("condition"):
         if node_id in fault.awaited_ids:
             fault.awaited_ids.remove(node_id)
@@ -84,7 +85,7 @@ def bears_on(fault: Incident, instance: InstanceInfo) -> bool:
 
 
 def _clear(history: FaultHistory, fault: Incident, now: Position) -> None:
-    """End a condition, unless the master cleared it only because a node that it depends on is absent."""
+    """End a condition's fault. If any of its nodes is absent, recovery is unproven, so wait for them to rejoin."""
     assert fault.condition is not None
     hosts = ((node_id, history.hosts.get(node_id)) for node_id in _list_nodes(fault.condition))
     fault.awaited_ids = [node_id for node_id, host in hosts if host is not None and not host.is_member]
@@ -101,11 +102,14 @@ def _find_latest(history: FaultHistory, condition: Condition) -> Incident | None
 
 
 def _continues(history: FaultHistory, fault: Incident, condition: Condition, now: Position) -> bool:
-    """Return whether a condition never ended, but a node that has just joined had to observe it again."""
+    """Return whether a raised condition continues `fault`, its last incident, rather than starting a new one.
+
+    It does if `fault` is still open, or was cleared recently and one of its nodes has just rejoined and seen it again.
+    """
     if fault.cleared is None:
         return True
     if impact_of(condition) is Impact.DISABLE:
-        return False  # Its node could not have joined.
+        return False  # A node cannot rejoin with a disabling condition, so this is a new one.
     if not now.is_within(CORRELATION_SECONDS, fault.cleared):
         return False
     for node_id in _list_nodes(condition):
@@ -119,16 +123,18 @@ def _continues(history: FaultHistory, fault: Incident, condition: Condition, now
 
 
 def _find_onset(condition: Condition, master: str, now: Position) -> Position:
-    """Return when the observer first saw a condition, unless its clock seems to differ from the master's."""
+    """Return `now`, backdated to when the observer first saw the condition if the observer's clock is credible."""
     if condition.since is None or now.at is None:
         return now
     since = condition.since if condition.since.tzinfo else condition.since.replace(tzinfo=UTC)
     delay_seconds = (now.at - since).total_seconds()
+    # `now` is on the master's clock. A long delay from any other observer may only be clock skew.
     is_credible = delay_seconds > 0 and (condition.observer_id == master or delay_seconds <= CORRELATION_SECONDS)
     return replace(now, at=since) if is_credible else now
 
 
 def _classify(condition: Condition) -> RootCause:
+    # A link that is refused in both directions (mutual) is unlikely to be one host's firewall.
     if condition.kind in _ROOT_CAUSES and not condition.is_mutual:
         return _ROOT_CAUSES[condition.kind]
     if condition.kind in LINK_KINDS:

@@ -74,10 +74,10 @@ class Position:
         return self.setback_seconds - start.setback_seconds > CLOCK_STEP_SECONDS
 
     def earliest(self, other: "Position") -> "Position":
-        """Return the lower index with the earlier time. They differ for a condition that was logged late."""
+        """Return the lower of the two indexes with the earlier of the two times. A condition can be logged late."""
         first, second = (self, other) if self.index <= other.index else (other, self)
-        is_second_earlier = bool(first.seconds_since(second))
-        return replace(second, index=first.index) if is_second_earlier else first
+        has_second_earlier_time = (first.seconds_since(second) or 0.0) > 0
+        return replace(second, index=first.index) if has_second_earlier_time else first
 
     def is_within(self, seconds: float, start: "Position") -> bool:
         """Return whether at most `seconds` passed since `start`, assuming so if the time is unknown."""
@@ -177,8 +177,8 @@ class Incident:
         reason: How a node was lost, as in `NodeTimedOut`, or "alone" if it restarted without peers.
         failure_cause: Why a runner or download failed, if its node could tell.
         is_timeout: Whether a runner or download failed because it made no progress.
-        condition: The logged condition, of kind "condition". It bears on the instances in `exposed`.
-        awaited_ids: The absent nodes without which nobody can tell whether the condition has ended.
+        condition: The logged impairment, if `kind` is "condition". `exposed` has the model of each affected instance.
+        awaited_ids: The absent nodes that must rejoin before the condition counts as ended.
         is_retired: Whether the fault ended because its machine left the cluster for good.
         member_ids: The nodes that were expected to run when a node went down.
         occurrences: The incidents that a recurring one consists of.
@@ -230,7 +230,7 @@ class Incident:
 
     @property
     def is_deliberate(self) -> bool:
-        """Whether someone asked for it."""
+        """Whether a user caused the fault, by stopping a node or transferring the master role."""
         return self.root_cause == "stop" or (self.kind, self.root_cause) == ("master_changed", "other")
 
     @property
@@ -247,7 +247,11 @@ class Incident:
 
     @property
     def end(self) -> Position | None:
-        """The end of the last outage and condition, or of the faults if there are none. None while it is ongoing."""
+        """When the incident was over, or None while it is ongoing.
+
+        That is the end of its last occurrence if it recurs, else of its last outage or condition, else of its faults. A
+        clean stop that caused no outage is over at once.
+        """
         ends = [occurrence.end for occurrence in self.occurrences]
         if not ends:
             ends = [outage.end for outage in self.outages]

@@ -43,18 +43,21 @@ class FaultHistory:
     may_have_outages: bool = False
 
     def add_incident(self, incident: Incident) -> Incident:
-        """Append an incident. If the history is full, make room at the expense of a repeated or an old one."""
+        """Append an incident. If the history is full, first merge two repeats or drop the oldest, preferably ended."""
         if len(self.incidents) >= MAX_INCIDENTS:
-            has_room = self._fold_occurrence()
+            has_room = self._merge_oldest_repeat()
             if not has_room:
-                ended_indexes = (index for index, old in enumerate(self.incidents) if old.end is not None)
-                del self.incidents[next(ended_indexes, 0)]
+                drop_index = next((index for index, old in enumerate(self.incidents) if old.end is not None), 0)
+                del self.incidents[drop_index]
                 self.n_omitted += 1
         self.incidents.append(incident)
         return incident
 
-    def _fold_occurrence(self) -> bool:
-        """Merge the oldest occurrence of the most frequent fault into its next one. Return whether that was allowed."""
+    def _merge_oldest_repeat(self) -> bool:
+        """Merge the oldest occurrence of the most frequent fault into the next one. Return whether a slot was freed.
+
+        The fault must have over MAX_OCCURRENCES entries, of which the oldest has ended and is close to the next.
+        """
         signatures = [incident.signature for incident in self.incidents]
         [(signature, count)] = Counter(signatures).most_common(1)
         oldest_index = signatures.index(signature)
@@ -70,7 +73,7 @@ class FaultHistory:
         return True
 
     def list_open_outages(self, instance_id: str | None = None) -> list[tuple[Incident, Outage]]:
-        """Return the outages that have not ended, of one instance or of all."""
+        """Return each outage that has not ended, with its incident. `instance_id` limits them to one instance."""
         if not self.may_have_outages:
             return []
         outages = [(incident, outage) for incident in self.incidents for outage in incident.outages if not outage.end]
@@ -80,7 +83,10 @@ class FaultHistory:
         return [(incident, outage) for incident, outage in outages if outage.latest_instance_id == instance_id]
 
     def count_omitted(self, first_index: int) -> int:
-        """Return how many dropped incidents may lie at or after an index. The oldest that had ended go first."""
+        """Return how many dropped incidents may lie at or after `first_index`.
+
+        Ended incidents are dropped oldest first, so the answer is 0 if one from before that index is still kept.
+        """
         has_older_incident = any(incident.end and incident.start.index < first_index for incident in self.incidents)
         return 0 if has_older_incident else self.n_omitted
 
@@ -103,7 +109,7 @@ class FaultHistory:
             for task_id, position in instance.interrupted.items()
             if incident.start.is_within(REQUEST_LEAD_SECONDS, position)
         )
-        # A request can resume on a replica before the fault is logged.
+        # A request can resume on a replica before the fault is logged. Merge the incident of each such migration.
         migrations = [other for other in self.incidents if other.kind == "request_migrated"]
         for migration in migrations:
             if migration.runner_id in instance.runner_ids and incident.may_precede(migration.start):
@@ -113,18 +119,20 @@ class FaultHistory:
         self.may_have_outages = True
 
     def apply_deletion(self, outage: Outage, instance: InstanceInfo) -> None:
-        """Update an outage whose instance was deleted. During a drain, the replacement already exists."""
+        """Set the status of an outage whose instance was deleted, by whether its model will be rescheduled."""
         if instance.is_rescheduled:
             outage.status = "pending"
-            for instance_id, other in self.instances.items():
-                if other.placement_id == instance.placement_id:
-                    outage.move_to(instance_id, other)
-                    if other.is_serving:
-                        outage.status, outage.end = "recovered", instance.deleted
+            for replacement_id, replacement in self.instances.items():  # During a drain, one already exists.
+                if replacement.placement_id == instance.placement_id:
+                    outage.move_to(replacement_id, replacement)
+                    if replacement.is_serving:
+                        outage.status = "recovered"
+                        outage.end = instance.deleted
         elif instance.delete_reason == DeleteReason.NODE_LOST:
             outage.status = "unplaced"
         else:
-            outage.status, outage.end = "deleted", instance.deleted
+            outage.status = "deleted"
+            outage.end = instance.deleted
 
 
 def put_bounded(mapping: dict[str, _V], key: str, value: _V, limit: int) -> None:

@@ -1,4 +1,8 @@
-"""Track instances, their outages and requests, and the faults of runners and downloads."""
+"""Track instances, their outages and requests, and the faults of runners and downloads.
+
+Each `on_*` function handles the signal of that name at the log position `now`. An incident is one fault, and has an
+outage for each instance that it kept from serving. A placement is the desired model that successive instances serve.
+"""
 
 from collections.abc import Mapping
 from typing import Final
@@ -38,25 +42,27 @@ _ROOT_CAUSES: Final[Mapping[FailureCause | None, RootCause]] = {
 
 
 def on_instance_created(history: FaultHistory, signal: Signal, _now: Position) -> None:
-    """Track an instance, which may replace one that is down."""
+    """Track a new instance, and make the open outages that it will end wait for it to become ready."""
     known = history.instances.get(signal.instance_id)
     if known is not None and known.runner_ids == signal.runner_ids:
-        return
+        return  # A snapshot repeats the instances that are already tracked.
     instance = InstanceInfo.from_signal(signal)
     history.instances[signal.instance_id] = instance
     history.deleted_instances.pop(signal.instance_id, None)
     outages = [outage for _, outage in history.list_open_outages() if outage.model_id == signal.model_id]
     pending = [item for item in outages if item.status == "pending" and item.placement_id == signal.placement_id]
     unplaced = [item for item in outages if item.status == "unplaced"]
+    # It replaces the lost instance of its own placement, or else a lost one of its model that was not rescheduled.
     replaced_outages = pending or unplaced
     for outage in replaced_outages:
         outage.move_to(signal.instance_id, instance)
 
 
 def on_placement_pending(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Report a pending placement that no known outage accounts for."""
+    """Open an incident for a placement that waits for an instance, unless it already has an open outage."""
     if any(outage.placement_id == signal.placement_id for _, outage in history.list_open_outages()):
         return
+    # Record its last instance as lost with a node, so that the outage waits for a replacement.
     instance = InstanceInfo.from_signal(signal)
     instance.deleted = now
     instance.delete_reason = DeleteReason.NODE_LOST.value
@@ -83,7 +89,7 @@ def on_placement_deleted(history: FaultHistory, signal: Signal, now: Position) -
 
 
 def on_instance_ready(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """End an instance's outages, except those whose node is still away."""
+    """Mark an instance as serving and end its outages, except those caused by a node that is still absent."""
     if (instance := history.instances.get(signal.instance_id)) is not None:
         instance.was_ready = True
         instance.down_since = None
@@ -96,18 +102,21 @@ def on_instance_ready(history: FaultHistory, signal: Signal, now: Position) -> N
 
 
 def on_instance_down(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Note when an instance stopped serving. The cause may be logged later."""
+    """Record when an instance stopped serving, and the requests that this interrupted.
+
+    If one of its nodes has just changed its address, open an outage in that incident. Other causes may come later.
+    """
     if (instance := history.instances.get(signal.instance_id)) is not None:
         instance.down_since = instance.down_since or now
-        last = history.incidents[-1] if history.incidents else None
-        if last is not None and _is_recent_move(last, instance, now):
-            has_outage = any(signal.instance_id in outage.instance_ids for outage in last.outages)
+        last_incident = history.incidents[-1] if history.incidents else None
+        if last_incident is not None and _is_recent_address_change(last_incident, instance, now):
+            has_outage = any(signal.instance_id in outage.instance_ids for outage in last_incident.outages)
             if not has_outage:
-                history.open_outage(last, signal.instance_id, instance)
+                history.open_outage(last_incident, signal.instance_id, instance)
     on_task_failed(history, signal, now)
 
 
-def _is_recent_move(incident: Incident, instance: InstanceInfo, now: Position) -> bool:
+def _is_recent_address_change(incident: Incident, instance: InstanceInfo, now: Position) -> bool:
     """Return whether an incident says that one of an instance's nodes has just changed its address."""
     return (
         incident.kind == "address_changed"
@@ -117,7 +126,7 @@ def _is_recent_move(incident: Incident, instance: InstanceInfo, now: Position) -
 
 
 def on_task_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Attribute failed requests to their instance's outage, or hold them until it is known."""
+    """Add failed requests to the incident of their instance's open outage, or else save them for a later incident."""
     if outages := history.list_open_outages(signal.instance_id):
         latest_incident, _ = outages[-1]
         latest_incident.add_requests(signal.task_ids)
@@ -127,7 +136,7 @@ def on_task_failed(history: FaultHistory, signal: Signal, now: Position) -> None
 
 
 def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Attribute a resumed request to the outage that interrupted it, or else report it on its own."""
+    """Count a resumed request in the incident that interrupted it, or in a new incident if there is none."""
     incident = _find_recent_incident(history, signal.instance_id, now)
     if incident is None:
         incident = Incident("request_migrated", "other", now, node_id="", cause=signal.detail, cleared=now)
@@ -154,7 +163,7 @@ def _find_recent_incident(history: FaultHistory, instance_id: str, now: Position
 
 
 def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Update the outages of a deleted instance."""
+    """Move an instance to the deleted ones, and update its open outages. `signal.detail` is the deletion's reason."""
     on_task_failed(history, signal, now)
     instance = history.instances.pop(signal.instance_id, None)
     if instance is None:
@@ -164,42 +173,55 @@ def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) ->
     instance.is_rescheduled = instance.placement_id in signal.placement_ids
     put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
     outages = history.list_open_outages(signal.instance_id)
-    if signal.detail == DeleteReason.NODE_LOST:
+    if signal.detail == DeleteReason.NODE_LOST:  # The node's loss is logged next, and will look for this instance.
         history.lost_instance_ids = [*history.lost_instance_ids[-MAX_DELETED_INSTANCES:], signal.instance_id]
     elif signal.detail == DeleteReason.UNKNOWN and any(incident.kind == "node_lost" for incident, _ in outages):
-        instance.delete_reason = DeleteReason.NODE_LOST.value
+        instance.delete_reason = DeleteReason.NODE_LOST.value  # Upstream logs and snapshots give no reason.
     for _, outage in outages:
         history.apply_deletion(outage, instance)
 
 
 def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open or continue the incident of a failed runner."""
+    """Record a runner's failure in a new incident, or in the one that it continues, and reopen the instance's outage.
+
+    `signal.is_repeat` means that the failure was already reported, by another rank or before a snapshot.
+    """
     if (instance := history.instances.get(signal.instance_id)) is None:
         return
     on_instance_down(history, signal, now)
-    is_down = bool(history.list_open_outages(signal.instance_id))
+    has_open_outage = bool(history.list_open_outages(signal.instance_id))
     kind = _classify_failure(signal, instance)
     incident = _find_runner_incident(history, signal, kind, now)
     continues_open_incident = incident is not None and not incident.end and incident.kind == kind
-    if signal.is_network and is_down and not continues_open_incident:
-        return  # a symptom of an open incident
+    if signal.is_network and has_open_outage and not continues_open_incident:
+        return  # The lost connection is a symptom of the fault that took the instance down.
+
     if incident is None:
-        incident = history.add_incident(Incident(kind, "runner", now, signal.node_id, signal.detail, now))
+        incident = history.add_incident(Incident(kind, "runner", now, signal.node_id, signal.detail, cleared=now))
     elif not signal.is_repeat:
         incident.count += 1
-    elif signal.is_network or incident.kind != "connection_lost":
-        return  # a second rank adds nothing, unless its crash is what broke the connection
-    elif incident.count == 1:
-        # The lost connection was a symptom of this crash, which may repeat an earlier one.
-        earlier = _find_runner_incident(history, signal, kind, now, excluded=incident)
-        if earlier is not None:
-            earlier.absorb(incident)
-            earlier.count += 1
-            history.incidents.remove(incident)
-            incident = earlier
+    else:
+        crash_broke_connection = incident.kind == "connection_lost" and not signal.is_network
+        if not crash_broke_connection:
+            return  # Another rank's report of the same failure adds nothing.
+        if incident.count == 1:
+            incident = _merge_into_earlier_crash(history, incident, signal, kind, now)
     _record_failure(incident, signal, kind, now)
     incident.outages.clear()
     history.open_outage(incident, signal.instance_id, instance)
+
+
+def _merge_into_earlier_crash(
+    history: FaultHistory, connection_loss: Incident, crash: Signal, kind: IncidentKind, now: Position
+) -> Incident:
+    """If `crash` repeats an earlier incident, merge `connection_loss` into that. Return the incident that remains."""
+    earlier = _find_runner_incident(history, crash, kind, now, excluded=connection_loss)
+    if earlier is None:
+        return connection_loss
+    earlier.absorb(connection_loss)
+    earlier.count += 1
+    history.incidents.remove(connection_loss)
+    return earlier
 
 
 def _classify_failure(signal: Signal, instance: InstanceInfo) -> IncidentKind:
@@ -207,7 +229,7 @@ def _classify_failure(signal: Signal, instance: InstanceInfo) -> IncidentKind:
         return "connection_lost"
     if instance.was_ready or signal.is_repeat:
         return "runner_crashed"
-    return "placement_failed"
+    return "placement_failed"  # The instance has never been ready.
 
 
 def _record_failure(incident: Incident, signal: Signal, kind: IncidentKind, now: Position) -> None:
@@ -231,7 +253,7 @@ def _find_runner_incident(
     for incident in reversed(history.incidents):
         if incident is excluded or incident.kind not in RUNNER_KINDS:
             continue
-        if signal.instance_id not in incident.outages[0].instance_ids:
+        if signal.instance_id not in incident.outages[0].instance_ids:  # A runner's incident has exactly one outage.
             continue
         end = incident.end
         is_same_failure = (incident.kind, incident.failure_cause) == (kind, signal.failure_cause)
@@ -241,9 +263,9 @@ def _find_runner_incident(
 
 
 def on_files_damaged(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open one incident for the files that a download replaces. Each report of the download names them."""
-    known = ((incident.node_id, incident.model_id) for incident in history.iter_uncleared("files_damaged"))
-    if signal.files and (signal.node_id, signal.model_id) not in known:
+    """Open an incident for the damaged files that a download replaces, once, although each report names them."""
+    reported_downloads = ((incident.node_id, incident.model_id) for incident in history.iter_uncleared("files_damaged"))
+    if signal.files and (signal.node_id, signal.model_id) not in reported_downloads:
         verb = "was" if len(signal.files) == 1 else "were"
         cause = f"{', '.join(signal.files)} {verb} deleted or corrupt"
         incident = Incident("files_damaged", "files", now, signal.node_id, cause, model_id=signal.model_id)
@@ -252,6 +274,7 @@ def on_files_damaged(history: FaultHistory, signal: Signal, now: Position) -> No
 
 
 def _open_download_outages(history: FaultHistory, incident: Incident) -> None:
+    """Open an outage in `incident` for each instance that is waiting for its model on its node."""
     for instance_id, instance in history.instances.items():
         needs_download = instance.model_id == incident.model_id and incident.node_id in instance.node_ids
         if needs_download and not instance.is_serving:
@@ -259,7 +282,7 @@ def _open_download_outages(history: FaultHistory, incident: Incident) -> None:
 
 
 def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open or continue a download's incident, with the instances that wait for it."""
+    """Update the open incident of a failed download, or open one with an outage for each instance that waits for it."""
     on_files_damaged(history, signal, now)
     root_cause = _ROOT_CAUSES.get(signal.failure_cause, "other")
     for incident in history.iter_uncleared("download_failed"):
@@ -274,12 +297,12 @@ def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> 
     incident.failure_cause = signal.failure_cause
     incident.is_timeout = signal.is_timeout
     _open_download_outages(history, incident)
-    if incident.outages or not signal.is_repeat:
+    if incident.outages or not signal.is_repeat:  # An old failure in a snapshot matters only if it blocks an instance.
         history.add_incident(incident)
 
 
 def on_download_completed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """End the faults of a download."""
+    """Record any damaged files that a completed download replaced, then end all faults of that download."""
     on_files_damaged(history, signal, now)
     for incident in history.iter_uncleared("download_failed", "files_damaged"):
         if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id):

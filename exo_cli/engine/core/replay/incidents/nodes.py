@@ -1,4 +1,8 @@
-"""Track the faults of nodes, of the links between them, and changes of master."""
+"""Track the faults of nodes, of the links between them, and changes of master.
+
+Each `on_*` function handles a signal at the log position `now`. An incident is one fault, which lasts until it is
+`cleared`, and has an outage for each instance that it kept from serving.
+"""
 
 from exo_cli.engine.core.diagnostics import NODE_LOST
 from exo_cli.engine.core.hints import Hint
@@ -22,17 +26,19 @@ _IMPAIRED_REMEDY = Hint("exo status --check", "run this on {host}, whose node re
 
 
 def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """End a node's absence, and detect a restart or a new address."""
+    """Handle a node's join or new facts: end its absence, and open an incident for a restart or a new address."""
     node_id = signal.node_id
-    old = history.hosts.get(signal.node_id)
-    has_restarted = old is not None and old.incarnation != signal.incarnation
+    old_host = history.hosts.get(signal.node_id)
+    has_restarted = old_host is not None and old_host.incarnation != signal.incarnation
     is_upstream = now.at is None and not signal.addresses
-    move = _describe_move(old, signal)
+    address_change = _describe_address_change(old_host, signal)
     # Upstream exo reports a node before its name, for which the ID stands in.
-    name = history.host_names.get(node_id, node_id) if signal.detail == node_id else signal.detail
+    reported_name = signal.detail
+    name = history.host_names.get(node_id, node_id) if reported_name == node_id else reported_name
     put_bounded(history.host_names, node_id, name, MAX_HOSTS)
-    put_bounded(history.hosts, node_id, _update_host(old, signal, now), MAX_HOSTS)
+    put_bounded(history.hosts, node_id, _update_host(old_host, signal, now), MAX_HOSTS)
     confirm_recovery(history, node_id, now)
+
     for incident in history.iter_uncleared(*ABSENCE_KINDS):
         if incident.node_id == node_id:
             incident.cleared = now
@@ -41,19 +47,21 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
             # How the node came back shows why it was lost.
             if has_restarted:
                 incident.cause += ", and it restarted"
-            elif move:
+            elif address_change:
                 incident.root_cause = "address"
-                incident.cause = move
-                move = None  # It needs no incident of its own.
+                incident.cause = address_change
+                address_change = None  # This incident now reports the change, so none is opened below.
             else:
                 incident.root_cause = "partition"
                 incident.cause = _describe_partition(incident)
         elif is_upstream and history.host_names.get(incident.node_id) == name:
             incident.cleared = now  # an upstream node gets a new ID at each start
-    if old is not None and old.is_expected and has_restarted:
+
+    if old_host is not None and old_host.is_expected and has_restarted:  # It was never reported as lost.
         _report_restart(history, node_id, now)
-    if move and not signal.is_client:
-        incident = history.add_incident(Incident("address_changed", "address", now, node_id, move, cleared=now))
+    if address_change and not signal.is_client:
+        incident = Incident("address_changed", "address", now, node_id, address_change, cleared=now)
+        history.add_incident(incident)
         _open_node_outages(history, incident, now)
 
 
@@ -68,7 +76,7 @@ def _report_restart(history: FaultHistory, node_id: str, now: Position) -> None:
 
 
 def _update_host(old: HostInfo | None, signal: Signal, now: Position) -> HostInfo:
-    """Return what is known about a host after its report. A member that did not restart keeps its time of joining."""
+    """Return a host's updated record. A member that did not restart keeps its join time."""
     endpoints = signal.endpoints
     joined: Position | None = now
     if old is not None:
@@ -78,8 +86,8 @@ def _update_host(old: HostInfo | None, signal: Signal, now: Position) -> HostInf
     return HostInfo(signal.incarnation, signal.addresses, endpoints, joined=joined, is_client=signal.is_client)
 
 
-def _describe_move(old: HostInfo | None, signal: Signal) -> str | None:
-    """Describe a node's change of address, if it has a new one."""
+def _describe_address_change(old: HostInfo | None, signal: Signal) -> str | None:
+    """Describe a node's change of address, or return None if it has no new address."""
     if old is None or not old.addresses:
         return None
     if set(signal.addresses) <= {*old.addresses, *old.endpoints}:
@@ -93,41 +101,43 @@ def _describe_partition(loss: Incident) -> str:
 
 
 def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open the incident of a node that timed out, stopped or left."""
+    """Open an incident for a node that timed out, stopped or left, with an outage for each instance on it."""
     node_id = signal.node_id
-    has_left = signal.detail in {"left", "retired"}
+    reason = signal.detail
+    has_left = reason in {"left", "retired"}
     member_ids = history.list_expected()
     if has_left:
         _retire(history, node_id, now)
     if (host := history.hosts.get(node_id)) is not None:
-        if not host.is_member:
+        if not host.is_member:  # Its absence has already been reported.
             history.lost_instance_ids.clear()
             return
         host.is_member = False
+
     if has_left:
-        incident = Incident("node_left", "stop", now, node_id, _DEPARTURE, now, is_retired=True)
-    elif signal.detail == "stopped":
+        incident = Incident("node_left", "stop", now, node_id, _DEPARTURE, cleared=now, is_retired=True)
+    elif reason == "stopped":
         incident = Incident("node_stopped", "stop", now, node_id, "it was shut down cleanly")
     else:
-        cause = _LOSS_CAUSES.get(signal.detail, signal.detail)
-        incident = Incident("node_lost", "host", now, node_id, cause, peer_id=signal.peer_id, reason=signal.detail)
+        cause = _LOSS_CAUSES.get(reason, reason)
+        incident = Incident("node_lost", "host", now, node_id, cause, peer_id=signal.peer_id, reason=reason)
         incident.member_ids = member_ids
         is_new_master = history.master_since is not None and now.is_within(DETECTION_SECONDS, history.master_since)
-        if signal.detail == "silent" and not is_new_master:
+        if reason == "silent" and not is_new_master:  # No election delayed the detection.
             incident.latency_seconds = TIMEOUT_SECONDS
-    template = NODE_LOST._replace(remedy=_IMPAIRED_REMEDY) if signal.detail == "impaired" else NODE_LOST
+    template = NODE_LOST._replace(remedy=_IMPAIRED_REMEDY) if reason == "impaired" else NODE_LOST
     incident.remedy = template.fill(host=node_id).remedy
     _open_node_outages(history, incident, now)
-    if incident.kind != "node_left" or incident.outages:
+    if incident.kind != "node_left" or incident.outages:  # Leaving is an incident only if a model went down.
         history.add_incident(incident)
 
 
 def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
-    """End the faults of a machine that will not return."""
+    """End every fault that involves, or waits for, a node that has left the cluster for good."""
     uncleared = [incident for incident in history.incidents if incident.cleared is None]
     for incident in uncleared:
         involved_ids = {incident.node_id, *incident.awaited_ids}
-        if incident.kind not in ABSENCE_KINDS:
+        if incident.kind not in ABSENCE_KINDS:  # The peer of an absence is only the master that observed it.
             involved_ids.add(incident.peer_id)
         if node_id not in involved_ids:
             continue
@@ -135,7 +145,7 @@ def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
         incident.is_retired = True
         incident.awaited_ids = []
         if incident.kind == "node_stopped" and now.is_within(CORRELATION_SECONDS, incident.start):
-            # `exo cluster leave` stops the node first.
+            # `exo cluster leave` stops the node first, so this stop was the departure.
             incident.kind = "node_left"
             incident.cause = _DEPARTURE
             if not incident.outages:
@@ -143,17 +153,21 @@ def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
 
 
 def _open_node_outages(history: FaultHistory, incident: Incident, now: Position) -> None:
-    """Attribute the instances on a node to its incident, with the symptoms that preceded its detection."""
+    """Open an outage in `incident` for each instance on its node.
+
+    An instance can go down before the node's fault is detected. If nothing else explains that, the incident is
+    backdated to that time, and absorbs the incidents of the connections that were lost since.
+    """
     for instance_id in _list_candidate_instances(history, incident):
         instance = history.instances.get(instance_id) or history.deleted_instances.get(instance_id)
         if instance is None or incident.node_id not in instance.node_ids:
             continue
         down_since = instance.down_since
         symptoms = [symptom for symptom, _ in history.list_open_outages(instance_id)]
-        is_explained = any(symptom.kind != "connection_lost" for symptom in symptoms)
-        if incident.kind == "address_changed" and (down_since is None or is_explained):
-            continue
-        if down_since is not None and not is_explained and incident.may_precede(down_since):
+        has_other_cause = any(symptom.kind != "connection_lost" for symptom in symptoms)
+        if incident.kind == "address_changed" and (down_since is None or has_other_cause):
+            continue  # A new address is blamed only for an instance that is down for no other reason.
+        if down_since is not None and not has_other_cause and incident.may_precede(down_since):
             incident.start = incident.start.earliest(down_since)
             for symptom in symptoms:
                 if symptom.start.index >= down_since.index:
@@ -198,7 +212,7 @@ def on_link_fault(history: FaultHistory, signal: Signal, now: Position) -> None:
 
 
 def on_link_restored(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """End the faults of a link."""
+    """End the faults of a link that works again, and their outages of instances that are still serving."""
     for incident in history.iter_uncleared("link_lost", "port_blocked"):
         if (incident.node_id, incident.address) == (signal.node_id, signal.addresses[0]):
             incident.cleared = now
@@ -210,11 +224,11 @@ def on_link_restored(history: FaultHistory, signal: Signal, now: Position) -> No
 
 
 def on_master_changed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Report an election or a transfer."""
+    """Open an incident for an election or a transfer from the master `signal.node_id` to `signal.peer_id`."""
     history.master_since = now
     # If the old master restarted or stayed away, that fault becomes the root cause.
     cause = f"the master {signal.node_id} stopped or was unreachable"
-    incident = Incident("master_changed", "partition", now, signal.node_id, cause, now, peer_id=signal.peer_id)
+    incident = Incident("master_changed", "partition", now, signal.node_id, cause, cleared=now, peer_id=signal.peer_id)
     if signal.detail == "transfer":
         incident.root_cause = "other"
         incident.cause = "a transfer was requested"

@@ -42,11 +42,11 @@ class IncidentTracker(FaultHistory):
 
 
 def _on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Report the gap before a snapshot, and end the nodes, instances, placements and conditions that it lacks."""
-    if history.hosts:
+    """Report a gap in the log, and treat whatever the snapshot after it lacks as lost, deleted or cleared."""
+    if history.hosts:  # Otherwise the log starts with this snapshot, and there is no gap.
         cause = "the log continues from a snapshot"
         note = "incidents in the gap may be missing"
-        history.add_incident(Incident("log_gap", "other", now, "", cause, now, note=note))
+        history.add_incident(Incident("log_gap", "other", now, node_id="", cause=cause, cleared=now, note=note))
     for node_id, host in history.hosts.items():
         if host.is_expected and node_id not in signal.node_ids:
             nodes.on_node_lost(history, Signal("node_lost", node_id, detail="absent from the snapshot"), now)
