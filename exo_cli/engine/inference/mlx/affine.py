@@ -17,9 +17,9 @@ _FIT_ITERATIONS = 3
 
 
 def fit_scales_and_biases(groups: Array, bits: int) -> tuple[Array, Array]:
-    """Start from each group's range, then alternate rounding and least squares.
+    """Return each group's scale and bias, starting from its range and alternating rounding with least squares.
 
-    Round the results to their stored type before computing the codes.
+    The caller must round the results to their stored type before computing the codes.
     """
     biases = groups.min(axis=1, keepdims=True)
     scales = (groups.max(axis=1, keepdims=True) - biases) / ((1 << bits) - 1)

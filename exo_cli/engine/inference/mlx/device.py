@@ -67,7 +67,8 @@ def measure_memory_bandwidth() -> int:
 
 
 def _measure_read_rate(read: Callable[[], object], size_bytes: int, clock: Callable[[], float]) -> int:
-    return int(size_bytes / max(min(timeit.repeat(read, timer=clock, repeat=_BANDWIDTH_TRIALS, number=1)), 1e-6))
+    best_seconds = min(timeit.repeat(read, timer=clock, repeat=_BANDWIDTH_TRIALS, number=1))
+    return int(size_bytes / max(best_seconds, 1e-6))
 
 
 def has_jaccl() -> bool:
@@ -95,7 +96,7 @@ def available_bytes() -> int:
     """Return the memory left for arrays: free VRAM on CUDA, else free RAM, within the working set on Metal."""
     import mlx.core as mx
 
-    if os.environ.get(MAX_MEMORY_ENV):
+    if os.environ.get(MAX_MEMORY_ENV):  # On a node with a memory cap, a runner must stay within its reservation.
         return 0
     free_bytes = int(mx.device_info().get("free_memory", memory_bytes()[1])) + mx.get_cache_memory()
     if limit_bytes := working_set_bytes():

@@ -40,7 +40,11 @@ _CPU_WARMUP_CHUNK_TOKENS = 2
 
 
 class MlxEngine:
-    """An `Engine` that runs models with MLX."""
+    """An `Engine` that runs models with MLX.
+
+    Rank 0, the leader, schedules requests. The other ranks follow its commands, and every rank counts the tasks that it
+    receives. When rank 0 goes idle it sends its count, which releases the followers from `follow`.
+    """
 
     report_seconds = REPORT_SECONDS
 
@@ -59,16 +63,16 @@ class MlxEngine:
         self._spare_bytes: Sequence[int] = ()
         self.max_concurrent_requests = 1
         self.spare_seats = 0
-        self._forget_tasks()
+        self._reset_task_state()
 
-    def _forget_tasks(self) -> None:
+    def _reset_task_state(self) -> None:
         self._tasks_received = self._tasks_finished = 0
-        self._awaits_health_check = False
-        self._answers: list[tuple[str, EngineOutput]] = []
+        self._is_health_check_due = False
+        self._tokenizer_answers: list[tuple[str, EngineOutput]] = []
         self._grammar_queue = GrammarQueue(lambda params: self._loaded.tokenizer.precompile_grammar(params))
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Join the ring, unless this is the only rank."""
+        """Join the ring, unless this is the only rank: over TLS if preferred and keyed, else RDMA, else MLX's TCP."""
         if len(ring) != self._config.shard.world_size:
             raise EngineError(f"got {len(ring)} ring addresses for {self._config.shard.world_size} ranks", "no_ring")
         if len(ring) > 1:
@@ -82,7 +86,7 @@ class MlxEngine:
             instance = self._config.instance
             resources = self._config.resources
             key = resources.ring_key
-            if key and instance.prefers_tls and instance.shares:
+            if key and instance.prefers_tls and instance.shares:  # Only tensor parallelism has `shares`.
                 channel = TensorChannel(ring, rank, key, resources.is_interrupted)
             elif key and instance.prefers_tls:
                 channel = self._tls_channel = TlsChannel(ring, rank, key, resources.is_interrupted)
@@ -110,7 +114,7 @@ class MlxEngine:
             raise EngineError("only a TLS pipeline can be joined again", "no_ring")
         self._tls_channel.close()
         self._scheduler = None
-        self._forget_tasks()
+        self._reset_task_state()
         rank = self._follower or cast("LeaderRank", self._loaded.model_runner)
         rank.reset()
 
@@ -121,7 +125,7 @@ class MlxEngine:
         if self._config.shard.world_size > 1 and self._ring is None:
             raise EngineError("cannot load a shard before joining the ring", "no_ring")
         if self._ring is not None and self._load_result is not None:
-            # A rank that rejoins keeps its weights, but must vote again with the ranks that are loading.
+            # A rank that rejoins keeps its weights, but the ranks that are loading wait for its votes on the settings.
             self._ring.repeat_votes()
             return self._load_result
         # OpenBLAS threads spin: two ranks with two threads each ran 20 times slower on two cores.
@@ -150,21 +154,21 @@ class MlxEngine:
 
         leader = self._loaded
         model_runner = leader.model_runner
-        limits = leader.scheduler_config
+        warmup_config = leader.scheduler_config
         if self._ring is None and not device.on_gpu():
             # A single CPU rank only needs to exercise the code path. Chunk size matters on a GPU, where it selects the
             # kernels to compile, and in a group, where it sets the message size.
-            limits = replace(limits, chunk_tokens=_CPU_WARMUP_CHUNK_TOKENS)
+            warmup_config = replace(warmup_config, chunk_tokens=_CPU_WARMUP_CHUNK_TOKENS)
         self._tasks_received += 1
         try:
-            run_warmup(model_runner, leader.tokenizer, limits, cancelled)
+            run_warmup(model_runner, leader.tokenizer, warmup_config, cancelled)
         finally:
             model_runner.finish_tasks(self._tasks_received)
         if cancelled():
             raise OperationCancelledError("warm-up")
         if can_batch(model_runner, leader.supports_batching):
             self.max_concurrent_requests = MLX_SEATS
-            self.spare_seats = 1
+            self.spare_seats = 1  # One request beyond the limit, for a client that has none running.
         check_kv_range()
         self._scheduler = Scheduler(model_runner, leader.tokenizer, leader.scheduler_config)
         self._scheduler.set_spare_bytes(self._spare_bytes)
@@ -182,9 +186,9 @@ class MlxEngine:
             suppression = [(token, -math.inf) for token in self._loaded.suppressed_tokens]
             logit_bias = (*params.logit_bias, *suppression)
             resolved_params = params.model_copy(update={"sampling": sampling, "logit_bias": logit_bias})
-            if params.tokenizer_query is not None:
+            if params.tokenizer_query is not None:  # It needs no forward pass. The next `step` yields the answer.
                 answer = answer_tokenizer_query(params, self._loaded.tokenizer, self._config.instance.context_tokens)
-                self._answers += ((task_id, output) for output in answer)
+                self._tokenizer_answers += ((task_id, output) for output in answer)
             elif resolved_params.json_schema is None and not resolved_params.enabled_tools:
                 self._active_scheduler.add_request(task_id, resolved_params, cancelled)
                 profiler = self._loaded.profiler
@@ -196,15 +200,16 @@ class MlxEngine:
             self._release_ranks_if_idle()
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
+        """Run one scheduler step and yield (task ID, output) pairs. An unexplained error calls for a health check."""
         for task_id, output in self._step_tasks():
-            self._awaits_health_check |= is_suspect(output)
+            self._is_health_check_due |= is_suspect(output)
             yield task_id, output
         check_kv_range()
         self._release_ranks_if_idle()
 
     def _step_tasks(self) -> Iterator[tuple[str, EngineOutput]]:
-        answers = self._answers
-        self._answers = []
+        answers = self._tokenizer_answers
+        self._tokenizer_answers = []
         yield from answers
         yield from self._admit_compiled_requests()
         outputs = self._active_scheduler.step()
@@ -215,11 +220,11 @@ class MlxEngine:
             yield from outputs
 
     def check_health(self, cancelled: Cancelled) -> None:
-        """Run a minimal request. The other ranks take part, because a suspect failure has kept them following."""
+        """Run a minimal request after an unexplained error. The other ranks are still following, and take part."""
         if self._ring is not None and self._tasks_finished == self._tasks_received:
-            return  # The task failed before it reached them.
+            return  # The other ranks are not following: the task failed before it reached them.
         run_request(self._active_scheduler, MINIMAL_CHAT, cancelled)
-        self._awaits_health_check = False
+        self._is_health_check_due = False
         self._release_ranks_if_idle()
 
     def skip(self) -> None:
@@ -267,13 +272,14 @@ class MlxEngine:
                     raise pending.failure
                 if pending.done.is_set():
                     self._active_scheduler.add_request(task_id, pending.params, pending.cancelled)
-                else:
+                else:  # Only a cancelled request leaves the queue before its grammar has compiled.
                     yield task_id, GenerationResult("cancelled")
             except Exception as error:  # Fail only this request.
                 yield task_id, error
 
     def _release_ranks_if_idle(self) -> None:
-        if self._active_scheduler.has_unfinished_requests or self._grammar_queue.count or self._awaits_health_check:
+        """If no request or health check is pending, tell all ranks that the tasks received so far have finished."""
+        if self._active_scheduler.has_unfinished_requests or self._grammar_queue.count or self._is_health_check_due:
             return
         self._active_scheduler.prepare_idle()
         self._loaded.model_runner.finish_tasks(self._tasks_received)

@@ -41,6 +41,7 @@ def _gated_delta_ops(
     mask: mx.array | None = None,
     state_steps: int | None = None,
 ) -> tuple[mx.array, ...]:
+    """Run the chunked form, or the library's `sequential` one for few tokens or for per-token states."""
     if state_steps is not None:  # mlx-vlm asks for the states after single tokens.
         return sequential(q, k, v, g, beta, state, mask, state_steps)
     if q.shape[1] < _MIN_TOKENS:

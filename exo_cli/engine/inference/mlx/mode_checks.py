@@ -17,7 +17,7 @@ _MIN_MISSED_FRACTION = 0.02
 
 
 def check_device(config: EngineConfig) -> None:
-    """Report a GPU, the CPU kernels or OpenBLAS that this process should have and does not."""
+    """Report a fallback if this process lacks the GPU, the CPU kernels or the OpenBLAS that placement assumed."""
     if device.on_gpu():
         return
     if config.resources.has_reserved_gpu:
@@ -34,10 +34,11 @@ def check_device(config: EngineConfig) -> None:
 
 
 def check_matmul_kernels(model: Any) -> None:
-    """Report if a noticeable part of a model's matrices did not get the CPU kernels."""
+    """Report a fallback if a noticeable fraction of a model's matrices, by bytes, did not get the CPU kernels."""
     sizes = []
     for module in model.modules():
-        if "scales" in module or hasattr(module, "to_quantized"):
+        is_quantized_or_quantizable = "scales" in module or hasattr(module, "to_quantized")
+        if is_quantized_or_quantizable:
             sizes += [(module, module[name].nbytes) for name in ("weight", "ggml_bytes") if name in module]
     # Embeddings, which have `as_linear`, do not count: looking up rows costs the same either way.
     missed = [module for module, _ in sizes if not hasattr(module, "cpu_matmul") and not hasattr(module, "as_linear")]

@@ -1,6 +1,7 @@
 """The scheduler's interface for forward passes, its single-rank implementation, and pipeline stages.
 
-Shapes: B = batch size, L = sequence length of the call, D = hidden size, V = vocabulary size.
+Shapes: B = batch size, L = sequence length of the call, D = hidden size, V = vocabulary size. A detached cache is a KV
+cache outside any decode batch, stored by ID. A frame packs the activations that cross a stage boundary into one array.
 """
 
 import math
@@ -214,11 +215,12 @@ class LocalModelRunner:
         return self._model.compute_logits(hidden)
 
     def decode(self, tokens: mx.array, batch: int, n_tentative: int = 0, n_recomputed: int = 0) -> LogitsFuture:
+        """Start a decode step on tokens [B, L], and return a function that computes its logits; see `ModelRunner`."""
         self.kv_caches.prepare_decode(batch, tokens.shape[1], n_tentative)
         cache = self.kv_caches.batch_cache(batch)
         hidden = self._model.forward_tokens(tokens, cache)
         self._steps += 1
-        if self._steps % _EVALUATE_CACHE_EVERY_STEPS == 0:  # See `cache_state` for why.
+        if self._steps % _EVALUATE_CACHE_EVERY_STEPS == 0:  # Cache arrays that no output reads would grow the graph.
             mx.async_eval(cache_state(cache))  # type: ignore[no-untyped-call]  # its stub has no types
         if self.is_lazy:
             mx.async_eval(hidden)  # type: ignore[no-untyped-call]  # its stub has no types
@@ -252,6 +254,7 @@ class Stage(ModelAdapter):
         self.image_inputs: ImageInputs | None = None
         dataflow = get_dataflow(model)
         end = len(dataflow.layers)
+        # The activations that enter this stage, that leave it, and that the LM head reads.
         incoming = dataflow.list_live(layers.start)
         outgoing = dataflow.list_live(layers.stop)
         final = dataflow.list_live(end)
@@ -259,7 +262,8 @@ class Stage(ModelAdapter):
         self._frame_pass = PartialPass(model, layers, incoming, outgoing)
         self._embedding_pass = PartialPass(model, range(0), [], incoming)
         self._head_pass = PartialPass(model, range(end, end), final, [])
-        received = final if stage_spec.is_first_rank else incoming
+
+        received = final if stage_spec.is_first_rank else incoming  # The last stage sends to the first, for the head.
         self.hidden_size = sum(activation.width for activation in received)
         owners = enumerate(dataflow.cache_owners)
         self.placeholders = frozenset(index for index, owner in owners if owner is not None and owner not in layers)
@@ -267,7 +271,7 @@ class Stage(ModelAdapter):
         self.allows_padded_prefill = is_listed(model) and not hasattr(
             get_model_parts(model).language_model.args, "kv_lora_rank"
         )
-        self._stand_ins = list_outer_stand_ins(model)
+        self._stand_ins = list_outer_stand_ins(model)  # They replace rank 0's embedding and head, and return zeros.
         self._compute_dtype = _find_norm_dtype(model.layers[layers.start])
         # A CPU stage sends float32, which would double the KV cache of a GPU stage after it.
         self._narrows_input = layers.start > 0 and device.on_gpu()
@@ -287,10 +291,12 @@ class Stage(ModelAdapter):
     def forward_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
         """Run a frame from another rank through the local layers."""
         arrays = self._unpack(self._frame_pass, hidden, narrows=self._narrows_input)
+        # The model derives the dtype of masks and scales from its embeddings, so their stand-ins take the frame's.
         for module in self._stand_ins:
             compute_dtypes = (array.dtype for activation, array in arrays.items() if activation.dtype is None)
             module.dtype = next(compute_dtypes, hidden.dtype)
-        return self._run_layers(self._frame_pass, mx.zeros(hidden.shape[:2], mx.int32), cache, arrays)
+        dummy_tokens = mx.zeros(hidden.shape[:2], mx.int32)
+        return self._run_layers(self._frame_pass, dummy_tokens, cache, arrays)
 
     def compute_logits(self, hidden: mx.array) -> mx.array:
         """Return the logits [B, V] for the last position of the last layer's frame (first rank only)."""
@@ -298,6 +304,7 @@ class Stage(ModelAdapter):
         return self._head_pass.run_head(mx.zeros((len(hidden), 1), mx.int32), arrays)[:, -1, :]
 
     def _unpack(self, partial_pass: PartialPass, frame: mx.array, *, narrows: bool) -> Arrays:
+        """Unpack a frame. Narrow it to the compute dtype if `narrows`, or if it holds mixed types and was widened."""
         was_widened = any(each.dtype is not None for each in partial_pass.incoming)
         return unpack_frame(partial_pass.incoming, frame, self._compute_dtype if narrows or was_widened else None)
 
@@ -331,7 +338,7 @@ def prune_to_stage(model: Any, stage_spec: StageSpec) -> None:
 def _find_norm_dtype(layer: Any) -> mx.Dtype | None:
     """Return the dtype of a layer's norms, which is that of its activations, or None if there is no single one.
 
-    Norms inside its blocks count only if it has none of its own, as with hyper-connections.
+    The layer's direct children decide. Only if none is a norm, as with hyper-connections, do nested norms count.
     """
     for modules in (layer.values(), layer.modules()):
         dtypes = {module.weight.dtype for module in modules if "Norm" in type(module).__name__ and "weight" in module}

@@ -26,7 +26,7 @@ _TRIALS, _TRIAL_SECONDS = 3, 0.2
 
 
 def measure_speed(threads: int, *, int8_activations: bool) -> dict[str, int]:
-    """Return the fields of `NodeSpeed`. The best trial counts, which filters out short bursts of other load."""
+    """Return weights per second by format (the fields of `NodeSpeed`). The best trial counts, to ignore other load."""
     rates: dict[str, int] = {}
     for name, bits in _FORMAT_BITS.items():
         layer = _build_layer(bits)
@@ -65,6 +65,7 @@ def _multiply(layer: Any) -> int:
 
 
 def _run_trial(layer: Any) -> int:
+    """Apply the layer repeatedly for `_TRIAL_SECONDS`, and return the weights processed per second."""
     start = time.perf_counter()
     n_weights = _multiply(layer)
     while (seconds := time.perf_counter() - start) < _TRIAL_SECONDS:

@@ -1,7 +1,8 @@
 """KV cache storage for one rank.
 
 Decoding requests are rows of a batch. Prefilling requests and cached prefixes are detached caches, stored by ID. Every
-rank makes the same calls in the same order, so IDs match across ranks. ID 0 means no cache.
+rank makes the same calls in the same order, so IDs match across ranks. ID 0 means no cache. A leaf is a layer's cache,
+or a member of a compound one. A checkpoint copies the leaves that cannot be trimmed: windows and recurrent states.
 """
 
 import copy
@@ -74,11 +75,11 @@ def _compact_windows(cache: PromptCache) -> None:
     """Drop the positions that a prefill chunk leaves outside each sliding window."""
     for leaf in cache:
         if type(leaf) is import_model_module("cache").RotatingKVCache and not leaf.empty():
-            keys, values, offset, keep, window, _ = leaf.state
-            if not keep and keys.shape[2] > window:
+            keys, values, offset, n_sink_tokens, window, _ = leaf.state
+            if not n_sink_tokens and keys.shape[2] > window:
                 keys, values = (mx.contiguous(array[:, :, -window:]) for array in (keys, values))
                 write_index = window
-                leaf.state = keys, values, offset, keep, window, write_index
+                leaf.state = keys, values, offset, n_sink_tokens, window, write_index
 
 
 @dataclass(slots=True)
@@ -104,7 +105,7 @@ class KVCacheStore:
     def fork(self, cache_id: int, source: int, length: int) -> None:
         """Add a row to the new cache `cache_id`, sharing the first `length` positions of `source` copy-on-write.
 
-        If `source` is 0, the row is empty and `length` is its left padding.
+        If `source` is 0, the row is empty and `length` is its left padding. The next `get` merges the rows.
         """
         if source == 0:
             self._pending_forks.setdefault(cache_id, []).append((self.new_cache(), length))
@@ -125,9 +126,9 @@ class KVCacheStore:
         self._detached[checkpoint_id] = compact_checkpoint(select_checkpointed(self.get(source)))
 
     def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
-        """Rewind the layers that `fork` could not trim. The fork must be at the checkpoint's position."""
+        """Copy a checkpoint into the layers that `fork` could not trim. The fork must be at its position."""
         for leaf, saved in zip(select_checkpointed(self.get(cache_id)), self.get(checkpoint_id), strict=True):
-            # DeepSeek V4.1's state is read-only, and that of mlx-vlm's caches lacks their offsets.
+            # Copy all attributes where `state` is read-only (DeepSeek V4.1) or lacks the offsets (mlx-vlm's caches).
             if type(leaf).state.fset is None or hasattr(type(leaf), "meta_state"):
                 vars(leaf).update(copy.deepcopy(vars(saved)))
             else:
@@ -185,7 +186,7 @@ class KVCacheStore:
         if len(remaining) > 1:
             for layer_cache in source.cache:
                 layer_cache.filter(remaining)
-        elif remaining:
+        elif remaining:  # The last row becomes an unbatched cache, which decodes faster.
             source.cache = _extract_row(source.cache, remaining[0])
         else:
             source.cache = []
@@ -243,7 +244,7 @@ class KVCacheStore:
 
 
 def _can_trim(leaf: Any) -> bool:
-    """Return whether a leaf cache holds the keys of all positions so far. Its own `is_trimmable` claims too much.
+    """Return whether a leaf cache holds the keys of all positions so far. Its own `is_trimmable` is not enough.
 
     Llama 4's chunked cache drops its first positions. DeepSeek V4's pooling cache does not count positions, and its
     placeholder stays empty, so rank 0 cannot tell its state on another rank.

@@ -28,8 +28,12 @@ _MAX_RESTORE_ATTEMPTS = 3
 class KVCacheManager:
     """Allocates KV caches to requests and reuses prefixes, evicting them when running requests need the memory.
 
-    Cached prefixes stay within `budget` plus the spare memory that the node grants. Concurrent requests may exceed
-    that by half of `available_bytes()`, the free memory of the rank that has least.
+    Cached prefixes stay within `budget` plus the spare (unreserved) memory that the node grants. Concurrent requests
+    may exceed that by half of `available_bytes()`, the free memory of the rank that has least.
+
+    A checkpoint is a copy of the sliding windows and recurrent states at one position, to which a prefix can be
+    rewound. Each request has memory reserved for `MAX_CHECKPOINTS`, mostly at turn boundaries. Interval checkpoints are
+    extra ones, evenly spaced within a system prompt, that exist only while there is memory left over.
     """
 
     def __init__(
@@ -47,7 +51,7 @@ class KVCacheManager:
         self.checkpoint_positions = WeakKeyDictionary[Request, list[int]]()
         self._interval_positions = WeakKeyDictionary[Request, Sequence[int]]()
         self._checkpoint_ids: set[int] = set()
-        self._interval_ids: set[int] = set()  # Checkpoints within a system prompt, which no reservation covers.
+        self._interval_ids: set[int] = set()
         self._cache_ids = itertools.count(1)
         self.supports_batched_prefill = model_runner.kv_caches.supports_batched_prefill()
 
@@ -60,8 +64,8 @@ class KVCacheManager:
         self._is_eviction_due = True
 
     def prepare_idle(self) -> None:
-        """Leave an eviction plan with every rank if the cache uses spare memory; see `RankCache`."""
-        if not self._has_eviction_plan and self._count_excess_bytes([], ()):
+        """If the cache exceeds its reservation, send every rank the order in which to evict on its own while idle."""
+        if not self._has_eviction_plan and self._count_excess_bytes(running_lengths=[], spare_bytes=()):
             plan = list(self._prefixes.plan_eviction())
             self._model_runner.broadcast("set_eviction_plan", plan, self._budget.reserved_bytes)
             self._has_eviction_plan = True
@@ -69,6 +73,7 @@ class KVCacheManager:
     def prepare_step(self) -> None:
         """Catch up with what any rank evicted while idle, and give back spare memory that the node has withdrawn."""
         if self._has_eviction_plan:
+            # All ranks and the index advance to the furthest step of the plan that any rank reached.
             n_evictions = max(count or 0 for count in self._model_runner.gather("count_evictions"))
             self._model_runner.broadcast("follow_eviction_plan", n_evictions)
             for _ in range(n_evictions):
@@ -85,11 +90,12 @@ class KVCacheManager:
             return
         tokens = request.reusable_tokens
         _, cached_length = self._prefixes.find_longest(tokens)
+        # Loading also rereads the tokens that are already in memory, so it must add enough to pay for them.
         min_length = cached_length + max(MIN_PREFIX_TOKENS, cached_length // RESTORE_SPEEDUP)
         if min_length >= len(tokens):
             return
         for _ in range(_MAX_RESTORE_ATTEMPTS):
-            length = self._disk.find_longest(tokens[:-1], min_length)
+            length = self._disk.find_longest(tokens[:-1], min_length)  # The last token must be prefilled.
             if not length:
                 return
             self.evict_prefixes([*self._running_lengths(), length])
@@ -104,7 +110,8 @@ class KVCacheManager:
             self._disk.save_chunk(request.cache_id, request.tokens, start, request.num_computed_tokens)
 
     def count_uncached_tokens(self, request: Request) -> int:
-        return len(request.tokens) - self._prefixes.find_longest(request.reusable_tokens)[1]
+        _, cached_length = self._prefixes.find_longest(request.reusable_tokens)
+        return len(request.tokens) - cached_length
 
     def allocate(self, requests: list[Request]) -> None:
         """Allocate one cache for a prefill batch, seeding each row from the prefix cache.
@@ -132,7 +139,7 @@ class KVCacheManager:
         self.evict_prefixes(self._running_lengths())
 
     def _inherit_checkpoints(self, request: Request, source: int) -> Checkpoints:
-        """Finish rewinding the request's copy of `source`, and return the checkpoints within that prefix."""
+        """Return the checkpoints within the prefix forked from `source`. Restore the last if trimming fell short."""
         entry = self._prefixes.entries[source]
         length = request.num_computed_tokens
         if not entry.is_trimmable and length < len(entry.tokens):
@@ -141,10 +148,11 @@ class KVCacheManager:
         return {position: checkpoint for position, checkpoint in entry.checkpoints.items() if position <= length}
 
     def _plan_checkpoints(self, request: Request) -> None:
-        """Thin out the request's checkpoint positions, and add the point where it leaves the cached sequences.
+        """Choose the positions at which the request's prefill saves checkpoints.
 
-        That point finds shared text inside a message, such as a document followed by different questions. A new
-        system prompt gets further checkpoints, as many as half of the unused memory holds.
+        The candidates are its turn boundaries and the branch point where it diverges from all cached sequences, as when
+        a document is followed by different questions. Those too close to an earlier one are dropped. A new system
+        prompt also gets interval checkpoints, as many as half of the unused memory holds.
         """
         if request not in self.checkpoint_positions:
             return
@@ -170,7 +178,11 @@ class KVCacheManager:
         return [*self.checkpoint_positions.get(request, ()), *self._interval_positions.get(request, ())]
 
     def checkpoint_if_due(self, request: Request) -> None:
-        """Save a checkpoint if prefill has reached a planned position, replacing an inherited one if necessary."""
+        """Save a checkpoint if the request's prefill is at a planned position that has none yet.
+
+        An interval checkpoint is skipped if memory is short. Any other replaces an older one if the request already has
+        `MAX_CHECKPOINTS`, and is also saved to disk.
+        """
         position = request.num_computed_tokens
         checkpoints = self._running[request]
         if position not in self.list_stops(request) or position in checkpoints:
@@ -182,7 +194,7 @@ class KVCacheManager:
         if not is_interval and len(reserved) == MAX_CHECKPOINTS:
             del checkpoints[self._select_replaced_checkpoint(request, reserved)]
         checkpoint = self.next_cache_id()
-        checkpoints[position] = checkpoint
+        checkpoints[position] = checkpoint  # Listed first, so that the eviction makes room for it.
         self.evict_prefixes(self._running_lengths())
         self._model_runner.save_checkpoint(checkpoint, request.cache_id)
         self._checkpoint_ids.add(checkpoint)
@@ -192,7 +204,10 @@ class KVCacheManager:
             self._disk.save(request.cache_id, request.tokens[:position])
 
     def _select_replaced_checkpoint(self, request: Request, saved_positions: set[int]) -> int:
-        """Return the earliest saved position that serves none of the planned positions that prefill has passed."""
+        """Return the position of the earliest checkpoint that the request does not need.
+
+        For each planned position that prefill has passed, it needs the last checkpoint up to there, within a tolerance.
+        """
         needed = set[int]()
         for planned in self.checkpoint_positions[request]:
             if planned < request.num_computed_tokens:
@@ -201,7 +216,7 @@ class KVCacheManager:
         return min(saved_positions - needed)
 
     def release(self, request: Request) -> None:
-        """Move the request's KV cache, if it still has one, into the prefix cache."""
+        """Move the request's KV cache, if it still has one, into the prefix cache. That of a benchmark is freed."""
         checkpoints = self._running.pop(request, {})
         if request.cache_id and request.is_benchmark:
             self._free_caches([request.cache_id])
@@ -245,10 +260,12 @@ class KVCacheManager:
         return excess_bytes == 0 or excess_bytes < self._available_bytes() // 2
 
     def reserve_draft(self, length: int, n_windows: int = 1) -> bool:
-        """Return whether a lone row may grow to `length` with `n_windows` drafts in flight.
+        """Return whether a lone request may grow to `length` tokens with `n_windows` speculative drafts in flight.
 
-        The reservation covers one draft, so prefixes give way to the first. Further ones are not worth a prefix.
+        The first draft always may, and evicts prefixes if needed, because the reservation covers it. Further drafts
+        must fit without eviction.
         """
+        # Rollback takes a snapshot per draft. Unless a layer is recurrent, the first draft needs none.
         n_snapshots = n_windows if self._model_runner.kv_caches.recomputes_on_rollback else n_windows - 1
         if n_windows > 1:
             return not self._count_excess_bytes([length], self._spare_bytes, n_snapshots)
@@ -278,19 +295,23 @@ class KVCacheManager:
         self._model_runner.clear()
 
     def _cache_prefix(self, cache_id: int, tokens: list[int], checkpoints: Checkpoints, prompt_length: int) -> None:
+        """Add a cache to the prefix index, free the entries that it supersedes, and evict others to stay in budget."""
         entry = PrefixEntry(tokens, self._model_runner.kv_caches.is_trimmable(cache_id), checkpoints, prompt_length)
         self._free_caches(self._prefixes.add(cache_id, entry))
         self.evict_prefixes([])
 
     def evict_prefixes(self, running_lengths: list[int], n_snapshots: int = 0) -> int:
-        """Trim and evict prefixes until they fit beside the running sequences. Return the remaining excess."""
+        """Trim and evict prefixes until they fit beside the running sequences and `n_snapshots` rollback snapshots.
+
+        Interval checkpoints go first. Return the bytes that still exceed the budget when no prefix is left, or else 0.
+        """
         if self._interval_ids and self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots):
             self._drop_interval_checkpoints()
         trims: list[Trim] = []
         while True:
             excess_bytes = self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots)
-            max_entries = 0 if excess_bytes else _MAX_PREFIXES
-            if len(self._prefixes.entries) <= max_entries:
+            is_within_limits = not excess_bytes and len(self._prefixes.entries) <= _MAX_PREFIXES
+            if is_within_limits or not self._prefixes.entries:
                 break
             trims.append(self._prefixes.shrink())
         if trims:
@@ -305,6 +326,7 @@ class KVCacheManager:
                     del checkpoints[position]
 
     def _count_excess_bytes(self, running_lengths: list[int], spare_bytes: Sequence[int], n_snapshots: int = 0) -> int:
+        """Return by how much all caches exceed the reservation plus `spare_bytes` on the fullest rank, or 0."""
         lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
         # A snapshot for rollback is as large as a checkpoint.
         n_copies = len(self._used_checkpoints()) + max(n_snapshots, self._model_runner.kv_caches.count_snapshots())

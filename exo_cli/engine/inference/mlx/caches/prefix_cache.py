@@ -30,7 +30,7 @@ class PrefixIndex:
         self.entries = dict(entries)
 
     def find_longest(self, tokens: list[int]) -> tuple[int, int]:
-        """Return (cache ID, length) of the longest usable prefix, or (0, 0) on a miss.
+        """Return (cache ID, length) of the longest usable prefix, or (0, 0) on a miss. Mark a hit as recently used.
 
         At least one token is left to prefill, because sampling needs its logits.
         """
@@ -38,7 +38,7 @@ class PrefixIndex:
         longest = MIN_PREFIX_TOKENS - 1
         for cache_id, entry in self.entries.items():
             if entry.tokens[longest : longest + 1] != tokens[longest : longest + 1]:
-                continue  # One token rules out most of the entries that share an instruction.
+                continue  # A fast check: to beat `longest`, an entry must match at that position.
             shared_length = min(common_prefix_length(entry.tokens, tokens), len(tokens) - 1)
             length = entry.usable_length(shared_length)
             if length > longest:
@@ -64,12 +64,12 @@ class PrefixIndex:
         return superseded
 
     def record_copy(self, cache_id: int, length: int) -> None:
-        """Make an entry the next to be evicted if a request has copied most of it."""
+        """Demote an entry if a request has copied most of it: it is evicted next, and whole rather than trimmed."""
         if length >= SUPERSEDED_FRACTION * len(self.entries[cache_id].tokens):
             self.entries = {cache_id: replace(self.entries.pop(cache_id), is_demoted=True), **self.entries}
 
     def shrink(self) -> Trim:
-        """Cut the tail off the first entry, or remove the entry if nothing useful would remain."""
+        """Trim the tail of the next entry to evict, or remove the entry if it is demoted or would be too short."""
         cache_id, entry = next(iter(self.entries.items()))
         limit = len(entry.tokens) - max(CACHE_GROWTH_TOKENS, len(entry.tokens) // _TRIM_DIVISOR)
         length = 0 if entry.is_demoted else entry.usable_length(limit)
@@ -82,13 +82,16 @@ class PrefixIndex:
         return Trim(cache_id, length, checkpoint_id)
 
     def plan_eviction(self) -> Iterator[list[Trim]]:
-        """Yield what each successive `shrink` would do, followed by freeing the checkpoints that it leaves unused."""
+        """Yield the steps that would empty the index, without changing it.
+
+        Each step is the `Trim` of one `shrink`, followed by those that free the checkpoints which it leaves unused.
+        """
         index = PrefixIndex(self.entries.items())
-        references = Counter(saved for entry in self.entries.values() for saved in entry.checkpoints.values())
+        references = Counter(saved_id for entry in self.entries.values() for saved_id in entry.checkpoints.values())
         while index.entries:
             oldest = next(iter(index.entries.values()))
             trim = index.shrink()
-            released = [saved for position, saved in oldest.checkpoints.items() if position > trim.length]
+            released = [saved_id for position, saved_id in oldest.checkpoints.items() if position > trim.length]
             references.subtract(released)
-            checkpoint_trims = [Trim(saved) for saved in released if not references[saved]]
+            checkpoint_trims = [Trim(saved_id) for saved_id in released if not references[saved_id]]
             yield [trim, *checkpoint_trims]

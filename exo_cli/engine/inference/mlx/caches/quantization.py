@@ -74,24 +74,24 @@ def _hadamard_matrix(size: int) -> mx.array:
 
 
 def quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
-    """Rotate keys or values [..., D], and return their words and scales."""
+    """Rotate and quantize keys or values [..., D]. Return the levels, packed into uint32 words, and float16 scales."""
     groups = rotate(x).reshape(-1, KV_GROUP_SIZE)
-    zero = 1 << (bits - 1)
+    zero_point = 1 << (bits - 1)
     lowest = groups.min(axis=-1, keepdims=True)
     highest = groups.max(axis=-1, keepdims=True)
     extremes = mx.where(highest < -lowest, lowest, highest)
     # Try one scale for each of the extreme levels, and keep the one with the least squared error.
     candidates = mx.clip(extremes / mx.array(EXTREME_LEVELS[bits]), -MAX_FLOAT16, MAX_FLOAT16).astype(mx.float16)
     steps = candidates[..., None]
-    errors = mx.square(groups[:, None] - steps * _round_to_levels(groups[:, None], steps, zero)).sum(axis=-1)
+    errors = mx.square(groups[:, None] - steps * _round_to_levels(groups[:, None], steps, zero_point)).sum(axis=-1)
     scales = mx.take_along_axis(candidates, errors.argmin(axis=-1, keepdims=True), axis=-1)
-    levels = (_round_to_levels(groups, scales, zero) + zero).astype(mx.uint8)
+    levels = (_round_to_levels(groups, scales, zero_point) + zero_point).astype(mx.uint8)
     packed = levels if bits == 8 else levels[:, ::2] + 16 * levels[:, 1::2]
     return packed.view(mx.uint32).reshape(*x.shape[:-1], -1), scales.reshape(*x.shape[:-1], -1)
 
 
 def requantize(affine: Sequence[mx.array], bits: int) -> tuple[mx.array, mx.array]:
-    """Convert the words, scales and biases of unrotated keys or values, which 0.2.0 and 0.3.0 saved."""
+    """Convert MLX's affine (words, scales, biases), as exo 0.2.0 and 0.3.0 saved them, to this rotated format."""
     words, scales, biases = affine
     group_size = 32 * words.shape[-1] // (bits * scales.shape[-1])
     scales = scales.astype(mx.float32)
@@ -99,5 +99,5 @@ def requantize(affine: Sequence[mx.array], bits: int) -> tuple[mx.array, mx.arra
     return quantize(mx.dequantize(words, scales, biases, group_size=group_size, bits=bits), bits)
 
 
-def _round_to_levels(features: mx.array, scales: mx.array, zero: int) -> mx.array:
-    return mx.clip(mx.round(features / mx.where(scales == 0, 1, scales)), -zero, zero - 1)
+def _round_to_levels(features: mx.array, scales: mx.array, zero_point: int) -> mx.array:
+    return mx.clip(mx.round(features / mx.where(scales == 0, 1, scales)), -zero_point, zero_point - 1)

@@ -40,7 +40,11 @@ def quantized_attention(
     mask: Any = None,
     sinks: mx.array | None = None,
 ) -> mx.array:
-    """Compute `mx.fast.scaled_dot_product_attention` for queries [B, H, L, D] that are not yet rotated."""
+    """Compute `mx.fast.scaled_dot_product_attention` of queries [B, H, L, D] over quantized keys and values.
+
+    The cache is stored Hadamard-rotated, so the queries are rotated too and the result is rotated back. Without the CPU
+    kernels, a few queries multiply the packed cache directly, and more dequantize it for MLX's fused attention.
+    """
     if device.has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.sdpa import attention, kv_quantization
 

@@ -35,8 +35,8 @@ def _quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
     return quantize(x, bits)
 
 
-def _share_field(name: str) -> Any:
-    """Return a property for a field that has the same value in both parts, or exists in neither."""
+def _shared_property(name: str) -> Any:
+    """Return a `QuantizedCache` property for a field that is equal in its two parts: read from one, set on both."""
 
     def set_field(self: "QuantizedCache", value: object) -> None:
         for part in self.parts:
@@ -45,8 +45,8 @@ def _share_field(name: str) -> Any:
     return property(lambda self: getattr(self.parts[0], name), set_field)
 
 
-def _pair_field(name: str) -> Any:
-    """Return a property that holds the words and the scales, or None while the cache is empty."""
+def _paired_property(name: str) -> Any:
+    """Return a `QuantizedCache` property for a field's (words, scales) pair, or None while the cache is empty."""
 
     def get_field(self: "QuantizedCache") -> tuple[mx.array, ...] | None:
         return None if self.empty() else tuple(getattr(part, name) for part in self.parts)
@@ -65,17 +65,21 @@ class QuantizedCache:
     `bits`, from which mlx-lm would infer its own format.
     """
 
-    keys, values = _pair_field("keys"), _pair_field("values")
-    offset, left_padding = _share_field("offset"), _share_field("left_padding")
+    keys, values = _paired_property("keys"), _paired_property("values")
+    offset, left_padding = _shared_property("offset"), _shared_property("left_padding")
 
     def __init__(self, level_bits: int, words: Any, scales: Any) -> None:
         self.level_bits = level_bits
         self.parts = (words, scales)
 
     def update_and_fetch(self, keys: mx.array, values: mx.array) -> tuple[QuantizedArray, QuantizedArray]:
-        new = zip(self.parts, _quantize(keys, self.level_bits), _quantize(values, self.level_bits), strict=True)
-        words, scales = (part.update_and_fetch(*pair) for part, *pair in new)
-        return QuantizedArray(words[0], scales[0], keys.dtype), QuantizedArray(words[1], scales[1], values.dtype)
+        word_cache, scale_cache = self.parts
+        key_words, key_scales = _quantize(keys, self.level_bits)
+        value_words, value_scales = _quantize(values, self.level_bits)
+        all_key_words, all_value_words = word_cache.update_and_fetch(key_words, value_words)
+        all_key_scales, all_value_scales = scale_cache.update_and_fetch(key_scales, value_scales)
+        all_keys = QuantizedArray(all_key_words, all_key_scales, keys.dtype)
+        return all_keys, QuantizedArray(all_value_words, all_value_scales, values.dtype)
 
     def make_mask(self, *args: Any, **kwargs: Any) -> Any:
         return self.parts[0].make_mask(*args, **kwargs)

@@ -76,7 +76,7 @@ class RankCache:
         self._reserved_bytes = reserved_bytes[self._rank]
 
     def shrink(self, spare_bytes: Sequence[int]) -> None:
-        """Follow the plan until the caches exceed the reservation by at most this rank's `spare_bytes`."""
+        """Run the eviction plan until the caches fit in this rank's reservation plus its entry of `spare_bytes`."""
         if not self._plan:
             return
         excess_bytes = self._store.size_bytes - self._reserved_bytes - spare_bytes[self._rank]
@@ -94,7 +94,7 @@ class RankCache:
         return self._n_evictions
 
     def follow_eviction_plan(self, n_evictions: int) -> None:
-        """Catch up with the first `n_evictions` steps of the plan, and discard the rest."""
+        """Run the steps that this rank has not yet run among the plan's first `n_evictions`, and discard the plan."""
         trims: list[Sequence[int]] = []
         for _ in range(n_evictions - self._n_evictions):
             trims += self._plan.popleft()
@@ -103,7 +103,7 @@ class RankCache:
         self._n_evictions = 0
 
     def _trim_lazily(self, cache_id: int, length: int, checkpoint_id: int) -> int:
-        """Apply a `Trim` without copying, and return the bytes that `_compact` will free."""
+        """Slice a cache to `length` positions, or drop it if that is 0. Return the bytes freed after `_compact`."""
         size_bytes = self._store.cache_bytes(cache_id)
         if not length:
             self._store.drop(cache_id)
@@ -114,7 +114,7 @@ class RankCache:
         return size_bytes - self._store.cache_bytes(cache_id)
 
     def _compact(self, trims: Trims) -> None:
-        """Copy the caches that are now slices of larger buffers."""
+        """Copy the trimmed caches into buffers of their own, so that the larger buffers that they slice are freed."""
         lengths = {cache_id: length for cache_id, length, _ in trims}
         for cache_id, length in lengths.items():
             if not length:  # The cache has been freed.
@@ -147,7 +147,7 @@ class RankCache:
         return list(found) if keys is None else [key for key in keys if key in found]
 
     def load(self, cache_id: int, keys: Sequence[str], length: int) -> None:
-        """Load a prefix of `length` tokens as a detached cache, if its files are intact."""
+        """Load a prefix of `length` tokens from disk as the cache `cache_id`, or do nothing if its files are bad."""
         assert self.files is not None, "the disk tier is enabled on all ranks or none"
         cache = self._store.new_cache()
         with _report_errors("loading"):
@@ -184,9 +184,12 @@ def can_advance(cache: Any) -> bool:
 
 
 def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> None:
-    """Advance the leaf caches of other ranks' layers, from which masks and RoPE offsets may be derived."""
+    """Advance the placeholder caches of other ranks' layers by `positions`, as if those layers had run.
+
+    A placeholder holds no real keys, but the model may derive masks and RoPE offsets from it. `rows` is the batch size.
+    """
     for cache in filter(can_advance, caches):
-        if hasattr(cache, "defer"):  # A stand-in, during graph capture.
+        if hasattr(cache, "defer"):  # During graph capture. Each replay advances the real cache, less its padding.
             cache.defer(lambda real, n_fillers: advance_placeholders([real], rows, positions - n_fillers))
         elif is_recurrent(cache):
             # Rows can be extracted from a batch only if every state exists.

@@ -1,4 +1,7 @@
-"""Each rank's part of a rollback: snapshots of sliding windows and recurrent states."""
+"""Each rank's part of a rollback of rejected draft tokens: snapshots of sliding windows and recurrent states.
+
+A position is tentative while a rollback may still discard it. A leaf is the cache of one layer.
+"""
 
 import copy
 from collections.abc import Sequence
@@ -6,7 +9,7 @@ from typing import Any
 
 
 def restore_snapshot(leaves: Sequence[Any], snapshot: Sequence[Any]) -> None:
-    """Return leaf caches to a `copy.deepcopy` of them, which must not be used again."""
+    """Restore leaf caches in place from a `copy.deepcopy` of them. This consumes the snapshot."""
     for leaf, saved in zip(leaves, snapshot, strict=True):
         if hasattr(getattr(leaf, "cache", None), "overwrite"):  # Captured programs are linked to these buffers.
             saved.cache = leaf.cache.overwrite(saved.cache)
@@ -19,10 +22,10 @@ def are_windows(leaves: Sequence[Any]) -> bool:
 
 
 def _trim_window(leaf: Any, count: int) -> None:
-    """Discard some, but not all, positions of the last forward pass."""
+    """Discard the last `count` positions of a sliding window, which must be fewer than its last forward pass added."""
     is_full = not leaf.is_trimmable()
     leaf.trim(count)
-    if is_full:  # Otherwise the discarded positions would count as the oldest.
+    if is_full:  # Cut the buffer too, or the ring would treat the discarded positions as its oldest.
         leaf.keys, leaf.values = leaf.keys[..., : leaf._idx, :], leaf.values[..., : leaf._idx, :]
 
 
@@ -34,7 +37,10 @@ class SnapshotLog:
         self._position = 0
 
     def record(self, leaves: Sequence[Any], length: int, n_tentative: int) -> None:
-        """Prepare for a pass of `length` positions, after which the last `n_tentative` may be discarded."""
+        """Snapshot `leaves` if a rollback could return to here, and drop the snapshots that no rollback can reach.
+
+        Call this before a forward pass of `length` positions, after which the last `n_tentative` may be discarded.
+        """
         start = self._position
         self._position += length
         oldest_needed = self._position - n_tentative
@@ -47,7 +53,7 @@ class SnapshotLog:
             self.snapshots[start] = copy.deepcopy(list(leaves))
 
     def rewind(self, leaves: Sequence[Any], count: int) -> int:
-        """Discard at least `count` tentative positions and return their number. All others become final."""
+        """Roll `leaves` back by at least `count` positions and return the actual number. This drops all snapshots."""
         target = self._position - count
         snapshots = self.snapshots
         self.snapshots = {}

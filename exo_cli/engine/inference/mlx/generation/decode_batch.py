@@ -23,7 +23,7 @@ SampledTokens = tuple[mx.array, mx.array]
 
 def sample_batch(requests: list[Request], logits: Array) -> SampledTokens:
     """Sample each request's next token from `logits` [B, V] and start evaluating asynchronously."""
-    if all(request.sampler.is_pure_greedy for request in requests):
+    if all(request.sampler.is_pure_greedy for request in requests):  # One argmax serves all rows.
         sampled = requests[0].sampler.sample(logits, 0)
     else:
         rows = localize(logits)
@@ -42,18 +42,18 @@ def concat_samples(*sampled: SampledTokens) -> SampledTokens:
 
 
 def _sample_window(request: Request, logits: mx.array, draft: Sequence[int]) -> list[SampledTokens]:
-    """Sample every position of `logits` [L, V] in one evaluation, assuming that the draft before it is accepted.
+    """Sample every position of `logits` [L, V] in one evaluation, as if all earlier draft tokens were accepted.
 
-    A grammar cannot follow tokens that it may have to take back, so the result is empty if there is one.
+    Return an empty list if the request has a grammar, whose state could not be rolled back after a rejection.
     """
     if request.has_grammar:
         return []
-    length = len(request.output_tokens)
+    n_emitted = len(request.output_tokens)
     samples = []
     for index in range(len(logits)):
         samples.append(_sample_request(request, logits[index : index + 1]))
-        request.output_tokens += draft[index : index + 1]  # The penalties read this list.
-    del request.output_tokens[length:]
+        request.output_tokens += draft[index : index + 1]  # Temporarily, because the penalties read this list.
+    del request.output_tokens[n_emitted:]
     mx.eval(samples)
     return samples
 
@@ -71,8 +71,9 @@ class DecodeBatch:
     """Requests that decode together, in KV cache row order. A sampling error fails only its own request.
 
     `_sampled` holds each row's next token, and the first `_num_emitted` rows have emitted theirs. `_in_flight` holds
-    the passes that have started but are not yet sampled: one decode step, or the windows of a lone request.
-    `unverified` lists the draft tokens of those windows, which follow the request's `num_computed_tokens` in the cache.
+    the passes that have started but are not yet sampled: one decode step, or the windows of a lone request. A window is
+    a pass that verifies speculative draft tokens. `unverified` lists the draft tokens of those windows, which follow
+    the request's `num_computed_tokens` in the cache.
     """
 
     def __init__(self, model_runner: ModelRunner, cache_manager: KVCacheManager, batch_runner: BatchRunner) -> None:
@@ -111,7 +112,8 @@ class DecodeBatch:
             # Start the next step before waiting for the tokens, so that the device does not idle during the output.
             if self._in_flight:
                 self._sample_step()
-            if self._num_emitted or not all(request.is_last_step for request in self.requests):
+            # Skip the step only if every row's pending token is its last. An emitted row has no pending token.
+            if self._num_emitted > 0 or not all(request.is_last_step for request in self.requests):
                 self._start_step()
             yield from self.emit_tokens()
             return
@@ -128,7 +130,11 @@ class DecodeBatch:
         yield from self.emit_tokens()
 
     def start_window(self, draft: list[int]) -> None:
-        """Start verifying a draft for the only request: behind the windows in flight, or else after `synchronize`."""
+        """Start the forward pass that verifies a draft for the batch's only request.
+
+        The pass queues behind any windows in flight. If there are none, the caller must `synchronize` first, and the
+        pass begins with the last emitted token, which is not yet in the KV cache.
+        """
         [request] = self.requests
         is_first = not self.unverified
         tokens = [request.output_tokens[-1], *draft] if is_first else draft
@@ -139,13 +145,13 @@ class DecodeBatch:
         request.draft_tokens += len(draft)
 
     def verify_window(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Emit the oldest window's tokens as in plain decoding, up to the first that differs from the draft.
+        """Sample and emit the oldest window's tokens, up to and including the first that differs from the draft.
 
-        That token cancels the later windows.
+        Such a mismatch, or the end of the request, discards the rest of the draft and all later windows.
         """
         [request] = self.requests
         logits = localize(self._in_flight.popleft()())
-        # A CPU samples only the positions that it reaches. A GPU would be waited for at each one.
+        # A GPU samples all positions at once, to synchronize only once. A CPU samples each one as it is reached.
         samples = _sample_window(request, logits, self.unverified) if device.on_gpu() else []
         for index in range(len(logits)):
             if samples and not request.has_grammar:
@@ -153,7 +159,7 @@ class DecodeBatch:
             else:
                 self._sampled = sample_batch(self.requests, logits[index : index + 1])
             self._num_emitted = 0
-            is_accepted = self._sampled[0].tolist() == self.unverified[:1]
+            is_accepted = self._sampled[0].tolist() == self.unverified[:1]  # False after the end of the draft.
             if is_accepted:
                 request.accepted_draft_tokens += 1
             yield from self.emit_tokens()
@@ -168,7 +174,7 @@ class DecodeBatch:
         if self._num_emitted == len(self.requests):
             return
         assert self._sampled is not None, "the batch is not empty"
-        # Any operation on the arrays, even a reshape, would queue behind the next step.
+        # Index Python lists: any operation on the arrays, even a reshape, would queue behind the next step.
         tokens, normalizers = (cast("list[Any]", part.tolist()) for part in self._sampled)
         finished_rows = []
         for index, request in enumerate(self.requests[self._num_emitted :], self._num_emitted):
@@ -219,6 +225,7 @@ class DecodeBatch:
         self._discard_unverified()
         remaining_rows = mx.array([row for row in range(len(self)) if row != index], mx.int32)
         request = self.requests.pop(index)
+        # A failed or preempted request has no computed tokens, and ID 0 discards its cache.
         request.cache_id = self._cache_manager.next_cache_id() if request.num_computed_tokens else 0
         self._batch_runner.remove(index, request.cache_id)
         if index < self._num_emitted:
@@ -232,7 +239,7 @@ class DecodeBatch:
         return request
 
     def _discard_unverified(self) -> None:
-        """Remove the unverified positions from the caches. Nothing waits for their windows or computes their logits."""
+        """Remove the unverified draft positions from the KV caches, and drop their windows without reading logits."""
         if self.unverified:
             self._batch_runner.discard(len(self.unverified))
             self.unverified = []
@@ -244,18 +251,19 @@ class DecodeBatch:
 
     def _start_step(self) -> None:
         assert self._sampled is not None, "the batch is not empty"
-        self._start_forward(to_mlx(localize(self._sampled[0])[:, None]))
+        tokens, _ = self._sampled
+        self._start_forward(to_mlx(localize(tokens)[:, None]))
         for request in self.requests:
             request.num_computed_tokens += 1
 
     def _start_forward(self, tokens: mx.array, n_drafted: int = 0) -> None:
         """Start a forward pass on `tokens` [B, L], of which the last `n_drafted` are draft tokens."""
-        positions = None
+        rope_positions = None
         n_unverified = len(self.unverified)
         # After an image, a row's RoPE position may differ from its cache offset.
         if any(request.rope_position != request.num_computed_tokens for request in self.requests):
-            positions = mx.array([[[request.rope_position + n_unverified]] for request in self.requests], mx.float32)
-        self._in_flight.append(self._batch_runner.decode(tokens, n_unverified + n_drafted, positions))
+            rope_positions = mx.array([[[each.rope_position + n_unverified]] for each in self.requests], mx.float32)
+        self._in_flight.append(self._batch_runner.decode(tokens, n_unverified + n_drafted, rope_positions))
 
 
 def _select_rows(future: LogitsFuture, rows: mx.array) -> LogitsFuture:

@@ -32,7 +32,7 @@ class PromptScorer:
         self._prompt = prompt
         self._num_top = num_top
         self._describe_token = lru_cache(maxsize=4096)(describe_token)
-        self._ready = [self._build_entry(prompt[0], 0.0, ())]
+        self._pending_entries = [self._build_entry(prompt[0], 0.0, ())]
         self._num_scored = 1
 
     @property
@@ -40,19 +40,22 @@ class PromptScorer:
         return self._num_scored == len(self._prompt)
 
     def prefill(self, model_runner: ModelRunner, cache_id: int, tokens: mx.array, is_last: bool) -> mx.array | None:
-        """Like `ModelRunner.prefill`, for the next chunk [1, L]. Raises EngineError if the logits are not finite."""
+        """Prefill the prompt's next chunk [1, L], and score the token that follows each of its positions.
+
+        Return the last position's logits [1, V] if `is_last`, else None. Raises EngineError for non-finite logits.
+        """
         hidden = model_runner.prefill_hidden(cache_id, tokens)
         targets = self._prompt[self._num_scored : self._num_scored + len(hidden)]
         for start in range(0, len(targets), _BLOCK_POSITIONS):
             block = targets[start : start + _BLOCK_POSITIONS]
-            self._ready += self._score(model_runner.compute_logits(hidden[start : start + len(block)]), block)
+            self._pending_entries += self._score(model_runner.compute_logits(hidden[start : start + len(block)]), block)
         self._num_scored += len(targets)
         return model_runner.compute_logits(hidden[-1:]) if is_last else None
 
     def pop_outputs(self) -> list[TextDelta]:
         """Return the logprobs since the last call."""
-        ready = tuple(self._ready)
-        self._ready = []
+        ready = tuple(self._pending_entries)
+        self._pending_entries = []
         return [TextDelta("", 0, "prompt_logprobs", ready)] if ready else []
 
     def _score(self, logits: mx.array, targets: Sequence[int]) -> list[SampledTokenLogprob]:

@@ -38,8 +38,9 @@ _Logprob = TypeVar("_Logprob", bound=TokenLogprob)
 class Request:
     """A generation request.
 
-    `cache_id` identifies its detached KV cache, and is 0 while it waits or decodes. `num_computed_tokens` counts the
-    positions in its KV cache. `scheduled_at` is when its prefill first began.
+    `cache_id` identifies its KV cache outside a decode batch, and is 0 while it waits or decodes. `num_computed_tokens`
+    counts the positions in its KV cache. `scheduled_at` is when its prefill first began. A request that resumes an
+    interrupted response has a checkpoint: the tokens generated so far, whose output is replayed.
     """
 
     def __init__(
@@ -78,6 +79,8 @@ class Request:
             0 if params.count_only else _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
         )
         self.scorer = _create_scorer(params, self.prompt, tokenizer, context_tokens)
+
+        # Sampling and grammars.
         self._seed = resolve_seed(params)
         self._logprobs = (
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
@@ -92,16 +95,19 @@ class Request:
         # Sharing the seed gives a draft model the same Gumbel noise, so that similar logits yield the same token.
         self.draft_sampler = Sampler(params.sampling, self._seed)
         self.draft_tokens = self.accepted_draft_tokens = 0
+
+        # Output and stop conditions.
         self.error: Exception | None = None
         self.is_benchmark = bool(params.benchmark)
-        self.allows_drafts = params.benchmark is not True
+        self.allows_drafts = params.benchmark is not True  # The other benchmark mode, "speculative", allows them.
         self._eos_token_ids = frozenset[int]() if self.is_benchmark else tokenizer.eos_token_ids
         self._detokenizer = tokenizer.create_detokenizer(continues_text=prompt.continues_text)
         self._first_token_seconds: float | None = None
         self._num_generated = 0
         self.finish_reason: FinishReason | None = "stop" if params.count_only else None
         self._reports_tokens = params.checkpoint is not None
-        self._replayed = self._replay(params.checkpoint.tokens, tokenizer, context_tokens) if params.checkpoint else []
+        checkpoint = params.checkpoint
+        self._replayed_outputs = self._replay(checkpoint.tokens, tokenizer, context_tokens) if checkpoint else []
         self._queued_at = time.perf_counter()
         self.scheduled_at: float | None = None
 
@@ -117,7 +123,7 @@ class Request:
 
     @property
     def reusable_tokens(self) -> list[int]:
-        """The tokens to look up in the prefix cache."""
+        """The tokens to look up in the prefix cache. A prompt being scored offers just one, so that it never hits."""
         return self.prompt[:1] if self.is_scoring else self.tokens
 
     @property
@@ -144,37 +150,38 @@ class Request:
         return self.scorer.pop_outputs() if self.scorer else []
 
     def append_token(self, token: int) -> list[ParsedOutput]:
-        """Append a sampled token and return the parsed output. Set `finish_reason` if generation ends."""
-        self._first_token_seconds = self._first_token_seconds or time.perf_counter() - self._start_time
-        outputs = self._replayed
-        self._replayed = []
+        """Append a sampled token and return its parsed output, after any replayed. Set `finish_reason` at the end."""
+        if not self._first_token_seconds:
+            self._first_token_seconds = time.perf_counter() - self._start_time
+        outputs = self._replayed_outputs
+        self._replayed_outputs = []
         if self._report_prompt and not self.output_tokens:
             usage = Usage(prompt_tokens=len(self.prompt), cached_tokens=self.cached_tokens)
             outputs.append(TextDelta("", 0, prompt_usage=usage))
-        if self.finish_reason is not None:  # The checkpoint held the whole response, or none is wanted.
+        if self.finish_reason is not None:  # The checkpoint held the whole response, or the request is `count_only`.
             self.output_tokens.append(token)
             return outputs
         logprob = None
         if self._logprobs is not None:
-            logprob = self._add_bytes(self._logprobs.read(token, len(self.output_tokens)))
+            logprob = self._add_token_bytes(self._logprobs.read(token, len(self.output_tokens)))
         parsed = self._process_token(token, logprob)
         if self._reports_tokens:
             return outputs + attach_tokens(parsed, GeneratedToken(token, logprob))
         return outputs + parsed
 
-    def _add_bytes(self, logprob: _Logprob) -> _Logprob:
-        """Add the bytes of the sampled and candidate tokens that are only part of a character."""
+    def _add_token_bytes(self, logprob: _Logprob) -> _Logprob:
+        """Return `logprob` with the raw bytes of each token that is only part of a character, also in its `top`."""
         update: dict[str, object] = {}
         if self._vocabulary is not None and "\N{REPLACEMENT CHARACTER}" in logprob.text:
             update["data"] = tuple(self._vocabulary.get_token_bytes(logprob.token))
         if isinstance(logprob, SampledTokenLogprob):
-            update["top"] = tuple(map(self._add_bytes, logprob.top))
+            update["top"] = tuple(map(self._add_token_bytes, logprob.top))
         return logprob.model_copy(update=update) if update else logprob
 
     def _replay(
         self, tokens: Sequence[GeneratedToken], tokenizer: ModelTokenizer, context_tokens: int
     ) -> list[ParsedOutput]:
-        """Restore the state after a checkpoint's tokens. The scheduler prefills them, as it does after a preemption."""
+        """Parse a checkpoint's tokens and return their output. The scheduler prefills them, as after a preemption."""
         if len(tokens) > self._max_tokens:
             raise ContextOverflowError(len(self.prompt) + len(tokens), context_tokens)
         if tokenizer.vocab_size is not None:
@@ -194,6 +201,7 @@ class Request:
         text = self._detokenizer.add_token(token)
         outputs = self._parser.feed_token(text)
         self._update_grammar()
+        # The grammar of a `Step` covers only a part of the answer, so its end does not stop generation.
         constrains_whole_answer = self._grammar is not None and not isinstance(self._constraint, Step)
         if self._parser.is_finished or (constrains_whole_answer and self._grammar and self._grammar.is_finished):
             self.finish_reason = "stop"
@@ -206,7 +214,7 @@ class Request:
 
     def finish(self, reason: FinishReason) -> Iterator[ParsedOutput | GenerationResult]:
         """Yield the output that is still buffered, and then the result with its usage."""
-        yield from self._replayed
+        yield from self._replayed_outputs
         outputs = [*self._parser.feed(self._detokenizer.flush()), *self._parser.close(is_complete=reason == "stop")]
         logprobs = () if self._logprobs is None else self._logprobs.flush()
         if logprobs:
@@ -251,7 +259,7 @@ class Request:
             self._drop_grammar(error)
 
     def _set_grammar(self, grammar: "Grammar | None") -> None:
-        """Keep the mask among the sampler's processors only while it applies, so that greedy rows are batched."""
+        """Replace the grammar. Its mask is the last logits processor, and is removed so that greedy rows can batch."""
         if self._grammar is not None:
             self._processors.pop()
         if grammar is not None:
@@ -259,6 +267,7 @@ class Request:
         self._grammar = grammar
 
     def _mask_logits(self, logits: Array) -> Array:
+        """Mask the tokens that the grammar forbids. If the grammar fails and is optional, continue without it."""
         try:
             return logits if self._grammar is None else self._grammar(to_mlx(logits))
         except EngineError as error:
@@ -266,7 +275,7 @@ class Request:
             return logits
 
     def _drop_grammar(self, error: Exception) -> None:
-        """Raise `error` unless the request can do without the grammar."""
+        """Continue without the grammar that failed, or raise `error` if the request depends on it."""
         if not self._parser.drop_constraint():
             raise error
         self._set_grammar(None)
@@ -281,15 +290,18 @@ def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_toke
     parts = [json.dumps(tool.model_dump(), ensure_ascii=False) for tool in params.enabled_tools]
     parts += [params.suffix or "", json.dumps(params.template_kwargs, ensure_ascii=False)]
     for message in params.messages:
-        parts.append(message.content.rpartition("</think>")[2] if message.role == "assistant" else message.content)
+        content = message.content
+        if message.role == "assistant":
+            _, _, content = content.rpartition("</think>")
+        parts.append(content)
         parts.extend(call.arguments for call in message.calls)
     text = "\n".join(parts)
-    tokens = 0
     if len(text) <= LONG_PROMPT_CHARACTERS:
         return
+    n_tokens = 0
     for start in range(0, len(text), _SLICE_CHARACTERS):
-        tokens += len(tokenizer.encode(text[start : start + _SLICE_CHARACTERS]))
-        if tokens > 2 * context_tokens:
+        n_tokens += len(tokenizer.encode(text[start : start + _SLICE_CHARACTERS]))
+        if n_tokens > 2 * context_tokens:
             reason = f"the prompt has more than {2 * context_tokens} tokens; the context length is {context_tokens}"
             raise EngineError(reason, "context_overflow")
 
@@ -297,17 +309,18 @@ def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_toke
 def _create_scorer(
     params: ChatParams, prompt: list[int], tokenizer: ModelTokenizer, context_tokens: int
 ) -> PromptScorer | None:
-    """Return a scorer if the request asks for one. Without output, the prompt may fill the whole context."""
+    """Return a scorer if the request asks for prompt logprobs, else None."""
     if params.prompt_logprobs is None:
         return None
     if not prompt or params.images:
         raise EngineError("prompt logprobs require a prompt of text", "bad_request")
-    if len(prompt) > context_tokens:
+    if len(prompt) > context_tokens:  # Scoring needs no room for output, so the prompt may fill the context.
         raise ContextOverflowError(len(prompt), context_tokens)
     return PromptScorer(prompt, params.prompt_logprobs, partial(_describe_token, tokenizer))
 
 
 def _describe_token(tokenizer: ModelTokenizer, token: int) -> tuple[str, tuple[int, ...]]:
+    """Return a token's text, and its raw bytes if it is only part of a character."""
     text = tokenizer.decode_token(token)
     vocabulary = tokenizer.grammar_compiler
     is_partial = "\N{REPLACEMENT CHARACTER}" in text

@@ -96,8 +96,8 @@ class LogprobCollector(LogprobBuffer):
     def gather(self, logprobs: mx.array, token: mx.array, position: int = 0) -> None:
         """Gather the entries of `logprobs` [1, V] for the sampled `token` [1] and the top alternatives."""
         gathered = self._gathered[position] = [mx.take_along_axis(logprobs, token[:, None], axis=-1)]
-        if top := min(self._num_top, logprobs.shape[-1]):
-            top_ids = mx.argpartition(-logprobs, top - 1, axis=-1)[:, :top]
+        if num_top := min(self._num_top, logprobs.shape[-1]):
+            top_ids = mx.argpartition(-logprobs, num_top - 1, axis=-1)[:, :num_top]
             gathered += [top_ids, mx.take_along_axis(logprobs, top_ids, axis=-1)]
         # Evaluate with the token, or this would queue behind the next decode step.
         mx.async_eval(*gathered)  # type: ignore[no-untyped-call]  # its stub has no types
@@ -138,7 +138,8 @@ class Sampler:
         self._temperature = temperature if temperature >= MIN_SAMPLING_VALUE else 0.0
         self._top_k = sampling.top_k
         self._filters: list[LogitsProcessor] = []
-        if (top_p := sampling.top_p or 1.0) < 1:
+        top_p = sampling.top_p or 1.0
+        if top_p < 1:
             self._filters.append(lambda logprobs: _apply_top_p(logprobs, max(top_p, MIN_SAMPLING_VALUE)))
         if min_p := sampling.min_p:
             self._filters.append(lambda logprobs: _apply_min_p(logprobs, min_p))
@@ -162,11 +163,12 @@ class Sampler:
         return token, to_mlx(normalizer)
 
     def _select_token(self, logits: Array, position: int) -> Array:
+        """Apply the logits processors. Then take the argmax at temperature 0, or else filter and sample."""
         for processor in self._processors:
             logits = localize(processor(logits))
         if self._temperature == 0:
             return logits.argmax(axis=-1)
-        # The filters and the noise need log probabilities only up to a constant. This one avoids underflow.
+        # The filters and the noise need logprobs only up to a constant. Subtracting the maximum avoids underflow.
         logprobs = logits - logits.max(axis=-1, keepdims=True)
         vocab_size = logprobs.shape[-1]
         token_ids = None
@@ -177,7 +179,8 @@ class Sampler:
         # Use the Gumbel-max trick. MLX's sampler uses cumulative sums, where rounding differences between batch sizes
         # change about one token in a hundred.
         scores = logprobs * (1 / self._temperature)
-        return sampling_ops.gumbel_argmax(scores, (self._seed << 32) + position, vocab_size, token_ids)
+        position_seed = (self._seed << 32) + position
+        return sampling_ops.gumbel_argmax(scores, position_seed, vocab_size, token_ids)
 
 
 def _mask_below(logprobs: Array, threshold: Array) -> Array:
@@ -185,13 +188,14 @@ def _mask_below(logprobs: Array, threshold: Array) -> Array:
 
 
 def _apply_top_k(logprobs: Array, count: int) -> tuple[Array, Array | None]:
-    """Keep the `count` most likely tokens, and any ties. MLX masks the others.
+    """Keep the `count` most likely tokens and any ties. Return their logprobs and token IDs.
 
-    NumPy removes them and also returns the IDs that remain, so that later filters do not sort the whole vocabulary.
+    For an MLX array, the other tokens are masked and the IDs are None. For a NumPy array they are removed, so that
+    later filters do not sort the whole vocabulary.
     """
     if isinstance(logprobs, mx.array):
         return _mask_below(logprobs, _find_kth_largest(logprobs, count)), None
-    # The threshold of a sample is a lower bound, and two small partitions are much faster than a large one.
+    # Prefilter with the threshold of a strided sample, a lower bound: two small partitions beat one large one.
     sample = logprobs[:, :: math.isqrt(logprobs.shape[-1] // count)]
     token_ids = np.flatnonzero(~(logprobs < _find_kth_largest(sample, count)))
     logprobs = logprobs[:, token_ids]

@@ -17,7 +17,7 @@ Array = Any
 
 
 def localize(x: Array) -> Array:
-    """Return an array in the library that this device samples with."""
+    """Convert an array to the library that this device samples with: NumPy on a CPU. On a GPU, return it unchanged."""
     if device.on_gpu() or isinstance(x, np.ndarray):
         return x
     if x.dtype == mx.bfloat16:
@@ -62,11 +62,12 @@ def logsumexp(x: Array) -> Array:
 def gumbel_argmax(scores: Array, seed: int, vocab_size: int, token_ids: Array | None = None) -> Array:
     """Add Gumbel noise to scores [1, V] and return the best token [1]. All devices agree on a seed, up to rounding.
 
-    In NumPy, the scores may be those of `token_ids` only.
+    NumPy scores may cover only part of the vocabulary, in which case `token_ids` gives the token of each column.
     """
     if isinstance(scores, mx.array):
         return mx.argmax(scores + mx.random.gumbel(scores.shape, key=mx.random.key(seed)), axis=-1)
     [row] = scores
+    # Noise cannot lift a token that is further than `SAMPLING_RANGE` below the best, so those are skipped.
     columns = np.flatnonzero(~(row < row.max() - SAMPLING_RANGE))
     candidates = columns if token_ids is None else token_ids[columns]
     if device.has_cpu_kernels():

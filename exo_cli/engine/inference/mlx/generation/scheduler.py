@@ -2,7 +2,7 @@
 
 Each step runs either one prefill chunk (part of a long prompt, or several short ones) or one decode pass per batch.
 While both have work, `time_slicer.py` divides the time. The last prefill chunk yields the first token, so no position
-is computed twice.
+is computed twice. A queued request has a `cache_id` only once its prefill has begun.
 """
 
 import math
@@ -77,18 +77,18 @@ def select_prefill_batch(
     chunk_tokens: int,
     turns: PrefillTurns,
 ) -> list[Request]:
-    """Select either one partly prefilled request or a batch of new requests that fit in memory.
+    """Select either one partly prefilled request or a batch of new requests that fit in memory, if any.
 
-    Clients take turns, and so do the requests of each. A new request waits if another request will finish computing
-    their shared prefix sooner than it could in every other turn, or if a client with fewer running requests is
-    waiting for memory. No prompt is delayed by sharing its pass with those of a client that holds more seats.
+    Clients take turns, and so do the requests of each. A new request is passed over if it should wait for another to
+    compute their shared prefix, or if a client with fewer running requests is waiting for memory. A prompt is never
+    batched with, and so delayed by, those of a client that has more requests.
     """
     prefilling = [other for other in prefill_queue if other.cache_id]
     running = [*prefilling, *decoding]
     n_running = Counter(other.client_id for other in running)
     max_running = len(running)
     turns.update([request.client_id for request in prefill_queue])
-    n_seats = Counter(other.client_id for other in (*prefill_queue, *decoding))
+    n_total = Counter(other.client_id for other in (*prefill_queue, *decoding))
     for request in sorted(prefill_queue, key=lambda request: turns.rank(request.client_id)):
         # Move the request to the back, so that its client's other requests come first next time.
         prefill_queue.remove(request)
@@ -101,18 +101,21 @@ def select_prefill_batch(
             continue
         if cache_manager.can_admit(request, running):
             cache_manager.restore_from_disk(request)
-            others = [
+            batchable = [
                 other
                 for other in prefill_queue
-                if n_running[other.client_id] <= max_running and n_seats[other.client_id] <= n_seats[request.client_id]
+                if n_running[other.client_id] <= max_running and n_total[other.client_id] <= n_total[request.client_id]
             ]
-            return _extend_prefill_batch(request, others, running, cache_manager, chunk_tokens)
-        max_running = n_running[request.client_id]  # Clients with more running requests must not take the memory.
+            return _extend_prefill_batch(request, batchable, running, cache_manager, chunk_tokens)
+        max_running = n_running[request.client_id]  # It waits for memory, which busier clients must not take.
     return []
 
 
 def _should_wait_for_prefix(request: Request, prefilling: Request, cache_manager: KVCacheManager) -> bool:
-    """Return whether `prefilling` finishes sooner than `request` could compute their prefix in every other turn."""
+    """Return whether waiting to reuse the shared prefix of `prefilling` is faster than computing it again.
+
+    The two requests would take turns, so computing the prefix takes as long as prefilling twice its tokens.
+    """
     remaining_tokens = len(prefilling.tokens) - prefilling.num_computed_tokens
     return remaining_tokens <= 2 * cache_manager.count_reusable_tokens(request, prefilling)
 
@@ -132,17 +135,19 @@ def _extend_prefill_batch(
         if other is request or other.cache_id or other.images or other.is_scoring:
             continue
         if cache_manager.count_reusable_tokens(other, request) > _MAX_WASTED_TOKENS:
-            continue
+            continue  # It does better to wait and reuse the prefix that `request` computes.
         if cache_manager.can_admit(other, running + candidates):
             candidates.append(other)
-    # Count uncached tokens only now, because admission may have evicted prefixes.
+
+    # Add candidates while the padding stays small. Count uncached tokens only now: admission may have evicted prefixes.
     prefill_batch = [request]
     lengths = [cache_manager.count_uncached_tokens(request)]
     for other in candidates[1:]:
         new_lengths = [*lengths, cache_manager.count_uncached_tokens(other)]
         rows = len(new_lengths)
         width = max(new_lengths)
-        limit = min(_MAX_PREFILL_BATCH_CHUNKS * chunk_tokens, sum(new_lengths) + _MAX_WASTED_TOKENS * (rows - 1))
+        tokens_with_max_padding = sum(new_lengths) + _MAX_WASTED_TOKENS * (rows - 1)
+        limit = min(_MAX_PREFILL_BATCH_CHUNKS * chunk_tokens, tokens_with_max_padding)
         kv_len = max(len(row.tokens) for row in (*prefill_batch, other))
         if rows * width <= limit and cache_manager.fits_workspace(rows, width, kv_len):
             prefill_batch = [*prefill_batch, other]
@@ -220,7 +225,7 @@ class Scheduler:
         if self._uses_checkpoints and not params.count_only:
             boundaries = find_turn_boundaries(params, tokenizer, tokenizer.encode, len(request.prompt))
             self._cache_manager.checkpoint_positions[request] = boundaries
-        if params.count_only and not request.scorer:
+        if params.count_only and not request.scorer:  # Counting tokens needs no forward pass.
             self._count_queue.append(request)
         else:
             self._prefill_queue.append(request)
@@ -250,10 +255,10 @@ class Scheduler:
             for request in prefill_batch:
                 for output in request.pop_prompt_logprobs():
                     yield request.task_id, output
-            if sampled is None:
+            if sampled is None:  # The prompt has more chunks.
                 yield first.task_id, TextDelta("", 0, prefill=_describe_progress(first))
             else:
-                # From here on, an error fails all running requests.
+                # Empty `prefill_batch`, so that an error from here on fails all running requests, not just these.
                 prefilled = prefill_batch
                 prefill_batch = []
                 yield from self._start_decoding(prefilled, sampled)
@@ -280,7 +285,7 @@ class Scheduler:
         return min(chunk_tokens, self._config.interleaved_chunk_tokens) if any(self._decode_batches) else chunk_tokens
 
     def _next_chunk(self, request: Request, chunk_tokens: int) -> list[int]:
-        """Return the next tokens to prefill: as many as fit in the workspace, up to the next checkpoint."""
+        """Return the next tokens to prefill: as many as fit in the workspace, up to the next cache checkpoint."""
         start = request.num_computed_tokens
         tokens = request.tokens
         if request.is_scoring:
@@ -311,13 +316,13 @@ class Scheduler:
             yield from decode_batch.finish_cancelled()
 
     def _schedule_prefill(self) -> list[Request]:
-        """Select the next prefill batch, or none if it is decode's turn."""
+        """Select the next prefill batch. It is empty if no queued request can run, or if it is decode's turn."""
         decoding = self._decoding
         chunk_tokens = self._chunk_tokens
         now = time.perf_counter()
         if not self._slicer.allows_prefill(chunk_tokens, is_decoding=bool(decoding)) or not self._prefill_queue:
             return []
-        # A batch is a single pass, during which the stages of a pipeline take turns.
+        # A batch is a single pass, in which pipeline stages cannot overlap, so its size is divided by their number.
         batch_tokens = min(chunk_tokens, self._config.chunk_tokens // self._model_runner.num_microbatches)
         prefill_batch = select_prefill_batch(
             self._prefill_queue, decoding, self._cache_manager, batch_tokens, self._turns
@@ -327,11 +332,13 @@ class Scheduler:
         return prefill_batch
 
     def _prefill(self, prefill_batch: list[Request]) -> tuple[int, SampledTokens | None]:
-        """Prefill one chunk. Return its size with padding and, after the last chunk, the first tokens."""
+        """Prefill one chunk. Return its padded size, and the first sampled tokens (None before the last chunk)."""
         first = prefill_batch[0]
         if not first.cache_id:
             self._cache_manager.allocate(prefill_batch)
         self._cache_manager.checkpoint_if_due(first)
+
+        # Cut the next chunk from each prompt.
         chunk_tokens = self._chunk_tokens
         n_stages = self._model_runner.num_microbatches
         if n_stages > 1 and len(prefill_batch) == 1:
@@ -342,6 +349,8 @@ class Scheduler:
         longest = max(map(len, chunks))
         is_last = first.num_computed_tokens + len(chunks[0]) == len(first.tokens)
         input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])  # Left-padded.
+
+        # Run the forward pass, which returns logits only for the last chunk.
         if first.images is not None:
             start = first.num_computed_tokens
             self._model_runner.set_image_inputs(first.images.prefill_inputs(start, start + longest))
@@ -352,6 +361,8 @@ class Scheduler:
         for request, chunk in zip(prefill_batch, chunks, strict=True):
             request.num_computed_tokens += len(chunk)
         sampled = None if logits is None else sample_batch(prefill_batch, logits)
+
+        # Offer an unbatched prompt to the prefix cache.
         if len(prefill_batch) == 1:
             self._cache_manager.save_chunk(first, first.num_computed_tokens - longest)
         if sampled is not None and len(prefill_batch) == 1:
@@ -374,26 +385,26 @@ class Scheduler:
         """Decode one token per request, overlapping each batch's forward pass with the output of the others."""
         yield from self._preempt_if_needed()
         yield from self._rebalance()
-        busy = [batch for batch in self._decode_batches if batch]
+        active_batches = [batch for batch in self._decode_batches if batch]
         drafter = self._select_drafter()
-        if len(busy) > 1:
-            for decode_batch in busy:
+        if len(active_batches) > 1:
+            for decode_batch in active_batches:
                 yield from decode_batch.decode()
-        elif busy and drafter is not None:
-            yield from self._speculate(busy[0], drafter)
-        elif busy:
-            yield from self._decode_alone(busy[0])
+        elif active_batches and drafter is not None:
+            yield from self._speculate(active_batches[0], drafter)
+        elif active_batches:
+            yield from self._decode_only_batch(active_batches[0])
         self._steps += 1
         if self._steps % _CLEAR_EVERY_STEPS == 0:
             mx.clear_cache()
 
-    def _decode_alone(self, decode_batch: DecodeBatch) -> Iterator[tuple[str, EngineOutput]]:
+    def _decode_only_batch(self, decode_batch: DecodeBatch) -> Iterator[tuple[str, EngineOutput]]:
         yield from decode_batch.decode()
-        if not self._model_runner.is_lazy:
+        if not self._model_runner.is_lazy:  # There is no other batch to overlap with, so emit the tokens now.
             yield from decode_batch.synchronize()
 
     def _select_drafter(self) -> Drafter | None:
-        """Return the drafter of a request that decodes alone."""
+        """Return the drafter of the only decoding request, creating it if needed. Return None to decode plainly."""
         decoding = self._decoding
         config = self._config.speculation
         if config is None or len(decoding) != 1 or not decoding[0].allows_drafts:
@@ -403,13 +414,17 @@ class Scheduler:
         return self._drafter
 
     def _speculate(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
-        """Fill the pipeline with windows and verify the oldest, or time a plain step if no draft would pay."""
+        """Run one step of speculative decoding, or a plain step if no draft would pay off.
+
+        A window is one forward pass that verifies a draft. This starts as many as the pipeline can use, and then emits
+        the tokens of the oldest.
+        """
         request = drafter.request
-        if decode_batch.unverified:
+        if decode_batch.unverified:  # Windows are in flight, so the draft continues theirs.
             draft = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
         elif not drafter.is_promising():
             # A draft needs the latest token. Waiting for that in every step would leave a lazy runner's device idle.
-            yield from self._time_step(decode_batch, drafter)
+            yield from self._decode_and_time(decode_batch, drafter)
             return
         else:
             yield from decode_batch.synchronize()
@@ -417,32 +432,35 @@ class Scheduler:
                 return
             draft = drafter.propose()
             if not draft:
-                yield from self._decode_alone(decode_batch)
+                yield from self._decode_only_batch(decode_batch)
                 return
+
         while draft:
-            # The cache grows faster than `_preempt_if_needed` assumes.
+            # Drafts grow the cache faster than `_preempt_if_needed` assumes, so each reserves its own memory.
             length = request.num_computed_tokens + len(decode_batch.unverified) + len(draft)
             if not self._cache_manager.reserve_draft(length, decode_batch.n_in_flight + 1):
                 break
             decode_batch.start_window(draft)
             draft = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
-        n_accepted = request.accepted_draft_tokens
-        yield from decode_batch.verify_window()
-        stage_seconds = None if self._is_prefilling else self._model_runner.stage_seconds
-        drafter.record_verification(request.accepted_draft_tokens - n_accepted, decode_batch.n_lost, stage_seconds)
 
-    def _time_step(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
-        """Decode a plain step, and record its time unless other work has a share in it."""
-        is_plain = not (self._is_prefilling or decode_batch.n_lost)
-        length = len(drafter.request.output_tokens)
+        n_accepted_before = request.accepted_draft_tokens
+        yield from decode_batch.verify_window()
+        n_accepted = request.accepted_draft_tokens - n_accepted_before
+        stage_seconds = None if self._is_prefilling else self._model_runner.stage_seconds
+        drafter.record_verification(n_accepted, decode_batch.n_lost, stage_seconds)
+
+    def _decode_and_time(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
+        """Decode a plain step, and record its time as the baseline for drafts unless it included other work."""
+        is_undisturbed = not (self._is_prefilling or decode_batch.n_lost)
+        n_tokens_before = len(drafter.request.output_tokens)
         start_time = time.perf_counter()
-        yield from self._decode_alone(decode_batch)
-        if is_plain and decode_batch and len(drafter.request.output_tokens) > length:
+        yield from self._decode_only_batch(decode_batch)
+        if is_undisturbed and decode_batch and len(drafter.request.output_tokens) > n_tokens_before:
             drafter.costs.record_step(time.perf_counter() - start_time)
 
     def _preempt_if_needed(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Preempt the newest request of the client that has the most, while the KV caches exceed the memory."""
-        if self._steps % CACHE_GROWTH_TOKENS:
+        """While the KV caches exceed the memory, preempt the newest request of the client with the most requests."""
+        if self._steps % CACHE_GROWTH_TOKENS != 0:  # Each check leaves room for this many more tokens.
             return
         for decode_batch in self._decode_batches:
             yield from decode_batch.synchronize()
@@ -451,7 +469,7 @@ class Scheduler:
             fits = self._cache_manager.ensure_capacity([request.num_computed_tokens for request in decoding])
             if fits or len(decoding) == 1:
                 return
-            # Among batches of equal size, the last one has the newest request.
+            # `select_excess` prefers later requests. Among batches of equal size, the last one has the newest.
             batches = {request: batch for batch in sorted(self._decode_batches, key=len) for request in batch.requests}
             preempted = select_excess({request: request.client_id for request in batches})
             batches[preempted].preempt(preempted)
@@ -464,13 +482,18 @@ class Scheduler:
         if len(largest) - len(smallest) > 1:
             yield from largest.synchronize()
             yield from smallest.synchronize()
-            if len(largest) - len(smallest) > 1:
+            if len(largest) - len(smallest) > 1:  # Requests may have finished while synchronizing.
                 smallest.steal_request(largest)
 
     def _fail_requests(self, error: Exception, prefill_batch: list[Request]) -> Iterator[tuple[str, EngineOutput]]:
-        """Fail only the prefill batch after a prefill error; otherwise fail all running requests."""
+        """Yield `error` for the requests that it affects, and free their KV caches.
+
+        An error in a prefill pass fails only `prefill_batch`. Any other error, or a failed rank, fails all running
+        requests. Those that have not started stay queued.
+        """
         self._model_runner.set_image_inputs(None)
-        if prefill_batch and prefill_batch[0].cache_id and getattr(error, "code", None) != "rank_failed":
+        has_rank_failed = getattr(error, "code", None) == "rank_failed"
+        if prefill_batch and prefill_batch[0].cache_id and not has_rank_failed:
             for failed_request in prefill_batch:
                 self._prefill_queue.remove(failed_request)
                 self._cache_manager.drop(failed_request)

@@ -14,45 +14,50 @@ _CHUNKS_PER_BUBBLE = 5
 class TimeSlicer:
     """Alternates slices of prefill and decode.
 
-    A prefill slice is a chunk's worth of tokens. A decode slice is one step, which gives the highest throughput, plus
-    the time that prefill owes for having delayed the streams of other clients.
+    A prefill slice is a chunk's worth of tokens. A decode slice is one step, which gives the highest throughput, plus a
+    credit of time that decode earns whenever a prefill delays the streams of other clients.
     """
 
     def __init__(self, n_stages: int) -> None:
         self._n_stages = n_stages
         self._slice_tokens = self._n_pipelined_chunks = self._n_draining_steps = 0
-        self._owed_seconds = 0.0
+        self._decode_credit_seconds = 0.0
 
     def allows_prefill(self, chunk_tokens: int, *, is_decoding: bool) -> bool:
-        """Return whether the next step may be a prefill."""
+        """Return whether the next step may be a prefill. It always may if nothing is decoding."""
         if not is_decoding:
             self._n_pipelined_chunks = 0
             self._n_draining_steps = 0
-            self._owed_seconds = 0.0
+            self._decode_credit_seconds = 0.0
             return True
-        if not self._slice_tokens:
-            return self._owed_seconds <= 0 and not self._n_draining_steps
+        if not self._slice_tokens:  # A decode slice is running. It lasts until its credit is spent.
+            return self._decode_credit_seconds <= 0 and not self._n_draining_steps
+        # A prefill slice is running. In a pipeline it lasts several chunks, to amortize the bubble at its end.
         is_filling_pipeline = 0 < self._n_pipelined_chunks < _CHUNKS_PER_BUBBLE * (self._n_stages - 1)
         return self._slice_tokens < chunk_tokens or is_filling_pipeline
 
     def record_prefill(self, n_tokens: int, seconds: float, *, delays_others: bool, is_last: bool) -> None:
-        """Record a prefill pass. Unless it `is_last` of its prompt, the later stages of a pipeline still run it."""
+        """Record a prefill pass of `n_tokens` that took `seconds` on this rank.
+
+        `delays_others` means that other clients are decoding. `is_last` marks a prompt's final chunk; any other chunk
+        is still running on the later stages of a pipeline.
+        """
         self._slice_tokens += n_tokens
         if delays_others:
-            self._owed_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
+            self._decode_credit_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
         is_pipelined = delays_others and not is_last and self._n_stages > 1
         self._n_pipelined_chunks = self._n_pipelined_chunks + 1 if is_pipelined else 0
         # The decode passes that are already in flight return first, and the next one waits behind the chunks.
         self._n_draining_steps = self._n_stages + 1 if is_pipelined else 0
 
     def record_decode(self, seconds: float) -> None:
-        """Record a decode step. Waiting for a pipeline to drain counts as prefill."""
+        """Record a decode step, which spends credit. A step that waits behind prefill chunks earns credit instead."""
         self._slice_tokens = self._n_pipelined_chunks = 0
         if self._n_draining_steps:
             self._n_draining_steps -= 1
-            self._owed_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
-        elif self._owed_seconds > 0:
-            self._owed_seconds -= seconds
+            self._decode_credit_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
+        elif self._decode_credit_seconds > 0:
+            self._decode_credit_seconds -= seconds
 
 
 class PrefillTurns:
@@ -66,7 +71,10 @@ class PrefillTurns:
         self._n_tokens = 0
 
     def update(self, clients: Collection[ClientId]) -> None:
-        """Set the clients that have prompts. A newcomer ends the current turn, and comes before its client's next."""
+        """Set the clients that have prompts, and move the current client to the back if its turn is over.
+
+        A turn ends after `turn_tokens`, or as soon as a new client arrives, who then goes ahead of the current one.
+        """
         is_over = self._n_tokens >= self._turn_tokens or any(client not in self._rotation for client in clients)
         self._rotation.update(clients, self._client if is_over else None)
         if is_over:

@@ -35,10 +35,10 @@ def convert_gguf_cached(
     *,
     native: bool = False,
 ) -> Path:
-    """Return the cached conversion of `source`, after adding what `layers` (by default, all) still lack.
+    """Return the directory of the cached conversion of `source`, after converting any of `layers` that it lacks.
 
-    Each layer has its own file, so the directory is like a partial download. The tokenizer goes with layer 0.
-    With `native`, the directory lacks the weights that `NativeWeights` reads from `source`.
+    `layers` defaults to all. Each layer has its own file, so the directory is like a partial download. The tokenizer
+    goes with layer 0. With `native`, the directory lacks the weights that `NativeWeights` reads from `source`.
     """
     folder = _update_cache(cache_folder, _Converter(source, on_progress, native=native), layers)
     _release_heap()
@@ -47,12 +47,12 @@ def convert_gguf_cached(
 
 def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | None) -> Path:
     """Create the conversion's directory, delete those of older formats, and write the files that `layers` lack."""
-    *outdated, complete, native = (cache_folder / name for name in cache_names(list(converter.headers)))
-    folder = native if converter.is_native else complete
+    *outdated, complete_folder, native_folder = (cache_folder / name for name in cache_names(list(converter.headers)))
+    folder = native_folder if converter.is_native else complete_folder
 
     def create_folder(temp_dir: Path) -> None:
         converter.write_configs(temp_dir, has_index=True)
-        inherit_legacy_identity(temp_dir, outdated[_EXACT_VERSION - 1])
+        inherit_legacy_identity(temp_dir, outdated[_EXACT_VERSION - 1])  # Its saved prefixes remain usable.
 
     create_once(folder, create_folder)
     for old_folder in outdated:
@@ -86,7 +86,7 @@ def convert_gguf(source: Path, target: Path, on_progress: Progress = lambda *_: 
 
 
 def _release_heap() -> None:
-    """glibc otherwise keeps the heap used to build the tokenizer, which is not part of the runner's reservation."""
+    """Return freed memory to the system. glibc would keep the tokenizer's, which the runner has not reserved."""
     if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         malloc_trim(ctypes.c_size_t(0))
 
@@ -95,7 +95,7 @@ def _group_by_file(weights: Iterable[Weight]) -> dict[str, list[Weight]]:
     """Put weights that the same layers need in one file."""
     files = defaultdict[str, list[Weight]](list)
     for weight in weights:
-        layers = layers_by_file({weight.name: ""})[""]
+        layers = layers_by_file({weight.name: ""})[""]  # The layers that need this weight, under a dummy file name.
         files[f"model-layers-{'-'.join(map(str, layers))}.safetensors"].append(weight)
     return files
 
@@ -126,6 +126,7 @@ class _Converter:
         return Vocabulary(read_header(self._source, VOCABULARY_KEYS).metadata)
 
     def write_configs(self, folder: Path, *, has_index: bool) -> None:
+        """Create `folder` with the model's and the tokenizer's configs and, if `has_index`, the weight index."""
         config = self.plan.config | self._vocabulary.build_model_config()
         if self.plan.rope_tensors:
             config |= self._read_rope_factors()

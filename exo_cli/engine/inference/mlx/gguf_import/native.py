@@ -28,12 +28,12 @@ from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 _CHUNK_BYTES, _MAX_THREADS = 1 << 20, 8
 """Each thread's heap keeps a chunk, which placement does not reserve. Eight threads outpace an SSD."""
-_LINE_FLOATS = 16
+_CACHE_LINE_FLOATS = 16
 _FLOAT_TYPES = {"F32": mx.float32, "F16": mx.float16, "BF16": mx.bfloat16}
 
 
 class NativeWeights:
-    """The native weights that one stage needs. `placeholders` has an array without memory for each, by name."""
+    """The weights that a stage reads from a GGUF file as stored. `placeholders` has a dummy array for each name."""
 
     def __init__(self, headers: Mapping[Path, Header], layers: range) -> None:
         plan = plan_conversion(list(headers.values()), native=True)
@@ -42,12 +42,12 @@ class NativeWeights:
         self._weights = {id(self.placeholders[weight.name]): weight for weight in weights}
         self._reader = TensorReader(headers, min(_MAX_THREADS, usable_cpu_count()))
         self._loaded: dict[str, mx.array | GgmlMatrix] = {}
-        # NumPy asks for huge pages only in large arrays, and they fill several times faster than small pages.
+        # All quantized weights share one arena: NumPy uses huge pages, which fill much faster, only in large arrays.
         arena_floats = 0
         for weight in weights:
             if weight.tensor.type.name not in _FLOAT_TYPES:
                 padded_bytes = weight.size_bytes + PANEL_ROWS * _count_row_bytes(weight)
-                arena_floats += padded_bytes // 4 + _LINE_FLOATS
+                arena_floats += padded_bytes // 4 + _CACHE_LINE_FLOATS
         self._arena = aligned_zeros(arena_floats)
 
     def check_unchanged(self, sanitized: Mapping[str, mx.array]) -> None:
@@ -56,7 +56,7 @@ class NativeWeights:
             raise ValueError(f"the model does not take {self._weights[min(changed)].name} as it is stored")
 
     def read_into(self, root: Any) -> None:
-        """Replace the placeholders in a module and its children.
+        """Replace the placeholders under `root` with the file's data: a float `weight` or a quantized `ggml_matrix`.
 
         Raises:
             EngineError: The file is unreadable, or the model holds a placeholder other than as a `weight`.
@@ -76,7 +76,7 @@ class NativeWeights:
             del module["weight"]
             # This takes no memory, but counts the blocks among the parameters' bytes.
             module.ggml_bytes = mx.broadcast_to(mx.array(0, mx.uint8), (*weight.shape[:-1], loaded.row_bytes))
-            has_permuted_columns = 1 not in weight.swapped_columns
+            has_permuted_columns = 1 not in weight.swapped_columns  # Swapping with an axis of size 1 changes nothing.
             if has_permuted_columns:
                 vars(module)["swapped_columns"] = weight.swapped_columns
         parameters: Any = tree_flatten(root.parameters())
@@ -92,8 +92,9 @@ class NativeWeights:
         return matrix
 
     def _allocate(self, size: int) -> Array:
+        """Take `size` floats from the arena, keeping the remainder aligned to a cache line."""
         array = self._arena[:size]
-        self._arena = self._arena[size + -size % _LINE_FLOATS :]
+        self._arena = self._arena[size + -size % _CACHE_LINE_FLOATS :]
         return array
 
     def _read_floats(self, weight: Weight) -> mx.array:

@@ -36,7 +36,7 @@ class TensorReader:
     def visit_rows(self, weight: Weight, n_rows: int, visit: Callable[[int, Array], None]) -> None:
         """Call `visit(first_row, rows)` from several threads with uint8 chunks [n_rows, row_bytes] of a weight.
 
-        Rows are in the weight's order, and those of experts follow each other.
+        Rows come in the converted weight's order, not the file's, with one expert's rows after another's.
 
         Raises:
             EngineError: The file is unreadable or truncated.
@@ -45,12 +45,12 @@ class TensorReader:
         row_bytes = tensor.size_bytes // math.prod(tensor.shape[: weight.row_axis + 1])
         expert_starts = np.arange(0, tensor.size_bytes // row_bytes, tensor.shape[weight.row_axis])
         rows_in_expert = np.concatenate([_list_rows(rows) for rows in weight.rows])
-        order = (expert_starts[:, None] + rows_in_expert).ravel()
+        row_indexes = (expert_starts[:, None] + rows_in_expert).ravel()
 
         def visit_chunk(first_row: int) -> None:
-            visit(first_row, self._read(tensor, order[first_row : first_row + n_rows], row_bytes))
+            visit(first_row, self._read(tensor, row_indexes[first_row : first_row + n_rows], row_bytes))
 
-        list(self._executor.map(visit_chunk, range(0, len(order), n_rows)))
+        list(self._executor.map(visit_chunk, range(0, len(row_indexes), n_rows)))
 
     def _read(self, tensor: Tensor, indexes: Array, row_bytes: int) -> Array:
         """Read a tensor's rows at `indexes`, with one system call for each run of consecutive rows."""
@@ -70,4 +70,5 @@ class TensorReader:
 
 
 def _list_rows(rows: Rows) -> Array:
+    """Return the file's row indexes for a range of rows, undoing the permutation that its `grid` describes."""
     return np.arange(rows.start, rows.start + rows.size).reshape(*rows.grid, -1).swapaxes(1, 2).ravel()

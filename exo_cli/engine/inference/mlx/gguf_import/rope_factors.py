@@ -14,15 +14,15 @@ _MIN_STOPPING_DIVISOR = 1e20
 
 
 def read_rope_factors(config: Config, divisors: Mapping[str, Array]) -> Config:
-    """Return the settings that replace those of a planned config, given the values of its RoPE tensors by name.
+    """Return the config keys to override, given the values of a GGUF file's RoPE tensors by name.
 
     Raises:
         UnsupportedGgufError: The values describe a scaling that has no such settings.
     """
-    if ROPE_FREQS not in divisors:
+    if ROPE_FREQS not in divisors:  # LongRoPE.
         factors = {key: divisors[name].tolist() for key, name in LONGROPE_FACTORS.items()}
         return {"rope_scaling": config["rope_scaling"] | factors}
-    if by_layer_type := config.get("rope_parameters"):
+    if by_layer_type := config.get("rope_parameters"):  # Proportional RoPE, in the full-attention layers.
         share = {"partial_rotary_factor": _measure_rotating_share(divisors[ROPE_FREQS])}
         return {"rope_parameters": by_layer_type | {"full_attention": by_layer_type["full_attention"] | share}}
     if np.all(divisors[ROPE_FREQS] == 1):
@@ -31,7 +31,7 @@ def read_rope_factors(config: Config, divisors: Mapping[str, Array]) -> Config:
 
 
 def _measure_rotating_share(divisors: Array) -> float:
-    """Proportional RoPE rotates only the first frequencies. GGUF stops the others with a huge divisor."""
+    """Return the fraction of frequencies that proportional RoPE rotates: those before the huge divisors."""
     n_rotating = int(np.count_nonzero(divisors == 1))
     if not (n_rotating and np.all(divisors[n_rotating:] > _MIN_STOPPING_DIVISOR)):
         raise UnsupportedGgufError(f"tensor {ROPE_FREQS} with scaling other than proportional RoPE")
@@ -39,16 +39,15 @@ def _measure_rotating_share(divisors: Array) -> float:
 
 
 def _fit_llama3_scaling(divisors: Array, theta: float) -> Config:
-    """Return the parameters of Llama 3's scaling.
+    """Return the parameters of Llama 3's RoPE scaling that reproduce `divisors`, or raise UnsupportedGgufError.
 
     Each divisor is `1 / ((1 - s) / factor + s)`, where s rises linearly from 0 to 1 as the number of rotations within
     the original context goes from `low` to `high`.
     """
     factor = float(divisors.max())
-    low = 1.0
-    high = 4.0
+    low, high = 1.0, 4.0  # Llama 3's defaults, kept if the ramp has too few points to fit.
     rotations = _LLAMA3_ORIGINAL_CONTEXT / (2 * np.pi * theta ** (np.arange(len(divisors)) / len(divisors)))
-    ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)
+    ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)  # The frequencies with 0 < s < 1.
     if len(np.unique(divisors[ramp])) > 1:
         # Solve for s on the ramp, and fit the line `rotations = low + width * s`.
         width, low = map(float, np.polyfit((factor / divisors[ramp] - 1) / (factor - 1), rotations[ramp], 1))

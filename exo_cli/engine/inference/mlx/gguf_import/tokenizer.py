@@ -35,7 +35,7 @@ class Vocabulary:
         return self._metadata.get(f"tokenizer.ggml.{name}", default)
 
     def build_model_config(self) -> dict[str, Any]:
-        """Return the keys of config.json that name tokens."""
+        """Return config.json's stop, BOS and suppressed token IDs. Stop tokens are declared, or known by their text."""
         declared = (self._get(f"{name}_token_id") for name in ("eos", "eot", "eom"))
         # In the Harmony format, <|end|> only ends one message of a response.
         stop_tokens = _STOP_TOKENS - {"<|end|>"} if "<|return|>" in self._tokens else _STOP_TOKENS
@@ -73,13 +73,14 @@ class Vocabulary:
         tokenizer.add_tokens(self._list_added_tokens())
         adds_bos = self._get("add_bos_token", model != BYTE_LEVEL or get_pre_tokenizer(self._metadata).adds_bos)
         bos = self._get("bos_token_id")
-        # As in llama.cpp: the first character-level files wrongly declined the BOS token.
+        # Character-level models always get a BOS token, as in llama.cpp, because early files wrongly disabled it.
         if (adds_bos or model == CHARACTER_LEVEL) and bos is not None:
             special_tokens = [{"id": "bos", "ids": [bos], "tokens": [self._tokens[bos]]}]
             tokenizer.post_processor = processors.TemplateProcessing("bos $A", special_tokens=special_tokens)
         return tokenizer
 
     def _list_added_tokens(self) -> list[Any]:
+        """Return the unknown, control and user-defined tokens, which are matched whole before the text is split."""
         from tokenizers import AddedToken
 
         added = []
@@ -121,6 +122,7 @@ class Vocabulary:
         return merges
 
     def _build_sentencepiece(self) -> Any:
+        """Return a BPE tokenizer with byte fallback that marks spaces as SentencePiece does."""
         from tokenizers import Tokenizer, decoders, models, normalizers
 
         has_scores = self._get("model") == SENTENCEPIECE

@@ -33,7 +33,7 @@ def read_floats(reader: TensorReader, tensor: Tensor) -> Array:
 def write_safetensors(
     reader: TensorReader, weights: Sequence[Weight], target: Path, on_written: Callable[[int], None]
 ) -> None:
-    """Convert `weights` into the file `target`, reporting the size of each."""
+    """Convert `weights` into the safetensors file `target`, calling `on_written` with the bytes of each."""
     index: dict[str, Any] = {"__metadata__": {"format": "mlx"}}
     offsets = dict[str, int]()
     end = 0
@@ -45,13 +45,15 @@ def write_safetensors(
         index[parameter.name] = {"dtype": parameter.dtype, "shape": parameter.shape, "data_offsets": (start, end)}
     encoded = json.dumps(index).encode()
     encoded += b" " * (-len(encoded) % 8)  # Align the data to 8 bytes.
-    # The safetensors library can only write tensors that are all in memory at once.
+
+    # Threads write each chunk of rows at its offset. The safetensors library needs all tensors in memory at once.
     with target.open("wb") as out:
         data_start = out.write(struct.pack("<Q", len(encoded)) + encoded)
         lock = threading.Lock()
 
         def write_rows(weight: Weight, first_row: int, rows: Array) -> None:
             for parameter, array in zip(weight.parameters, _convert_rows(rows, weight), strict=True):
+                # Restore the order of the columns, which GGUF may store permuted.
                 data = array.reshape(len(rows), *weight.swapped_columns, -1).swapaxes(1, 2).tobytes()
                 with lock:
                     out.seek(data_start + offsets[parameter.name] + first_row * len(data) // len(rows))
@@ -69,13 +71,17 @@ def _decode(blocks: Array, kind: TensorType) -> Array:
 
 
 def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
-    """Return the values of each of a weight's parameters, in row-major order but in any shape."""
+    """Convert raw GGUF rows to the weight's parameters: one float array, or packed codes, scales and any biases.
+
+    The values are in row-major order but in any shape. An exact format keeps the file's scales and codes; any other is
+    decoded and quantized again.
+    """
     ggml_type = weight.tensor.type
     target = weight.format
     blocks = rows.reshape(-1, ggml_type.block_bytes)
-    if weight.function:
+    if weight.function:  # It undoes a transformation that the GGUF converter applied.
         return (_FUNCTIONS[weight.function](_decode(blocks, ggml_type)),)
-    if target is None:
+    if target is None:  # The weight is not to be quantized.
         is_float = ggml_type.block_size == 1
         return (blocks if is_float else _decode(blocks, ggml_type).astype(np.float16),)
     if target.mode == "mxfp4":
@@ -84,10 +90,10 @@ def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
         groups = _decode(blocks, ggml_type).reshape(-1, target.group_size)
         scales, biases = np.array(fit_scales_and_biases(groups, target.bits), np.float16).astype(np.float32)
         return _quantize_and_pack(groups, scales, biases, target.bits)
-    scales, biases = _scales_and_biases(blocks, ggml_type)
-    if biases is None:  # From the rounded scale, so that the middle code stays zero.
+    scales, biases = _read_scales_and_biases(blocks, ggml_type)
+    if biases is None:  # A symmetric type. Derive the bias from the rounded scale, so that the middle code stays zero.
         biases = scales.astype(np.float16).astype(np.float32) * -(1 << (target.bits - 1))
-    if target.bits == 4:  # The bulk of most models, so it is not decoded.
+    if target.bits == 4:  # A fast path for the bulk of most models: repack the codes without decoding them.
         return _reorder_nibbles(blocks, ggml_type), scales.astype(np.float16), biases.astype(np.float16)
     return _quantize_and_pack(_decode(blocks, ggml_type).reshape(-1, GROUP_SIZE), scales, biases, target.bits)
 
@@ -102,7 +108,7 @@ def _quantize_and_pack(groups: Array, scales: Array, biases: Array, bits: int) -
     return quantize_groups(groups, scales, biases, bits), scales.astype(np.float16), biases.astype(np.float16)
 
 
-def _scales_and_biases(blocks: Array, kind: TensorType) -> tuple[Array, Array | None]:
+def _read_scales_and_biases(blocks: Array, kind: TensorType) -> tuple[Array, Array | None]:
     """Return float32 arrays [groups, 1]; symmetric types have no biases. Block layouts are those of ggml-common.h."""
 
     def half_at(offset: int) -> Array:

@@ -34,8 +34,8 @@ class Checkpoint:
     def sanitize(self, model: Any) -> Weights:
         """Return the weights of `layers` as converted by the model's `sanitize`.
 
-        That method expects a whole checkpoint. It may detect the layout from a layer that another rank holds, and
-        would then skip stacking the experts or shifting the norms. Stand-ins take the place of those layers.
+        That method may detect the layout from a layer that another rank holds, and without that layer would skip
+        stacking the experts or shifting the norms. It therefore gets stand-ins that complete the checkpoint.
         """
         weights = self._create_stand_ins() | self.tensors
         for old, new in get_model_parts(model).architecture.text_prefixes:
@@ -53,7 +53,7 @@ class Checkpoint:
         return groups
 
     def _create_stand_ins(self) -> Weights:
-        """Give each remote module the tensors of the same module in a local layer, or dummies if there is none."""
+        """Return fake tensors for other ranks' layers, borrowed from the same module of a local layer, or dummies."""
         modules = defaultdict[str, Weights](dict)
         for name, value in sorted(self.tensors.items()):
             path, _, parameter = name.rpartition(".")
@@ -98,6 +98,8 @@ def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
             stored.update(load_lazily(file))
         except (RuntimeError, ValueError) as error:
             raise EngineError(f"{file} cannot be read: {error}", "bad_model") from error
+
+    # Keep the tensors of `layers`, and only the names of those of the other layers.
     remote_layers = set(range(n_layers)).difference(layers)
     remote_names = [
         name

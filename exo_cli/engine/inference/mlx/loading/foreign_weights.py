@@ -30,7 +30,7 @@ def prepare_foreign_weights(model: Any, quantization: ForeignQuantization) -> No
 
 
 def _decode_fp8(weights: Weights, block: Any) -> Weights:
-    """Lazily expand E4M3 weights to bfloat16. A scale covers a `block` of (rows, columns), unless it broadcasts."""
+    """Lazily scale E4M3 weights into bfloat16. A scale covers a `block` of (rows, columns), unless it broadcasts."""
     decoded = {name: value for name, value in weights.items() if not name.endswith(_ACTIVATION_SCALES)}
     for name, scale in weights.items():
         if not name.endswith(_SCALE_SUFFIXES):
@@ -59,7 +59,7 @@ def explain_foreign_failure(quantization: ForeignQuantization, model_type: objec
 
 
 def check_decoded(model: Any) -> None:
-    """Raise EngineError if bytes, such as FP8 values without scales, would be multiplied as integers."""
+    """Raise EngineError if a module has 8-bit weights and no scales: MLX would multiply raw FP8 as integers."""
     for path, module in model.named_modules():
         weight = module.get("weight")
         is_bytes = isinstance(weight, mx.array) and weight.dtype in (mx.uint8, mx.int8)

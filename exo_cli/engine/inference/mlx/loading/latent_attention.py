@@ -24,14 +24,14 @@ def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
             # Families order the arguments after the input differently.
             argument_names = list(inspect.signature(module.__call__).parameters)[1:]
             vars(module).update(argument_names=argument_names, has_kernels=has_kernels)
-            patches.override_method(module, "__call__", _select_form)
+            patches.override_method(module, "__call__", _forward_best_form)
             if has_kernels and "indexer" in module:
                 from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import install_indexer
 
                 install_indexer(module.indexer)
 
 
-def _select_form(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kwargs: Any) -> Any:
+def _forward_best_form(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kwargs: Any) -> Any:
     """Run the absorbed form if the CPU kernels apply or it is cheaper, and otherwise mlx-lm's own `inner`."""
     arguments = dict(zip(self.argument_names, args, strict=False)) | kwargs
     # For one position, mlx-lm's sparse attention reads only the selected keys.
@@ -43,21 +43,22 @@ def _select_form(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kw
 
 
 def _uses_sparse_kernels(module: Any, layer_cache: Any) -> bool:
+    """Return whether a layer has a sparse attention indexer whose cache the CPU kernels can handle."""
     if not module.has_kernels or not hasattr(module, "indexer") or layer_cache is None:
         return False
     from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import has_sparse_kernels
 
-    return has_sparse_kernels(layer_cache[1])
+    return has_sparse_kernels(layer_cache[1])  # The second cache is the indexer's.
 
 
 def _is_absorbed_cheaper(module: Any, length: int, layer_cache: Any) -> bool:
-    """Compare the multiplications per head. mlx-lm itself absorbs for one position."""
+    """Return whether the absorbed form takes fewer multiplications per head than expanding the cache."""
     kv_len = length + (0 if layer_cache is None else layer_cache.size())
     rank = module.kv_lora_rank
-    expanded = module.qk_nope_head_dim + module.v_head_dim
-    absorbed_cost = length * rank * (expanded + 2 * kv_len)
-    expanded_cost = kv_len * expanded * (rank + length)
-    return length > 1 and absorbed_cost < expanded_cost
+    expanded_dim = module.qk_nope_head_dim + module.v_head_dim
+    absorbed_cost = length * rank * (expanded_dim + 2 * kv_len)
+    expanded_cost = kv_len * expanded_dim * (rank + length)
+    return length > 1 and absorbed_cost < expanded_cost  # For one position, mlx-lm's own code already absorbs.
 
 
 def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = None, attn_scale: Any = None) -> Any:
@@ -70,7 +71,8 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
         queries = queries * attn_scale
     queries, rope_queries = mx.split(queries, [module.qk_nope_head_dim], axis=-1)
     latents, rope_keys = mx.split(module.kv_a_proj_with_mqa(x)[:, None], [module.kv_lora_rank], axis=-1)
-    # A layer with a sparse attention indexer has two caches: that of the latents, and the indexer's.
+
+    # Let a sparse attention indexer select the keys. Its layer has two caches: that of the latents, and the indexer's.
     caches = cache
     is_sparse = _uses_sparse_kernels(module, cache)
     if is_sparse:
@@ -81,12 +83,16 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
         selected = indexer(x, compressed_queries, _to_array_mask(mask, length, cache), cache=index_cache)
         if selected is not None:
             mask = _select_keys(selected, _to_array_mask(mask, length, cache), length + (cache.size() if cache else 0))
+
+    # Apply RoPE, and map the queries into the latent space.
     if "rope" in module:
         offset = 0 if cache is None else cache.offset
         rope_queries = module.rope(rope_queries, offset)
         rope_keys = module.rope(rope_keys, offset)
     queries = module.embed_q(queries)
     latents = module.kv_a_layernorm(latents)
+
+    # Attend to the latents, which serve as both keys and values.
     if is_sparse:
         from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import attend_to_selected
 
@@ -100,6 +106,7 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
     else:
         mask = _to_array_mask(mask, length, cache)
         latents, rope_keys = cache.update_and_fetch(latents, rope_keys)
+        # The scores of the RoPE features enter the fused attention as an additive mask.
         scores = (rope_queries * module.scale) @ rope_keys.swapaxes(-1, -2)
         scores = mx.where(mask, scores, mx.array(mx.finfo(scores.dtype).min, scores.dtype))
         # As positions of a single head, all queries share one pass over the cache.

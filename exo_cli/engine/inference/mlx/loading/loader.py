@@ -80,7 +80,7 @@ def select_precision(requested: Literal["auto", "stored", "float32"]) -> Precisi
 
 
 def has_gguf_kernels(precision: Precision) -> bool:
-    """Return whether a rank that holds whole layers multiplies by the blocks of a GGUF file as they are stored."""
+    """Return whether the CPU kernels can multiply GGUF blocks as stored, so that they need no conversion."""
     if not precision.fast_kernels:
         return False
     from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
@@ -122,8 +122,8 @@ def compute_in_weight_dtype(model: Any) -> None:
     dtypes = {value.dtype for value in parameters.values() if value.ndim > 1} & {mx.float16, mx.bfloat16}
     if not dtypes:
         return
-    overflows = find_family(getattr(model, "model_type", "")).overflows_float16
-    dtype = mx.bfloat16 if overflows or mx.bfloat16 in dtypes else mx.float16
+    overflows_float16 = find_family(getattr(model, "model_type", "")).overflows_float16
+    dtype = mx.bfloat16 if overflows_float16 or mx.bfloat16 in dtypes else mx.float16
     can_cast = getattr(model, "cast_predicate", lambda _: True)
     while parameters:  # One at a time, so that the model is never in memory twice.
         name, value = parameters.popitem()
@@ -153,7 +153,7 @@ def _upcast(value: mx.array) -> mx.array:
 
 
 def _dequantize_module(module: Any) -> Any:
-    """Return a float32 copy of a quantized module, else None. Scales are upcast first to avoid 16-bit rounding."""
+    """Return a float32 copy of a quantized module, or None if it is not quantized."""
     if "scales" not in module:
         return None
     dense_types: dict[type, Any] = {
@@ -171,7 +171,7 @@ def _dequantize_module(module: Any) -> Any:
     if module.mode != "affine":
         weight = mx.dequantize(module.weight, module.scales, None, module.group_size, module.bits, module.mode)
     else:
-        scales = module.scales.astype(mx.float32)
+        scales = module.scales.astype(mx.float32)  # Upcast first, to avoid rounding the weights to 16 bits.
         biases = module.biases.astype(mx.float32)
         weight = mx.dequantize(module.weight, scales, biases, module.group_size, module.bits)
     dense_type = dense_types[type(module)]
@@ -219,23 +219,24 @@ def open_model_directory(
     layers: range | None = None,
     native_gguf: bool = False,
 ) -> ModelDirectory:
-    """Read a model directory's config. If `path` is a GGUF file, convert `layers` of it, by default all, or reuse them.
+    """Read a model's config and sampling defaults. A GGUF file is first converted into `cache_folder`, unless cached.
 
-    With `native_gguf` (see `has_gguf_kernels`), the matrices stay in the file, and the model needs the CPU kernels.
+    Only `layers` of it are converted, by default all. With `native_gguf` (see `has_gguf_kernels`), the matrices stay in
+    the GGUF file, and the model needs the CPU kernels.
 
     Raises:
         EngineError: The model is missing, unreadable or needs untrusted remote code.
     """
     gguf_sampling = gguf_weights = None
-    headers = model_files.read_gguf_headers(path) if path.is_file() else None
-    if headers:
-        gguf_sampling = parse_gguf_sampling(headers[path].metadata)
+    gguf_headers = model_files.read_gguf_headers(path) if path.is_file() else None
+    if gguf_headers:
+        gguf_sampling = parse_gguf_sampling(gguf_headers[path].metadata)
         path = convert_gguf_cached(cache_folder, path, on_conversion, layers, native=native_gguf)
     config = load_model_config(path)
-    if headers and native_gguf:
+    if gguf_headers and native_gguf:
         from exo_cli.engine.inference.mlx.gguf_import.native import NativeWeights
 
-        gguf_weights = NativeWeights(headers, range(config["num_hidden_layers"]) if layers is None else layers)
+        gguf_weights = NativeWeights(gguf_headers, range(config["num_hidden_layers"]) if layers is None else layers)
     if "model_file" in config:
         model_files.check_remote_code(path, config["model_file"], trusts_code=trusts_code)
     generation_config = load_optional_model_json(path, "generation_config.json")
@@ -243,7 +244,7 @@ def open_model_directory(
     if eos_token_ids is not None:
         config = {**config, "eos_token_id": eos_token_ids}
     sampling = gguf_sampling or parse_generation_config(generation_config)
-    suppressed_tokens = tuple(config.get("suppress_tokens", ())) if headers else ()
+    suppressed_tokens = tuple(config.get("suppress_tokens", ())) if gguf_headers else ()
     return ModelDirectory(path, config, sampling, gguf_weights, suppressed_tokens)
 
 
@@ -261,7 +262,7 @@ def load_model(
         EngineError: A file or weight is missing or does not match the config.
         OperationCancelledError: Loading was cancelled.
     """
-    model, unread = open_model(folder, stage_spec)
+    model, unread_tensors = open_model(folder, stage_spec)
     if not has_cpu_kernels():
         install_chunked_gated_delta()
     shard_weights(model)
@@ -270,7 +271,7 @@ def load_model(
         if cancelled():
             raise OperationCancelledError("load")
         # Read before converting or sharding: Metal aborts a command buffer that waits for the disk for a few seconds.
-        mx.eval(read_slices(layer, unread.pop(index, [])))
+        mx.eval(read_slices(layer, unread_tensors.pop(index, [])))
         if folder.gguf_weights:
             folder.gguf_weights.read_into(layer)
         materialize(layer, precision)
@@ -284,7 +285,7 @@ def load_model(
 
 
 def open_model(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict[int, list[mx.array]]]:
-    """Return a stage with lazy weights, and the arrays to read for each layer. Raises EngineError as `load_model`."""
+    """Return a stage's model with lazy weights, and the tensors to read by layer. See `load_model` for errors."""
     if folder.is_native and _can_load_directly(folder):
         model, unread = _load_directly(folder, stage_spec)
     else:
@@ -294,7 +295,7 @@ def open_model(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict
         if folder.is_native or stage_spec.is_split:
             prune_to_stage(model, stage_spec)
         unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
-    if "model_file" not in folder.config:
+    if "model_file" not in folder.config:  # The model has no remote code.
         check_decoded(model)
     return model, unread
 
@@ -324,7 +325,7 @@ def materialize(module: Any, precision: Precision) -> None:
 
 
 def _prepare_for_cpu(module: Any) -> None:
-    """Set up float32 activations for a module whose weights keep their stored dtype."""
+    """Make the activations float32 if the module is quantized or has CPU kernels. Otherwise reject 16-bit experts."""
     if has_cpu_kernels() or is_quantized(module):
         compute_in_float32(module)
     elif has_16bit_experts(module):
@@ -348,7 +349,7 @@ def load_with_mlx_lm(folder: ModelDirectory) -> tuple[Any, dict[str, Any]]:
     """Return the whole model with lazy weights, and its stored config. mlx-lm reads third-party quantizations."""
     options: dict[str, Any] = {"trust_remote_code": True}  # Already checked by open_model_directory.
     foreign = read_foreign_quantization(folder.config)
-    if "model_file" in folder.config:
+    if "model_file" in folder.config:  # The model's remote code builds it.
         sys.dont_write_bytecode = True  # Do not write __pycache__ into the model directory.
     else:
         model = _build_model(folder)
@@ -379,7 +380,7 @@ def _load_directly(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, 
         prune_to_stage(model, stage_spec)
         if quantization := folder.config.get("quantization"):
             quantize_modules(model, quantization, weights)
-        if not stage_spec.is_first_rank:
+        if not stage_spec.is_first_rank:  # Drop the weights of the pruned embedding, final norm and LM head.
             expected = _flatten_parameters(model)
             weights = {name: value for name, value in weights.items() if name in expected}
         model.eval()
@@ -394,6 +395,7 @@ def quantize_modules(model: Any, quantization: dict[str, Any], weights: dict[str
     """Replace modules with quantized ones wherever the checkpoint has quantized weights."""
 
     def class_predicate(path: str, module: Any) -> bool | dict[str, Any]:
+        """Return a module's quantization settings, or False to leave it unquantized."""
         if path in quantization:
             override: bool | dict[str, Any] = quantization[path]
             return override

@@ -40,11 +40,12 @@ class _Upgrade(NamedTuple):
 
 def choose_formats(modules: Mapping[str, Any]) -> dict[str, Format]:
     """Return a format for each linear, expert and embedding module, by path. Their rows must fit `BASE_FORMAT`."""
-    in_layers = {path: module for path, module in modules.items() if _LAYER_INDEX.search(path)}
-    formats = _spend_budget(in_layers)
-    others = {path: module for path, module in modules.items() if path not in in_layers}
-    head_shapes = {module.weight.shape for module in others.values() if not isinstance(module, nn.Embedding)}
-    for path, module in others.items():
+    layer_modules = {path: module for path, module in modules.items() if _LAYER_INDEX.search(path)}
+    formats = _spend_budget(layer_modules)
+    outer_modules = {path: module for path, module in modules.items() if path not in layer_modules}
+    # Outside the layers, whatever computes the logits gets more bits: the LM head, or an embedding that is tied to it.
+    head_shapes = {module.weight.shape for module in outer_modules.values() if not isinstance(module, nn.Embedding)}
+    for path, module in outer_modules.items():
         is_untied_embedding = isinstance(module, nn.Embedding) and module.weight.shape in head_shapes
         formats[path] = BASE_FORMAT if is_untied_embedding else _HEAD_FORMAT
     return formats
@@ -69,6 +70,7 @@ def _spend_budget(modules: Mapping[str, Any]) -> dict[str, Format]:
 
 
 def _estimate_sensitivities(paths: Iterable[str]) -> dict[str, float]:
+    """Return each matrix's relative effect on the output, by path: its role's, increased in the outer layers."""
     indexes = {path: int(_LAYER_INDEX.findall(path)[0]) for path in paths}
     n_layers = max(indexes.values(), default=0) + 1
     sensitivities = {}
@@ -76,7 +78,8 @@ def _estimate_sensitivities(paths: Iterable[str]) -> dict[str, float]:
         # Count from the nearer end of the model.
         is_outer = min(index, n_layers - 1 - index) < n_layers / 8
         factor = _OUTER_LAYER_SENSITIVITY if is_outer else 1
-        sensitivities[path] = factor * _SENSITIVITY.get(path.rpartition(".")[2], 1)
+        _, _, role = path.rpartition(".")
+        sensitivities[path] = factor * _SENSITIVITY.get(role, 1)
     return sensitivities
 
 

@@ -43,13 +43,16 @@ def check_weights(path: Path, n_layers: int, *, headers_only: bool) -> Any:
 
 
 def check_split(path: Path, model: Any) -> SplitReport:
-    """Measure the result of `check_weights`, and find its cuts. A model that fails either can still run on one node."""
+    """Report a model's layer sizes, and the layers at which a pipeline stage can start or else why none can.
+
+    `model` is the lazy result of `check_weights`. Neither failure is raised, because it can still run on one node.
+    """
     from exo_cli.engine.inference.mlx.stages.measurement import measure_layers
     from exo_cli.engine.inference.mlx.stages.split_check import find_cuts
 
     config = open_model_directory(path, path).config
     report = SplitReport()
-    with suppress(Exception):  # The estimates remain. `find_cuts` explains a model that does not run.
+    with suppress(Exception):  # Without sizes, placement keeps its estimates. `find_cuts` explains the failure.
         layers, outer_bytes = measure_layers(model, get_text_fields(config))
         report = SplitReport(layers=tuple(layers), outer_bytes=outer_bytes)
     try:
@@ -59,7 +62,7 @@ def check_split(path: Path, model: Any) -> SplitReport:
 
 
 def _load_stand_ins(file: str) -> dict[str, mx.array]:
-    """Return a lazy array for each tensor in a safetensors header. Ones pass the few checks that read values."""
+    """Replace `mx.load`: return lazy arrays of ones, shaped as the header says. Ones pass the few checks of values."""
     header: dict[str, Any] = read_safetensors_header(Path(file))[1]
     header.pop("__metadata__", None)
     if unknown := {entry["dtype"] for entry in header.values()} - STORED_DTYPES.keys():

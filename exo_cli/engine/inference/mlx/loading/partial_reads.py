@@ -27,7 +27,7 @@ class _StoredTensor:
     read_header: Callable[[], tuple[int, dict[str, Any]]]
 
 
-_stored: dict[int, _StoredTensor] = {}
+_origins: dict[int, _StoredTensor] = {}
 """The origin of each array from `load_lazily` that is still alive, by its ID."""
 
 
@@ -36,8 +36,8 @@ def load_lazily(file: Path) -> dict[str, mx.array]:
     arrays = cast("dict[str, mx.array]", mx.load(str(file)))
     read_header = cache(partial(read_safetensors_header, file))
     for name, array in arrays.items():
-        _stored[id(array)] = _StoredTensor(file, name, read_header)
-        weakref.finalize(array, _stored.pop, id(array), None)
+        _origins[id(array)] = _StoredTensor(file, name, read_header)
+        weakref.finalize(array, _origins.pop, id(array), None)
     return arrays
 
 
@@ -45,7 +45,7 @@ def slice_parameter(module: Any, name: str, axis: int, ranges: Sequence[range]) 
     """Lazily reduce a module's array to `ranges` of an axis. Call `read_slices` before evaluating it."""
     array = module[name]
     module[name] = take_ranges(array, axis, ranges)
-    if id(array) in _stored:
+    if id(array) in _origins:  # It is unchanged from the file, so `read_slices` can read just these ranges.
         vars(module).setdefault("unread_slices", {})[name] = array, axis % array.ndim, ranges
 
 
@@ -56,7 +56,9 @@ def take_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.array
 
 
 def read_slices(layer: Any, stored: Sequence[mx.array]) -> list[mx.array]:
-    """Read the layer's slices of unconverted tensors. Return those of its `stored` tensors that are needed whole.
+    """Read from disk the slices that `slice_parameter` noted on a layer's modules, and assign them.
+
+    Return the other tensors of `stored`, which must still be read whole.
 
     Raises:
         EngineError: A file is unreadable or truncated.
@@ -71,19 +73,20 @@ def read_slices(layer: Any, stored: Sequence[mx.array]) -> list[mx.array]:
 
 def _read_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.array:
     """Read `ranges` of one axis of a stored array from its file, without evaluating the array."""
-    tensor = _stored[id(array)]
+    tensor = _origins[id(array)]
+    # Each index of the axes before `axis` is one row of bytes, in which each range is contiguous.
     outer, length, inner = array.shape[:axis], array.shape[axis], array.shape[axis + 1 :]
     out = np.empty((*outer, sum(map(len, ranges)), *inner), f"u{array.itemsize}")
     rows = out.view(np.uint8).reshape(math.prod(outer), -1)
-    item_bytes = math.prod(inner) * array.itemsize
+    bytes_per_index = math.prod(inner) * array.itemsize
     try:
         header_bytes, header = tensor.read_header()
         offset = _HEADER_LENGTH_BYTES + header_bytes + header[tensor.name]["data_offsets"][0]
         column = 0
         with tensor.file.open("rb") as file:
             for part in ranges:
-                target = rows[:, column : column + len(part) * item_bytes]
-                _read_strided(file, offset + part.start * item_bytes, length * item_bytes, target)
+                target = rows[:, column : column + len(part) * bytes_per_index]
+                _read_strided(file, offset + part.start * bytes_per_index, length * bytes_per_index, target)
                 column += target.shape[1]
     except (OSError, ValueError) as error:
         raise EngineError(f"{tensor.file} cannot be read: {error}", "bad_model") from error
@@ -93,9 +96,9 @@ def _read_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.arra
 
 def _read_strided(file: BinaryIO, offset: int, stride_bytes: int, target: NDArray[np.uint8]) -> None:
     """Fill each row of `target` from the file, starting `stride_bytes` after the start of the previous one."""
-    n_rows = max(1, _BLOCK_BYTES // stride_bytes)
-    for first in range(0, len(target), n_rows):
-        block = target[first : first + n_rows]
+    rows_per_read = max(1, _BLOCK_BYTES // stride_bytes)
+    for first in range(0, len(target), rows_per_read):
+        block = target[first : first + rows_per_read]
         size_bytes = (len(block) - 1) * stride_bytes + block.shape[1]
         file.seek(offset + first * stride_bytes)
         data = file.read(size_bytes)

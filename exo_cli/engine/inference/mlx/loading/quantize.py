@@ -67,8 +67,11 @@ def _write_quantized(source: Path, temp_dir: Path, bits: int | None, on_progress
 
 
 def _prepare_mixed_precision(model: Any, config: dict[str, Any]) -> tuple[dict[str, Any], _Quantizers]:
-    """Give the model quantized modules, whose lazy weights are only placeholders, and return its new config."""
-    # An architecture can exclude a matrix. The widths that it asks for are ignored, because they know no budget.
+    """Replace the model's modules with quantized ones. Return the new config, and a quantizer for each module.
+
+    The new modules' lazy weights are only placeholders: `_save_weights` saves what the quantizers compute instead.
+    """
+    # An architecture can exclude a matrix. The bit widths that it asks for are ignored: they could exceed the budget.
     can_quantize = getattr(model, "quant_predicate", None) or (lambda *_: True)
     modules = {
         path: module
@@ -101,9 +104,11 @@ def _quantize_matrix(weight: mx.array, target: Format) -> dict[str, mx.array]:
         return np.array(fit_scales_and_biases(widen(chunk), target.bits))
 
     def encode(chunk: Array, fitted: Array) -> Array:
-        return quantize_groups(widen(chunk), fitted[0], fitted[1], target.bits).ravel()
+        scales, biases = fitted
+        return quantize_groups(widen(chunk), scales, biases, target.bits).ravel()
 
     with ThreadPoolExecutor(usable_cpu_count()) as executor:
+        # `fitted` stacks the scales and the biases. The codes are computed after rounding both to their stored type.
         fitted = mx.array(np.concatenate(list(executor.map(fit, chunks)), axis=1)).astype(weight.dtype)
         rounded = np.array_split(np.array(fitted.astype(mx.float32)), len(chunks), axis=1)
         codes = np.concatenate(list(executor.map(encode, chunks, rounded)))

@@ -93,7 +93,7 @@ class ShardLoader:
         self._open(on_progress)
         self._negotiate()
         self._load(on_progress, cancelled)
-        self._install()
+        self._install_extensions()
 
     # The steps of construction
 
@@ -103,7 +103,7 @@ class ShardLoader:
         shard = config.shard
 
         def report_conversion(done_bytes: int, total_bytes: int) -> None:
-            # Converting takes far longer than loading, so it stands for all layers but the last.
+            # Progress counts layers. Converting a GGUF file takes far longer than loading, so it counts as all but one.
             on_progress((len(shard.layers) - 1) * done_bytes // total_bytes, len(shard.layers))
 
         folder = loader.open_model_directory(
@@ -139,20 +139,20 @@ class ShardLoader:
             self._supports_batching = _verify_split(folder, self._config.instance)
 
     def _negotiate(self) -> None:
-        """Agree with the other ranks on precision, devices and the disk tier. All ranks must ask in the same order."""
+        """Agree with the other ranks on precision, devices and the disk cache. All must vote in the same order."""
         tensor_ring = self._ring if self._is_tensor_parallel else None
         self.precision = negotiate_precision(self._config, tensor_ring)
         headers = list(read_gguf_headers(self._path).values()) if self._is_gguf else None
         if headers and (types := list_requantized_types(headers, native=self._native_gguf)):
             self._add_note(f"requantized from the GGUF file: {', '.join(types)}")
         self._all_on_gpu = self._all_agree(device.on_gpu())
-        self._uses_disk = self._negotiate_disk_tier()
-        self._all_fast = self._all_agree(device.on_gpu() or self.precision.fast_kernels)
+        self._uses_disk = self._negotiate_disk_cache()
+        self._all_have_fast_kernels = self._all_agree(device.on_gpu() or self.precision.fast_kernels)
 
-    def _negotiate_disk_tier(self) -> bool:
-        """Return whether prefixes are saved. If this node asked for that in vain, report why."""
+    def _negotiate_disk_cache(self) -> bool:
+        """Return whether prefixes are saved to disk, which all ranks must request. Report why a request is refused."""
         is_requested = self._config.prefixes_folder is not None
-        is_requested_by_all = self._all_agree(is_requested)
+        is_requested_by_all = self._all_agree(is_requested)  # Every rank must vote, so this precedes the return.
         if not is_requested:
             return False
         is_storable = not runs_on_mlx_vlm(str(self._folder.config.get("model_type")))
@@ -176,14 +176,14 @@ class ShardLoader:
     def _load(self, on_progress: Progress, cancelled: Cancelled) -> None:
         """Read this rank's weights at the negotiated precision."""
         self._model = loader.load_model(
-            self._folder, self._stage_spec, self.precision, on_progress, cancelled, self._prepare_weights
+            self._folder, self._stage_spec, self.precision, on_progress, cancelled, self._shard_weights
         )
         # Tensor-parallel ranks must sum arrays of one type, and a CPU rank computes GGUF models in float32.
         if self._is_gguf and device.on_gpu() and not self._is_tensor_parallel:
             loader.compute_in_weight_dtype(self._model)
         self.model_bytes = loader.model_bytes(self._model)
 
-    def _install(self) -> None:
+    def _install_extensions(self) -> None:
         """Add the kernels, the adapter, the all-reduce and KV cache quantization to the loaded model."""
         instance = self._config.instance
         precision = self.precision
@@ -212,10 +212,12 @@ class ShardLoader:
         return follower
 
     def create_leader(self, cancelled: Cancelled) -> LeaderShard:
-        """Add the parts that only rank 0 has: speculation and image input."""
+        """Return what rank 0 serves requests with: the model runner, the tokenizer and the scheduler's config."""
         config = self._config
         instance = self._config.instance
         folder = self._folder
+
+        # Load the parts that only rank 0 has: speculation and image input.
         speculation = vision = profiler = None
         mtp = self._load_mtp_drafter()
         if instance.effective_draft != "none":
@@ -224,6 +226,8 @@ class ShardLoader:
             from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
             vision = VisionEncoder(folder, self._kernel_thread_count())
+
+        # Wrap the model: as a black box if its architecture is unknown and it is unsplit, else as a stage.
         runner: ModelRunner
         if not folder.is_native and self._ring is None:
             generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
@@ -244,11 +248,13 @@ class ShardLoader:
             legacy_prefixes = read_legacy_prefixes(
                 config.prefixes_folder, folder.path, self._compute_mode, config.resources.adapter_path
             )
-        budget = reserved_cache_budget(instance, on_cpu=not self._all_on_gpu, fast_kernels=self._all_fast)
+
+        # Size the prefill chunks to the memory that placement reserved.
+        budget = reserved_cache_budget(instance, on_cpu=not self._all_on_gpu, fast_kernels=self._all_have_fast_kernels)
         chunk_tokens = budget.memory.chunk_tokens
         if not instance.model_card.layout:  # No workspace was reserved for larger chunks.
             chunk_tokens = min(chunk_tokens, INTERLEAVED_CHUNK_TOKENS)
-        limits = SchedulerConfig(
+        scheduler_config = SchedulerConfig(
             instance.context_tokens,
             chunk_tokens,
             budget,
@@ -262,7 +268,7 @@ class ShardLoader:
         return LeaderShard(
             runner,
             self._tokenizer,
-            limits,
+            scheduler_config,
             folder.sampling,
             self._supports_batching,
             profiler,
@@ -271,7 +277,7 @@ class ShardLoader:
         )
 
     def _open_cache_files(self) -> CacheFiles | None:
-        """Open the disk tier's directory for this model, compute mode and tensor slice, if the tier is enabled."""
+        """Open the disk prefix cache for this model, compute mode and tensor slice. Return None if it is disabled."""
         config = self._config
         if config.prefixes_folder is None or not self._uses_disk:
             return None
@@ -309,6 +315,7 @@ class ShardLoader:
         return DraftModel(self._create_stage(model, stage_spec), card, target, draft.context_tokens)
 
     def _load_mtp_drafter(self) -> MtpDrafter | None:
+        """Load the checkpoint's multi-token prediction head as a drafter, or return None if none was requested."""
         if (head := self._mtp_head) is None:
             return None
         loader.materialize(head, self.precision)
@@ -324,14 +331,15 @@ class ShardLoader:
         return self._capture(Stage(model, stage_spec), model)
 
     def _capture(self, adapter: _Adapter, model: object) -> _Adapter:
-        """Make the forward passes run as native programs, if the fast CPU kernels are in use."""
+        """Return `adapter`, after making it record its forward passes as native programs if fast CPU kernels run."""
         if self.precision.fast_kernels and self.precision.float32_activations:
             from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
 
             ModelReplayer(adapter, model, self._all_reduce).install()
         return adapter
 
-    def _prepare_weights(self, model: object) -> None:
+    def _shard_weights(self, model: object) -> None:
+        """Slice the lazy weights for this rank, along with those of any LoRA adapter."""
         if self._adapter is not None:
             self._adapter.bind(model)
         if self._ring is not None:
@@ -340,9 +348,9 @@ class ShardLoader:
             self._adapter.slice_updates(model)
 
     def _install_cpu_kernels(self, model: object, adapter: Adapter | None = None) -> tuple[bool, str]:
-        """Install CPU kernels if available, and the adapter, which wraps them.
+        """Install the CPU kernels if they apply, and then the LoRA adapter, which wraps them.
 
-        Return (whether decode is eager, compute mode for the disk cache key).
+        Return whether kernels now compute eagerly, and a description of the compute mode for the disk cache's key.
         """
         precision = self.precision
         compute_mode = "float32" if precision.float32 else "stored"
@@ -388,6 +396,7 @@ def negotiate_precision(config: EngineConfig, tensor_ring: "Ring | None") -> loa
         all_use_float32 = tensor_ring.all_agree(precision.float32)
         if precision.float32 and not all_use_float32:
             precision = loader.Precision(False, "weights as stored: to match another rank")
+        # Activations are float32 only if every rank has the CPU kernels.
         float32_activations = tensor_ring.all_agree(device.has_cpu_kernels())
         if device.has_cpu_kernels() and not float32_activations:
             cause = "another tensor rank has a GPU or lacks the CPU kernels, and all ranks must sum the same type"
@@ -404,7 +413,10 @@ def reserved_cache_budget(instance: Instance, *, on_cpu: bool, fast_kernels: boo
 
 
 def _verify_split(folder: loader.ModelDirectory, instance: Instance) -> bool:
-    """Check this very split, since placement may have had no check or another mlx-lm. Return whether it can batch."""
+    """Run the instance's pipeline split on a shrunken model, and return whether it also decodes batches correctly.
+
+    Raises EngineError if the split is wrong. Placement may have skipped this check, or run it with another mlx-lm.
+    """
     from exo_cli.engine.inference.mlx.stages.split_check import verify_split
 
     try:

@@ -1,4 +1,4 @@
-"""A bound on the time that speculation may lose. All amounts are in plain decode steps."""
+"""A bound on the time that speculation may lose, in plain decode steps. A window is a pass that verifies a draft."""
 
 from exo_cli.engine.inference.mlx.spec_decode.draft_costs import WindowCost
 

@@ -1,7 +1,8 @@
 """What speculation costs on this device, link and context length, from the times of real decode steps.
 
-Costs are in plain decode steps. No estimate could replace them: attention changes its algorithm with the number of
-queries, CUDA builds a cuDNN plan for each verification, and each position of a draft reads its own experts.
+A window is one forward pass that verifies a draft. Costs are in plain decode steps. They must be measured: attention
+changes its algorithm with the number of queries, CUDA builds a cuDNN plan for each verification, and each position of a
+draft reads its own experts.
 """
 
 from collections import deque
@@ -30,19 +31,20 @@ class DraftCosts:
     """The measurements of one instance."""
 
     def __init__(self) -> None:
-        self._scale = 1
+        self._measured_context = 1
         self._step_seconds: deque[float] = deque(maxlen=_MAX_SAMPLES)
         self._token_costs: deque[float] = deque(maxlen=_MAX_SAMPLES)
-        self._windows: dict[int, deque[WindowCost]] = {}
+        self._samples_by_length: dict[int, deque[WindowCost]] = {}
         self._last_timed: dict[int, int] = {}
         self._n_passes = 0
 
     def set_context(self, context_tokens: int) -> None:
-        """Forget what was measured at a different context length."""
-        scale = context_tokens + _CONTEXT_OFFSET_TOKENS
-        if max(scale / self._scale, self._scale / scale) > _MAX_CONTEXT_RATIO:
-            self._scale = scale
-            self._windows = {}
+        """Forget all measurements if the context has grown or shrunk by more than `_MAX_CONTEXT_RATIO` since them."""
+        context = context_tokens + _CONTEXT_OFFSET_TOKENS
+        change_ratio = max(context / self._measured_context, self._measured_context / context)
+        if change_ratio > _MAX_CONTEXT_RATIO:
+            self._measured_context = context
+            self._samples_by_length = {}
             self._step_seconds.clear()
             self._token_costs.clear()
 
@@ -52,14 +54,17 @@ class DraftCosts:
         self._count_pass()
 
     def record_window(self, length: int, seconds: float, stage_seconds: float) -> float:
-        """Record a verification that shared the model with no other request, and return what to charge for it."""
-        # If a window seemed faster than a step, even rejected drafts would pay, and no step would be timed again.
+        """Record the time to verify a draft of `length` tokens, while no other request used the model.
+
+        Return the median latency of that length, in plain steps. `stage_seconds` is the slowest pipeline stage's time.
+        """
+        # A window costs at least one step. Otherwise even rejected drafts would pay, and no step would be timed again.
         step_seconds = min(median_low(self._step_seconds), seconds)
-        samples = self._windows.setdefault(length, deque(maxlen=_MAX_SAMPLES))
+        samples = self._samples_by_length.setdefault(length, deque(maxlen=_MAX_SAMPLES))
         samples.append(WindowCost(seconds / step_seconds, min(seconds, stage_seconds) / step_seconds))
         self._last_timed[length] = self._n_passes
         self._count_pass()
-        if len(samples) < _MIN_SAMPLES:
+        if len(samples) < _MIN_SAMPLES:  # The first pass may include compilation, so cap it at one step per position.
             return min(samples[0].latency, length + 1)
         return median_low(each.latency for each in samples)
 
@@ -70,10 +75,10 @@ class DraftCosts:
     @property
     def _stage_fraction(self) -> float:
         """The slowest stage's share of the latency of the longest measured draft. It is 1 without a pipeline."""
-        lengths = [length for length, samples in self._windows.items() if len(samples) >= _MIN_SAMPLES]
+        lengths = [length for length, samples in self._samples_by_length.items() if len(samples) >= _MIN_SAMPLES]
         if not lengths:
             return 1.0
-        samples = self._windows[max(lengths)]
+        samples = self._samples_by_length[max(lengths)]
         return median_low(cost.stage for cost in samples) / median_low(cost.latency for cost in samples)
 
     def record_draft_token(self, seconds: float) -> None:
@@ -88,16 +93,17 @@ class DraftCosts:
         self._expire(MAX_DRAFT_TOKENS, _COPY_EXPIRY_PASSES)
 
     def estimate_windows(self, *, explore: bool) -> dict[int, WindowCost]:
-        """Return the cost of each draft length that may be tried.
+        """Return the cost of each draft length that may be tried, or {} until plain steps have been timed.
 
-        The shortest is measured first, because it risks least, and the others are extrapolated until they have run.
-        `explore` assumes instead that the longest is cheap, since a large fixed cost would otherwise hide it.
+        At first only length 1 is offered, because it risks least. Then the lengths without samples are extrapolated
+        from the measured ones. `explore` assumes instead that the longest is cheap until it is measured, since a large
+        fixed cost would otherwise keep it from being tried.
         """
         if len(self._step_seconds) < _MIN_SAMPLES:
             return {}
-        measured = {
+        measured = {  # The median of each field, for the lengths with enough samples.
             length: WindowCost(*map(median_low, zip(*samples, strict=True)))
-            for length, samples in self._windows.items()
+            for length, samples in self._samples_by_length.items()
             if len(samples) >= _MIN_SAMPLES
         }
         latencies = {1: _UNMEASURED_COST}
@@ -106,12 +112,12 @@ class DraftCosts:
             latencies = {length: 1 + per_token * length for length in _DRAFT_LENGTHS}
         if explore and MAX_DRAFT_TOKENS not in measured:
             latencies[MAX_DRAFT_TOKENS] = _UNMEASURED_COST
-        # A longer draft overlaps as a measured one does. Timing each length alone would idle stages for a whole edit.
+        # Unmeasured lengths borrow a measured stage fraction, since timing each one alone would idle the pipeline.
         stage_fraction = self._stage_fraction
         costs = {length: WindowCost(latency, latency * stage_fraction) for length, latency in latencies.items()}
         for length, cost in measured.items():
-            # A length that looks expensive gets one more try, in case a compilation and a pause were its only samples.
-            latency = cost.latency if len(self._windows[length]) > _MIN_SAMPLES else latencies[length]
+            # The first two samples may be a compilation and a pause, so use the extrapolation until there is a third.
+            latency = cost.latency if len(self._samples_by_length[length]) > _MIN_SAMPLES else latencies[length]
             costs[length] = WindowCost(latency, latency * (cost.stage / cost.latency))
         return costs
 
@@ -122,4 +128,4 @@ class DraftCosts:
 
     def _expire(self, length: int, n_passes: int) -> None:
         if self._n_passes - self._last_timed.get(length, 0) >= n_passes:
-            self._windows.pop(length, None)
+            self._samples_by_length.pop(length, None)

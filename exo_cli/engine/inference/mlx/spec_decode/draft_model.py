@@ -20,16 +20,17 @@ _VOCABULARY_SAMPLES = 2000
 
 
 def has_same_vocabulary(target: ModelTokenizer, draft: ModelTokenizer, vocab_size: int) -> bool:
-    """Compare a sample of tokens. Both ends are skipped, because related models differ in their special tokens."""
-    margin = vocab_size // 20
+    """Return whether two tokenizers decode a sample of token IDs to the same text."""
+    margin = vocab_size // 20  # Skip both ends, where related models differ in their special tokens.
     tokens = list(range(margin, vocab_size - margin, 1 + vocab_size // _VOCABULARY_SAMPLES))
     return target.decode(tokens) == draft.decode(tokens)
 
 
 class DraftModel:
-    """A model with one KV cache. `token_cost` is the time per token, in decode steps of the target.
+    """A draft model with one KV cache. `token_cost` is its time per token, in decode steps of the target.
 
-    Windows and recurrent states have snapshots at the start of the last draft and, for the next turn, of the response.
+    Sliding windows and recurrent states cannot be trimmed, so they are rewound to snapshots: one from the start of the
+    last draft and, for the conversation's next turn, one from the end of the prompt.
     """
 
     hidden_states = None
@@ -52,13 +53,15 @@ class DraftModel:
     ) -> list[int]:
         """Draft `length` tokens after `tokens`, calling `sample` with logits [1, V] and the offset in the draft.
 
-        A long prompt is prefilled one chunk per call, without a draft, so that it does not stall the response.
+        Each call prefills at most one chunk, so that a long prompt does not stall the response. The draft is empty
+        until the cache has caught up with `tokens`.
         """
         cached_tokens = self._cached_tokens
         self._cached_tokens = []  # An error below leaves the cache unusable.
         reusable_length = min(common_prefix_length(cached_tokens, tokens), len(tokens) - 1)
         start = self._rewind(len(cached_tokens), reusable_length)
-        # The chunk stops at the end of the prompt's last turn, so that a snapshot can be taken there.
+
+        # Prefill one chunk. It stops at the end of the prompt's last turn, so that a snapshot can be taken there.
         turn_end = prompt_length - MAX_GENERATION_SUFFIX_TOKENS if self._needs_snapshots else 0
         end = turn_end if start < turn_end else len(tokens)
         end = start + self._memory.fit_chunk(min(_CHUNK_TOKENS, end - start), start)
@@ -67,6 +70,7 @@ class DraftModel:
             # Keep the latest snapshot up to the turn's end, and add one at this position.
             older = [(position, saved) for position, saved in self._snapshots.items() if position <= turn_end]
             self._snapshots = dict([*older[-1:], (end, copy.deepcopy(select_checkpointed(self._cache)))])
+
         draft = list[int]()
         if end == len(tokens):
             draft.append(sample(logits, 0))
@@ -75,14 +79,14 @@ class DraftModel:
         mx.eval(cache_state(self._cache))
         if not draft:
             release_prefill_buffers()
-        self._cached_tokens = tokens[:end] + draft[:-1]
+        self._cached_tokens = tokens[:end] + draft[:-1]  # The last draft token has not been fed to the model.
         return draft
 
     def _rewind(self, length: int, limit: int) -> int:
         """Shorten the cache from `length` positions to at most `limit`, and return how many are left."""
         self._snapshots = {position: saved for position, saved in self._snapshots.items() if position <= limit}
         start = limit
-        if self._needs_snapshots and limit < length:
+        if self._needs_snapshots and limit < length:  # Untrimmable layers can only return to a snapshot.
             start = max(self._snapshots, default=0)
         if not start:
             self._cache = self._model.new_cache()

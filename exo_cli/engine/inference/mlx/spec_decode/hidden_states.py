@@ -17,22 +17,22 @@ class HiddenStateLog:
 
     def __init__(self) -> None:
         self._positions: list[tuple[list[mx.array], int]] = []
-        self._latest: list[mx.array] = []
+        self._latest_hidden: list[mx.array] = []
         self._batch: int | None = None
         self._is_continuation = False
 
     def attach(self, stage: Any) -> None:
-        """Observe the input of a stage's LM head."""
+        """Wrap a stage's `compute_logits`, so that each call leaves its input hidden states in `_latest_hidden`."""
         compute_logits = stage.compute_logits
 
         def observe(hidden: mx.array) -> Any:
-            self._latest = [hidden]
+            self._latest_hidden = [hidden]
             return compute_logits(hidden)
 
         stage.compute_logits = observe
 
     def track(self, logits_future: Callable[[], mx.array], tokens: mx.array, batch: int) -> Callable[[], mx.array]:
-        """Add the positions of a decode step with tokens [B, L]. Return the future to call in place of its own."""
+        """Log a decode step's positions if it has one row. Return a logits future that also saves hidden states."""
         has_several_rows = len(tokens) > 1
         if batch != self._batch or has_several_rows or len(self._positions) >= _MAX_POSITIONS:
             self.clear()
@@ -44,7 +44,7 @@ class HiddenStateLog:
 
         def wait_for_logits() -> mx.array:
             logits = logits_future()
-            result[:] = self._latest
+            result[:] = self._latest_hidden
             return logits
 
         return wait_for_logits
@@ -54,18 +54,18 @@ class HiddenStateLog:
 
     def clear(self) -> None:
         self._positions = []
-        self._latest = []
+        self._latest_hidden = []
         self._is_continuation = False
 
     def take(self) -> tuple[mx.array | None, bool]:
-        """Remove and return the states [1, N, D], and whether they follow those last taken.
+        """Remove and return the logged hidden states [1, N, D], and whether they directly follow those last taken.
 
-        Return None for the states if there are none, or a step is still in flight.
+        Return (None, False) if there are none, or if a step is still in flight.
         """
         if not self._positions:
             return None, False
         latest_result, _ = self._positions[-1]
-        if not latest_result:
+        if not latest_result:  # Its step is still in flight.
             return None, False
         hidden = mx.concatenate([result[0][index] for result, index in self._positions])[None]
         is_continuation = self._is_continuation

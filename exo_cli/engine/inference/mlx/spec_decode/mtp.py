@@ -31,10 +31,10 @@ def open_mtp_head(folder: ModelDirectory) -> Any:
         EngineError: mlx-vlm is not installed, or the MTP weights are missing or do not match the config.
     """
     name = folder.path.name
-    is_layer = folder.config["model_type"] in MTP_LAYER_FAMILIES
-    # GLM-5's splitter finds the tensors of any head that is stored as a layer.
+    is_stored_as_layer = folder.config["model_type"] in MTP_LAYER_FAMILIES
+    # A splitter picks the MTP tensors out of a checkpoint. GLM-5's finds those of any head that is an extra layer.
     splitter = import_mlx_vlm("speculative.drafters.mtp_split").get_mtp_splitter(
-        "glm_moe_dsa" if is_layer else None, source_config=folder.config
+        "glm_moe_dsa" if is_stored_as_layer else None, source_config=folder.config
     )
     files = []
     if splitter:
@@ -47,7 +47,7 @@ def open_mtp_head(folder: ModelDirectory) -> Any:
         reason = f"rank 0 lacks {', '.join(missing)}; download the whole model on its node"
         raise EngineError(f"--draft mtp: {reason}", "bad_model")
     try:
-        if is_layer:
+        if is_stored_as_layer:
             from exo_cli.engine.inference.mlx.spec_decode.mtp_layer import load_mtp_layer
 
             return load_mtp_layer(folder)
@@ -81,7 +81,11 @@ class MtpDrafter:
     def propose(
         self, tokens: list[int], length: int, sample: Callable[[mx.array, int], int], _prompt_length: int = 0
     ) -> list[int]:
-        """Draft `length` tokens after `tokens`, calling `sample` with logits [1, V] and the offset in the draft."""
+        """Draft `length` tokens after `tokens`, calling `sample` with logits [1, V] and the offset in the draft.
+
+        Return [] if the target has no new hidden states. The head's KV cache is extended with them if they continue it
+        and fit in its context, and is otherwise rebuilt from them alone.
+        """
         hidden, is_continuation = self.hidden_states.take()
         if hidden is None:
             return []
@@ -108,12 +112,16 @@ class MtpDrafter:
         return list(self._last_draft)
 
     def _extend(self, tokens: list[int], hidden: mx.array, sampler: Callable[[mx.array], mx.array]) -> None:
-        """Report the outcome of the last draft, then any later tokens. `hidden[:, i]` produced `tokens[i]`."""
+        """Advance the head's cache over the newly emitted `tokens`, where `hidden[:, i]` produced `tokens[i]`.
+
+        They are fed in up to two parts: the accepted tokens of the last draft with the one after them, then the rest.
+        """
         n_verified = 1 + common_prefix_length(self._last_draft, tokens[:-1])
         boundaries = sorted({0, n_verified, len(tokens)})
         for start, end in itertools.pairwise(boundaries):
             part = tokens[start:end]
             is_last = end == len(tokens)
+            # Only the last part's prediction starts the next draft, so only that part calls the sampler.
             self._head.accept_verified_tokens(
                 hidden[:, start:end], mx.array([part]), len(part) - 1, part, sampler, greedy=not is_last
             )

@@ -57,14 +57,14 @@ class MtpLayerHead(_DraftLoop):  # type: ignore[misc]  # the base class is untyp
 
 
 def load_mtp_layer(folder: ModelDirectory) -> MtpLayerHead:
-    """Load the layer that follows a checkpoint's last. Raises ValueError or LookupError if its weights do not fit."""
+    """Load the MTP head stored after the last decoder layer. Raises ValueError or LookupError for wrong weights."""
     head = MtpLayerHead(folder.config)
     index = folder.config["num_hidden_layers"]
     stored = _rename_weights(open_checkpoint(folder.path, range(index, index + 1), index).tensors, index)
     if foreign := read_foreign_quantization(folder.config):
         prepare_foreign_weights(head.decoder, foreign)
     weights = head.decoder.sanitize(stored)
-    # The shapes give each module's settings. Those that the config has by path would be the target's first layer's.
+    # Infer the settings from the shapes: the config's settings for these paths describe the target's layer 0.
     quantize_modules(head.decoder, {"group_size": None, "bits": None}, weights)
     head.decoder.load_weights(list(weights.items()))
     check_decoded(head)

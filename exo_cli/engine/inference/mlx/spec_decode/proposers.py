@@ -28,8 +28,9 @@ _PROBE_INTERVAL_TOKENS = 48
 class PromptLookup:
     """Predicts that the longest repeated suffix of a sequence continues as it did the last time.
 
-    Every prediction is scored, drafted or not, so the acceptance rates stay current while speculation is backed off.
-    `n_correct` is the length of the current run of correct predictions.
+    The match is the earlier occurrence of that suffix, so `tokens[_match_end]` is the predicted token. Acceptance rates
+    are kept by match length. Every prediction is scored, drafted or not, so the rates stay current while speculation is
+    backed off. `n_correct` is the length of the current run of correct predictions.
     """
 
     def __init__(self, tokens: Sequence[int]) -> None:
@@ -43,18 +44,18 @@ class PromptLookup:
         self._find_match()
 
     def append(self, token: int) -> None:
-        """Score the current prediction and extend the sequence."""
+        """Append an emitted token, update the acceptance rate of its prediction, and extend or replace the match."""
         is_correct = self._match_length > 0 and token == self.tokens[self._match_end]
         self.n_correct = self.n_correct + 1 if is_correct else 0
-        bucket = self._bucket(0)
-        self._rates[bucket] = _update_rate(self._rates[bucket], is_correct)
+        index = self._rate_index(0)
+        self._rates[index] = _update_rate(self._rates[index], is_correct)
         self.tokens.append(token)
         self._text += chr(token % sys.maxunicode)
         if is_correct:
             self._match_length += 1
             self._match_end += 1
         else:
-            if self._match_length >= _EDIT_TOKENS:
+            if self._match_length >= _EDIT_TOKENS:  # A long copy broke off, and may resume after a small edit.
                 self._resume_start = self._match_end
                 self._resume_deadline = len(self.tokens) + _EDIT_TOKENS
             self._find_match()
@@ -62,13 +63,13 @@ class PromptLookup:
 
     def acceptance_rates(self, length: int = MAX_DRAFT_TOKENS) -> list[float]:
         """Estimate the probability that each draft token is accepted, given that the earlier ones are."""
-        return [self._rates[self._bucket(offset)] for offset in range(length)]
+        return [self._rates[self._rate_index(offset)] for offset in range(length)]
 
     def propose(self, length: int) -> list[int]:
         """Return the tokens after the match, repeating them if they reach the end of the sequence."""
         return list(islice(cycle(self.tokens[self._match_end : self._match_end + length]), length))
 
-    def _bucket(self, offset: int) -> int:
+    def _rate_index(self, offset: int) -> int:
         return min(self._match_length + offset, len(self._rates) - 1)
 
     def _find_match(self) -> None:
@@ -83,8 +84,9 @@ class PromptLookup:
             self._match_end = start + length
 
     def _resume_match(self) -> None:
-        """Prefer the place where the last long match ended, if the latest token occurs there."""
-        if len(self.tokens) < self._resume_deadline and self._match_length < _RESUMED_MATCH_TOKENS:
+        """Resume a long match that just broke off, if the latest token occurs shortly after the place where it did."""
+        is_break_recent = len(self.tokens) < self._resume_deadline
+        if is_break_recent and self._match_length < _RESUMED_MATCH_TOKENS:
             end = min(self._resume_start + _EDIT_TOKENS, len(self._text) - 1)
             index = self._text.find(self._text[-1], self._resume_start, end)
             if index >= 0:
@@ -94,34 +96,34 @@ class PromptLookup:
 
 
 class ModelProposer:
-    """Drafts with a draft model or an MTP head. Only drafts can be scored, so a model that backs off is probed."""
+    """Drafts with a draft model or an MTP head. Only drafts update its acceptance rate, so it is retried regularly."""
 
     def __init__(self, model: DraftModel | MtpDrafter, request: Request) -> None:
         self._model = model
         self._request = request
         self.prior_token_cost = model.token_cost
         self._rate = _MODEL_PRIOR
-        self._unscored: list[int] = []
-        self._next_probe = 0
+        self._unscored_draft: list[int] = []
+        self._next_probe_position = 0
 
     @property
     def has_drafted(self) -> bool:
-        return self._next_probe > 0
+        return self._next_probe_position > 0
 
     @property
     def is_probe_due(self) -> bool:
-        return len(self._request.output_tokens) >= self._next_probe
+        return len(self._request.output_tokens) >= self._next_probe_position
 
     def can_continue(self, tokens: Sequence[int]) -> bool:
         """Return whether the longest draft after `tokens` fits the model's context."""
         return len(tokens) + MAX_DRAFT_TOKENS <= self._model.context_tokens
 
     def score(self, token: int) -> None:
-        """Compare the next emitted token with the last draft."""
-        if self._unscored:
-            is_accepted = token == self._unscored[0]
+        """Update the acceptance rate by comparing an emitted token with the next token of the last draft, if any."""
+        if self._unscored_draft:
+            is_accepted = token == self._unscored_draft[0]
             self._rate = _update_rate(self._rate, is_accepted)
-            self._unscored = self._unscored[1:] if is_accepted else []
+            self._unscored_draft = self._unscored_draft[1:] if is_accepted else []
 
     def acceptance_rates(self) -> list[float]:
         """Estimate the probability that each draft token is accepted, given that the earlier ones are."""
@@ -133,12 +135,13 @@ class ModelProposer:
         position = len(self._request.output_tokens)
 
         def sample(logits: mx.array, offset: int) -> int:
-            return cast("int", self._request.draft_sampler.sample(logits, position + offset)[0].item())
+            token, _ = self._request.draft_sampler.sample(logits, position + offset)
+            return cast("int", token.item())
 
-        self._unscored = self._model.propose(tokens, length, sample, len(self._request.prompt))
-        if self._unscored:
-            self._next_probe = position + _PROBE_INTERVAL_TOKENS
-        return list(self._unscored)
+        self._unscored_draft = self._model.propose(tokens, length, sample, len(self._request.prompt))
+        if self._unscored_draft:
+            self._next_probe_position = position + _PROBE_INTERVAL_TOKENS
+        return list(self._unscored_draft)
 
 
 def _update_rate(rate: float, is_correct: bool) -> float:

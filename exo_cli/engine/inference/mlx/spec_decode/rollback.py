@@ -12,12 +12,16 @@ from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.spec_decode.hidden_states import HiddenStateLog
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 
-_MAX_MERGED_POSITIONS = 8
+_MAX_COMBINED_PASS_POSITIONS = 8
 """Up to this length, one forward pass is faster than two."""
 
 
 class BatchRunner:
-    """Runs one decode batch from rank 0, and recomputes the accepted positions that a rollback has lost."""
+    """Runs one decode batch from rank 0, and rolls back its rejected draft tokens.
+
+    A position is tentative while `discard` may remove it. A rollback to a snapshot also removes accepted positions.
+    These are lost, and are computed again before or with the next step.
+    """
 
     def __init__(self, model_runner: ModelRunner, batch: int, hidden_states: HiddenStateLog | None = None) -> None:
         self._model_runner = model_runner
@@ -40,13 +44,16 @@ class BatchRunner:
             n_tentative: How many of the last positions, of this step and earlier ones, `discard` may remove.
             rope_positions: The position of each row's first token [B, 1, 1], if images have shifted it.
         """
-        if self.n_lost + tokens.shape[1] > _MAX_MERGED_POSITIONS:
-            self._recompute()
+        # Compute the lost positions in a pass of their own, or else prepend them to this one.
+        if self.n_lost + tokens.shape[1] > _MAX_COMBINED_PASS_POSITIONS:
+            self._recompute_lost()
         n_lost = self.n_lost
         if n_lost:
             tokens = mx.concatenate([mx.array([self._lost_tokens], tokens.dtype), tokens], axis=1)
             rope_positions = self._next_rope_positions
             self._lost_tokens = []
+
+        # Remember the tokens that a rollback could lose.
         if n_tentative < tokens.shape[1]:  # No position of an earlier step is tentative any more.
             self._recent_tokens = []
         if n_tentative:
@@ -58,10 +65,10 @@ class BatchRunner:
         return future
 
     def discard(self, count: int) -> None:
-        """Remove the last `count` positions, which must be tentative. All others become final."""
+        """Remove the last `count` positions, which must be tentative. Any more that the rollback removes are lost."""
         n_removed = self._model_runner.trim(count, self._batch)
         self._lost_tokens = self._recent_tokens[-n_removed:-count]
-        self._recent_tokens = []
+        self._recent_tokens = []  # All remaining positions are final.
         if self._next_rope_positions is not None:
             self._next_rope_positions = self._next_rope_positions - n_removed
         if self._hidden_states:
@@ -69,24 +76,24 @@ class BatchRunner:
 
     def add(self, cache_id: int, count: int) -> None:
         """Move the `count` rows of a detached cache into the batch."""
-        self._recompute()
+        self._recompute_lost()
         self._model_runner.add_to_batch(cache_id, count, self._batch)
         if self._hidden_states:
             self._hidden_states.clear()
 
     def remove(self, row: int, cache_id: int) -> None:
-        """Detach a row as `cache_id`, or free it if that is 0."""
+        """Remove a row from the batch. Its KV cache is completed and stored as `cache_id`, or freed if that is 0."""
         if cache_id:
-            self._recompute()
+            self._recompute_lost()
         self._lost_tokens = []
         self._model_runner.remove_from_batch(row, cache_id, self._batch)
         if self._hidden_states:
             self._hidden_states.clear()
 
-    def _recompute(self) -> None:
+    def _recompute_lost(self) -> None:
         if tokens := self._lost_tokens:
             self._lost_tokens = []
-            self._forward(mx.array([tokens]), self._next_rope_positions, 0, len(tokens))
+            self._forward(mx.array([tokens]), self._next_rope_positions, n_tentative=0, n_recomputed=len(tokens))
 
     def _forward(
         self, tokens: mx.array, rope_positions: mx.array | None, n_tentative: int, n_recomputed: int

@@ -38,7 +38,10 @@ class SpeculationConfig:
 
 
 class Drafter:
-    """Selects the proposer and length with the best expected speedup for each of one request's drafts."""
+    """Selects the proposer and length with the best expected speedup for each of one request's drafts.
+
+    `propose` begins the lead window, and `propose_window` adds follow-up windows behind it in a pipeline.
+    """
 
     def __init__(self, request: Request, config: SpeculationConfig, *, recomputes: bool = False) -> None:
         """`recomputes` means that a rejection makes the accepted part of its window run again."""
@@ -48,11 +51,10 @@ class Drafter:
         self._recomputes = recomputes
         self._lookup = PromptLookup(request.prompt + request.output_tokens)
         self._model = None if config.draft_model is None else ModelProposer(config.draft_model, request)
-        self._windows: dict[int, WindowCost] = {}
-        self._length = 0
-        self._start_time = 0.0
-        self._later_lengths: list[int] = []
-        """The draft lengths of the windows in flight behind the one that `propose` began."""
+        self._costs_by_length: dict[int, WindowCost] = {}
+        self._lead_length = 0
+        self._lead_start_time = 0.0  # It is 0 unless the lead window is in flight.
+        self._follow_up_lengths: list[int] = []
         self._budget.start_request()
 
     def is_promising(self) -> bool:
@@ -61,62 +63,73 @@ class Drafter:
         return length > 0
 
     def propose(self) -> list[int]:
-        """Return a draft that continues the request's tokens, or none if plain decoding should be faster."""
+        """Return a draft that continues the request's tokens and charge the budget for it, or [] to decode plainly."""
         length, model = self._plan()
         draft = self._lookup.propose(length) if model is None else self._run_model(model, length)
-        self._length, self._start_time = len(draft), time.perf_counter()
-        self._later_lengths.clear()
+        self._lead_length = len(draft)
+        self._lead_start_time = time.perf_counter()
+        self._follow_up_lengths.clear()
         if draft:
-            self._budget.charge_window(self._windows[length])
-        elif model is None:
+            self._budget.charge_window(self._costs_by_length[length])
+        elif model is None:  # The caller waited for the latest token in vain.
             self._budget.charge_stall()
         return draft
 
     def propose_window(self, unverified: Sequence[int], n_in_flight: int) -> list[int]:
-        """Return a window to send behind the `unverified` tokens, if it would keep an idle pipeline stage busy."""
+        """Return the tokens of a follow-up window, to keep an idle pipeline stage busy, or [] if none would pay off.
+
+        Prompt lookup supplies them, and must agree with the `unverified` tokens of the `n_in_flight` earlier windows.
+        They are a guess at the token after those, followed by a draft.
+        """
         self._update()
-        del self._later_lengths[n_in_flight - bool(self._start_time) :]  # A window may have found no memory.
-        # There are no stage times until some length has run alone, which the window in flight may be doing now.
-        windows = {length: cost for length, cost in self._windows.items() if cost.stage < cost.latency}
-        start = len(unverified) + 1
+        n_follow_ups = n_in_flight - 1 if self._lead_start_time else n_in_flight
+        del self._follow_up_lengths[n_follow_ups:]  # Forget a window that was never started, for lack of memory.
+        # Windows overlap only if a stage takes less than the whole pass, which is unknown until one has run alone.
+        windows = {length: cost for length, cost in self._costs_by_length.items() if cost.stage < cost.latency}
+        start = len(unverified) + 1  # Where the new draft begins within the predicted tokens.
         tokens = self._lookup.propose(start + MAX_DRAFT_TOKENS)
-        if self._length not in windows or tokens[: start - 1] != list(unverified):
+        if self._lead_length not in windows or tokens[: start - 1] != list(unverified):
             return []
         lengths = [length for length in windows if start + length < self.request.remaining_tokens]
         if not lengths:
             return []
+
+        # Take the length that yields the most tokens per unit of stage time.
         rates = self._lookup.acceptance_rates(len(tokens))
         expected_tokens = _count_expected_tokens(rates[start:])
         length = max(lengths, key=lambda each: expected_tokens[each] / windows[each].stage)
         if not _is_worth_pipelining(windows[length], prod(rates[:start]), n_in_flight):
             return []
         self._budget.charge_pipelined_window(windows[length])
-        self._later_lengths.append(length)
+        self._follow_up_lengths.append(length)
         return tokens[start - 1 : start + length]
 
     def record_verification(self, n_accepted: int, n_recomputed: int, stage_seconds: float | None) -> None:
-        """Account for the oldest window, whose tokens have just been emitted.
+        """Update the budget and the measured costs for the oldest window, whose tokens have just been emitted.
 
-        `stage_seconds` is None if the window shared the model with other work, which makes its time meaningless.
+        `n_recomputed` counts the accepted positions that the rollback lost. `stage_seconds` is the slowest pipeline
+        stage's time, or None if the window shared the model with other work, which makes its time meaningless.
         """
         self._budget.refund_accepted(n_accepted)
-        if (cost := self._windows.get(self._length)) is None:
+        if (cost := self._costs_by_length.get(self._lead_length)) is None:
             return
-        self._budget.charge_recomputation(n_recomputed, cost, self._length)
-        start_time = self._start_time
-        self._start_time = 0.0
-        if start_time and stage_seconds is not None:
+        self._budget.charge_recomputation(n_recomputed, cost, self._lead_length)
+        start_time = self._lead_start_time
+        self._lead_start_time = 0.0
+        is_lead_window = bool(start_time)
+        if is_lead_window and stage_seconds is not None:
             seconds = time.perf_counter() - start_time
-            if self._later_lengths:  # This rank ran its stage of the later windows before it read the result.
+            if self._follow_up_lengths:  # This rank ran its stage of the later windows before it read the result.
                 seconds = min(seconds, self.costs.estimate_latency_seconds(stage_seconds))
-            latency = self.costs.record_window(self._length, seconds, stage_seconds)
+            latency = self.costs.record_window(self._lead_length, seconds, stage_seconds)
             self._budget.settle_window(cost, latency)
-        elif not start_time and self._later_lengths:
-            length = self._later_lengths.pop(0)
+        elif not is_lead_window and self._follow_up_lengths:
+            length = self._follow_up_lengths.pop(0)
             if stage_seconds is not None:
                 self.costs.record_window(length, self.costs.estimate_latency_seconds(stage_seconds), stage_seconds)
 
     def _run_model(self, model: ModelProposer, length: int) -> list[int]:
+        """Return the model's draft, and record and charge the time that it took."""
         start_time = time.perf_counter()
         draft = model.propose(self._lookup.tokens, length)
         if draft:
@@ -125,14 +138,18 @@ class Drafter:
         return draft
 
     def _plan(self) -> tuple[int, ModelProposer | None]:
-        """Return the draft length, and the model to draft with or None for prompt lookup."""
+        """Return the draft length (0 to decode plainly), and the model to draft with (None for prompt lookup).
+
+        The proposer with the best expected speedup wins, if that reaches `_MIN_SPEEDUP`. While prompt lookup does not,
+        the model is also probed from time to time, to update its acceptance rate.
+        """
         self._update()
         has_budget = self._budget.allows_draft(self._lookup.n_correct)
         speedup, length = 0.0, 0
         if has_budget:
-            speedup, length = self._select_length(self._lookup.acceptance_rates(), 0.0)
+            speedup, length = self._select_length(self._lookup.acceptance_rates(), token_cost=0.0)
         model = self._model
-        # Every request tries the model once, since a debt may come from other text or from prompt lookup.
+        # Every request tries the model once even without budget, which other text or prompt lookup may have spent.
         if model is not None and (has_budget or not model.has_drafted) and model.can_continue(self._lookup.tokens):
             token_cost = self.costs.estimate_draft_token(model.prior_token_cost)
             model_speedup, model_length = self._select_length(model.acceptance_rates(), token_cost)
@@ -156,16 +173,16 @@ class Drafter:
         is_copying = self._lookup.n_correct >= _VERBATIM_TOKENS
         if is_copying and self._budget.has_surplus:  # A busy moment may have made every length look too slow.
             self.costs.retry_longest()
-        self._windows = self.costs.estimate_windows(explore=is_copying)
+        self._costs_by_length = self.costs.estimate_windows(explore=is_copying)
 
     def _select_length(self, rates: list[float], token_cost: float) -> tuple[float, int]:
-        """Return the best expected speedup and its draft length, within the request's token limit."""
+        """Return the best expected speedup and its draft length, or (0.0, 0) if no length fits the token limit."""
         expected_tokens = _count_expected_tokens(rates)
         options = [(0.0, 0)]
-        for length, (latency, _) in self._windows.items():
+        for length, (latency, _) in self._costs_by_length.items():
             cost = latency + length * token_cost
             if self._recomputes:
-                # The positions that yield a token run again, except when the whole draft is accepted.
+                # Every position that yielded a token runs again, unless the whole draft is accepted.
                 n_recomputed = expected_tokens[length] - (length + 1) * prod(rates[:length])
                 cost += n_recomputed * (latency - 1) / length
             if length < self.request.remaining_tokens:
@@ -176,10 +193,11 @@ class Drafter:
 def _is_worth_pipelining(cost: WindowCost, p_needed: float, n_in_flight: int) -> bool:
     """Return whether to send another window, given the probability that all tokens before it are accepted."""
     # Windows beyond one round trip would only queue.
-    depth = min(MAX_WINDOWS, max(2, int(cost.latency / cost.stage + 0.25)))
+    stages_per_round_trip = int(cost.latency / cost.stage + 0.25)
+    max_in_flight = min(MAX_WINDOWS, max(2, stages_per_round_trip))
     expected_gain = p_needed * (cost.latency - cost.stage)
     expected_loss = (1 - p_needed) * cost.stage * _STALE_DELAY
-    return n_in_flight < depth and expected_gain >= expected_loss
+    return n_in_flight < max_in_flight and expected_gain >= expected_loss
 
 
 def _count_expected_tokens(rates: Sequence[float]) -> list[float]:

@@ -80,7 +80,7 @@ def create_zeros_like(array: mx.array, float_dtype: mx.Dtype | None = None) -> m
 
 @contextmanager
 def probing(model: Any) -> Iterator[PromptCache]:
-    """Make forward passes lazy and weightless within a block, then undo what modules memoized. Yield an empty cache."""
+    """Keep forward passes lazy and zero the weights within a block, then restore the model. Yield an empty cache."""
     model.eval()
     saved = [(module, dict(module), dict(vars(module))) for module in model.modules()]
     for module, children, _ in saved:
@@ -91,7 +91,7 @@ def probing(model: Any) -> Iterator[PromptCache]:
         with patches.using_originals(), patches.replace_temporarily(mx, "async_eval", lambda *_arrays: None):
             yield list(import_model_module("cache").make_prompt_cache(model))
     finally:
-        # A module keeps its children as dict items, and its other attributes in `vars`.
+        # This also undoes what modules memoized. A module keeps its children as dict items, and the rest in `vars`.
         for module, children, attributes in saved:
             for fields, previous in ((module, children), (vars(module), attributes)):
                 dict.clear(fields)
@@ -103,7 +103,11 @@ _Call = tuple[dict[Path, Any], dict[Path, Any]]
 
 
 def _trace_dataflow(model: Any) -> Dataflow:
-    """Record the layers' calls in a short and a long pass, and compare them to find the activations and caches."""
+    """Find each layer's input and output activations, and which layer owns each cache.
+
+    The layers' calls are recorded in a short and a long pass. Comparing the two shows which arrays grow with the number
+    of tokens, and object identity shows which layer's output is another's input.
+    """
     slots = find_layer_slots(model)
     with probing(model) as cache:
         short_calls, long_calls = (_record_calls(model, slots, cache, length) for length in _PROBE_LENGTHS)
@@ -115,7 +119,7 @@ def _trace_dataflow(model: Any) -> Dataflow:
         layers.append(layer)
         # Inputs and caches. An input that no earlier layer has produced comes from outside the layers.
         for path, node in before.items():
-            if activation := _describe(short_before.get(path), node, producer=-1):
+            if activation := _to_activation(short_before.get(path), node, producer=-1):
                 layer.inputs[path] = activations_by_id.setdefault(id(node), activation)
             if is_cache(node):
                 for leaf in iter_leaf_caches([node]):
@@ -126,11 +130,12 @@ def _trace_dataflow(model: Any) -> Dataflow:
         for path, node in after.items():
             is_in_result = path[0] == RESULT
             is_output = is_in_result or node is not before.get(path)
-            if is_output and (activation := _describe(short_after.get(path), node, producer=index)):
-                if id(node) not in activations_by_id or activations_by_id[id(node)].producer != index:
+            if is_output and (activation := _to_activation(short_after.get(path), node, producer=index)):
+                is_recorded = id(node) in activations_by_id and activations_by_id[id(node)].producer == index
+                if not is_recorded:
                     activations_by_id[id(node)] = activation
                 layer.outputs[path] = activations_by_id[id(node)]
-            elif is_in_result:
+            elif is_in_result:  # Not an activation. Note which argument it is, if any, to imitate a skipped layer.
                 is_inside_argument = any(layer.result_nodes.get(path[:end]) for end in range(len(path)))
                 if not is_inside_argument:
                     layer.result_nodes[path] = argument_paths.get(id(node))
@@ -161,8 +166,11 @@ def _is_mutable(node: object) -> bool:
     return isinstance(node, list | dict) or hasattr(node, "__dict__")
 
 
-def _describe(short: object, long: object, producer: int) -> Activation | None:
-    """Describe a node, given its values in both passes, if it has a fixed size per token and is not a mask."""
+def _to_activation(short: object, long: object, producer: int) -> Activation | None:
+    """Return a node's `Activation`, given its values in the short and the long pass, or None if it is not one.
+
+    An activation is a non-empty array with a batch axis and exactly one axis of positions. Boolean masks do not count.
+    """
     if not isinstance(short, mx.array) or not isinstance(long, mx.array) or short.ndim != long.ndim:
         return None
     varying = [axis for axis in range(long.ndim) if short.shape[axis] != long.shape[axis]]
@@ -172,7 +180,8 @@ def _describe(short: object, long: object, producer: int) -> Activation | None:
     if _PROBE_ROWS not in long.shape or long.dtype == mx.bool_ or not long.size:
         return None
     batch_axis = long.shape.index(_PROBE_ROWS)
-    leading = (batch_axis, *varying)
+    [position_axis] = varying
+    leading = (batch_axis, position_axis)
     others = [axis for axis in range(long.ndim) if axis not in leading]
     dtype = None if long.dtype == PROBE_DTYPE else long.dtype
     return Activation((*leading, *others), tuple(long.shape[axis] for axis in others), dtype, producer)

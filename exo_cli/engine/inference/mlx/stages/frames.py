@@ -56,7 +56,7 @@ def pack_frame(activations: Sequence[Activation], arrays: Mapping[Activation, mx
 def unpack_frame(
     activations: Sequence[Activation], frame: mx.array, compute_dtype: mx.Dtype | None = None
 ) -> dict[Activation, mx.array]:
-    """Invert `pack_frame`, narrowing to `compute_dtype` what has no type of its own."""
+    """Split a frame into its activations. Those without a fixed dtype are narrowed to `compute_dtype`, if given."""
     arrays = {}
     start = 0
     for activation in activations:

@@ -22,15 +22,15 @@ def hook_layers(slots: Sequence[Slot], indexes: Iterable[int], hook: Hook) -> It
     """Route the calls of some layers to `hook` within a block."""
     replaced = []
     for index in indexes:
-        items, position = slots[index]
-        replaced.append((index, items[position], items, position))
-    for index, layer, items, position in replaced:
-        items[position] = _HookedLayer(index, layer, hook)
+        layer_list, position = slots[index]
+        replaced.append((index, layer_list[position], layer_list, position))
+    for index, layer, layer_list, position in replaced:
+        layer_list[position] = _HookedLayer(index, layer, hook)
     try:
         yield
     finally:
-        for _, layer, items, position in replaced:
-            items[position] = layer
+        for _, layer, layer_list, position in replaced:
+            layer_list[position] = layer
 
 
 class _HookedLayer:

@@ -17,7 +17,11 @@ _GROWTH_TOKENS = 256
 
 
 def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int]:
-    """Return the sizes of each layer, and the bytes of all other weights. `fields` is the language model's config."""
+    """Return the weight and cache sizes of each layer, and the bytes of all other weights.
+
+    `fields` is the language model's config. The caches are filled by two lazy forward passes. `can_advance` is true for
+    the cache classes whose layout is known; any other is measured by its growth between the passes.
+    """
     owners = get_dataflow(model).cache_owners
     sizes = defaultdict[int | None, Counter[str]](Counter)
     windows = defaultdict[int | None, set[int | None]](set)
@@ -28,9 +32,12 @@ def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int
         model(tokens, cache=cache)
         first_sizes = [0 if can_advance(leaf) else _count_elements(leaf.state) for leaf in leaves]
         model(tokens, cache=cache)
+
+    # Add each cache's size to the layer that owns it.
     for owner, leaf, first_size in zip(owners, leaves, first_sizes, strict=True):
         if is_recurrent(leaf):
             for state in _list_arrays(leaf.cache):
+                # A convolution's state has the model's dtype, and a recurrent state has its own.
                 size_field = "conv_size" if state.dtype == PROBE_DTYPE else "state_size"
                 sizes[owner][size_field] += state.size
         elif not can_advance(leaf):  # An unknown class: what grows counts as KV cache, and the rest as fixed state.
@@ -41,6 +48,8 @@ def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int
         elif leaf.keys is not None:
             sizes[owner]["kv_size"] += _count_elements([leaf.keys, leaf.values]) // leaf.keys.shape[2]
             windows[owner].add(getattr(leaf, "max_size", None))
+
+    # The size of one head's key and value once latent attention has expanded them.
     expanded_size = (fields.get("qk_nope_head_dim") or 0) + (fields.get("v_head_dim") or 0)
     layers = [
         MeasuredLayer(

@@ -43,22 +43,23 @@ class PartialPass:
         received = set(incoming)
         sent = set(outgoing) - received
         sent_from_outside = {activation for activation in sent if activation.producer < 0}
-        self._replaced = [_select_activations(flow.inputs, received) for flow in flows]
+        # For each layer: the inputs into which received arrays are injected, and the inputs and outputs to send on.
+        self._injected = [_select_activations(flow.inputs, received) for flow in flows]
         self._collected_inputs = [_select_activations(flow.inputs, sent_from_outside) for flow in flows]
         self._collected_outputs = [_select_activations(flow.outputs, sent) for flow in flows]
-        self._last = len(flows) - 1
-        self._hooked = []
+        self._last_layer = len(flows) - 1
+        self._hooked_layers = []  # All other layers run without interception.
         for index in range(len(flows)):
-            is_boundary = self._replaced[index] or self._collected_inputs[index] or self._collected_outputs[index]
-            if index not in layers or index == self._last or is_boundary:
-                self._hooked.append(index)
+            is_boundary = self._injected[index] or self._collected_inputs[index] or self._collected_outputs[index]
+            if index not in layers or index == self._last_layer or is_boundary:
+                self._hooked_layers.append(index)
         self._cache_sources: list[int] | None = None
 
     def run_layers(self, tokens: mx.array, cache: PromptCache | None, arrays: Arrays, **options: Any) -> Arrays:
         """Return the incoming `arrays` and the outgoing ones. The pass stops after the layers."""
         arrays = dict(arrays)
         with suppress(_LayersDone):
-            self._run(tokens, cache and self._borrow_caches(cache), arrays, options, stops=True)
+            self._run(tokens, self._substitute_caches(cache) if cache else cache, arrays, options, stops=True)
         return arrays
 
     def run_head(self, tokens: mx.array, arrays: Arrays) -> mx.array:
@@ -69,7 +70,7 @@ class PartialPass:
         self, tokens: mx.array, cache: PromptCache | None, arrays: Arrays, options: dict[str, Any], *, stops: bool
     ) -> mx.array:
         hook = partial(self._call_layer, tokens.shape, arrays, {}, stops)
-        with hook_layers(self._dataflow.slots, self._hooked, hook):
+        with hook_layers(self._dataflow.slots, self._hooked_layers, hook):
             logits: mx.array = self._model(tokens, cache=cache, **options)
         return logits
 
@@ -84,12 +85,16 @@ class PartialPass:
         args: list[Any],
         kwargs: dict[str, Any],
     ) -> Any:
-        """Run or skip one layer, exchanging activations with `arrays`. With `stops`, end the pass when it is done."""
+        """Run a layer of this pass or skip any other, reading incoming activations from `arrays` and adding outgoing.
+
+        `shape` is the tokens' (B, L), and `zeros` memoizes the outputs of skipped layers. With `stops`, raise
+        `_LayersDone` after the last layer, so that the LM head does not run.
+        """
         call: list[Any] = [args, kwargs, None]
         for path, activation in self._collected_inputs[index]:
             arrays.setdefault(activation, get_node(call, path))
         if index in self._layers:
-            for path, activation in self._replaced[index]:
+            for path, activation in self._injected[index]:
                 set_node(call, path, arrays[activation])
             call[RESULT] = layer(*args, **kwargs)
             for path, activation in self._collected_outputs[index]:
@@ -99,35 +104,39 @@ class PartialPass:
         if stops:
             # A pass without layers is done as soon as it has collected all that it must send.
             is_done_early = not self._layers and all(activation in arrays for activation in self.outgoing)
-            if index == self._last or is_done_early:
+            if index == self._last_layer or is_done_early:
                 raise _LayersDone
         return call[RESULT]
 
     def _skip_layer(
         self, index: int, call: list[Any], shape: tuple[int, ...], arrays: Arrays, zeros: dict[object, mx.array]
     ) -> None:
-        """Fill in a result of the form that the model's loop expects."""
+        """Advance a skipped layer's caches, and put its outputs in `call`: from `arrays` if present, else zeros."""
         flow = self._dataflow.layers[index]
         if flow.owns_cache:
             args, kwargs, _ = call
             layer_caches = filter(is_cache, (*args, *kwargs.values()))
             advance_placeholders(iter_leaf_caches(layer_caches), *shape)
-        for path, source in flow.result_nodes.items():
-            set_node(call, path, source and get_node(call, source))
+        for path, argument_path in flow.result_nodes.items():  # The result's other parts are arguments, or None.
+            set_node(call, path, get_node(call, argument_path) if argument_path else argument_path)
         for path, activation in flow.outputs.items():
             key = (activation.axes, activation.token_shape)
             if key not in zeros:
                 zeros[key] = activation.from_rows(mx.zeros((*shape, activation.width)))
             set_node(call, path, arrays.get(activation, zeros[key]))
 
-    def _borrow_caches(self, cache: PromptCache) -> PromptCache:
-        """Show the model a local cache of the same class in the place of each one that cannot be advanced."""
+    def _substitute_caches(self, cache: PromptCache) -> PromptCache:
+        """Return the caches to pass to the model, with local ones in place of remote ones that cannot be advanced."""
         if self._cache_sources is None:
             self._cache_sources = self._choose_cache_sources(cache)
         return [cache[index] for index in self._cache_sources]
 
     def _choose_cache_sources(self, cache: PromptCache) -> list[int]:
-        """Return, for each layer cache, the index of the one that the model sees in its place."""
+        """Return, for each layer cache, the index of the cache that the model is given in its place.
+
+        That is its own index, except for another rank's cache of a class that cannot be advanced. A local cache of the
+        same class then replaces it, so that the model reads correct offsets.
+        """
         owners = iter(self._dataflow.cache_owners)
         remote = set[int]()
         for index, layer_cache in enumerate(cache):

@@ -37,7 +37,7 @@ def prune_layers(model: Any, kept: range) -> None:
 
 
 def prune_outer_modules(model: Any) -> None:
-    """Replace everything that has weights and is no decoder layer: embeddings, the final norm and the LM head."""
+    """Replace the weights outside the decoder layers (embeddings, final norm and LM head) with stand-ins."""
     layer_lists = {id(items) for items, _ in get_dataflow(model).slots}
 
     def holds_layers(child: Any) -> bool:
@@ -45,12 +45,13 @@ def prune_outer_modules(model: Any) -> None:
         return any(id(value) in layer_lists for module in modules for value in module.values())
 
     parents = [model]
-    for parent in parents:
+    for parent in parents:  # The list grows as the search descends toward the layers.
         for name, parameters in parent.parameters().items():
             child = parent[name]
             if holds_layers(child):
                 parents.append(child)
             elif id(child) not in layer_lists and tree_flatten(parameters):
+                # As a plain attribute, the stand-in is not among the module's parameters.
                 vars(parent)[name] = tree_map(_create_stand_in, parent.pop(name), is_leaf=callable)
 
 

@@ -25,7 +25,7 @@ class ShrunkenModel:
     """Builds equal copies of the smallest version of a model that has the same dataflow."""
 
     def __init__(self, config: Config) -> None:
-        """Raise EngineError if the model is not a sequence of layers, or cannot be shrunk."""
+        """Find the smallest config with the real model's dataflow. Raises EngineError if tracing or shrinking fails."""
         expected = _describe_dataflow(build_model(config))
         self._get_noise = cache(_create_noise)
         hidden_size = card_from_config("model", config, 0).hidden_size
@@ -42,15 +42,15 @@ class ShrunkenModel:
         raise EngineError("no small version of it could be built to verify a split", "unsupported_model")
 
     def build(self) -> Any:
-        """Return a new copy. Every float is random, because a gate that starts at zero would hide what it lets pass."""
+        """Return a new copy with the same weights, all random: a gate left at its initial zero would hide its input."""
         model = self._build_lazily()
         weights = []
         for name, weight in _list_weights(model).items():
             if mx.issubdtype(weight.dtype, mx.floating):
                 offset = zlib.crc32(name.encode()) % _NOISE_OFFSETS
                 noise = self._get_noise(weight.shape)[offset : offset + weight.size].reshape(weight.shape)
-                is_gain = weight.ndim < 2 and "bias" not in name
-                weights.append((name, noise + 1 if is_gain else noise))
+                is_norm_gain = weight.ndim < 2 and "bias" not in name
+                weights.append((name, noise + 1 if is_norm_gain else noise))
         model.update(tree_unflatten(weights))
         model.eval()
         return model

@@ -1,7 +1,8 @@
 """Find and verify the splits of a model, by comparing whole and split runs of a shrunken copy on the CPU.
 
-Each stage runs all steps before the next stage runs any. State that layers share outside the frames and their own
-caches, even in a global variable, is therefore stale and spoils the result.
+A cut is a layer at which a pipeline stage can start, and a frame holds the activations that cross it. Each stage runs
+all steps before the next stage runs any. State that layers share outside the frames and their own caches, even in a
+global variable, is therefore stale and spoils the result.
 """
 
 import copy
@@ -44,7 +45,7 @@ def find_cuts(config: Config) -> list[int]:
     Raises:
         EngineError: There is none. The message gives the reason.
     """
-    with _checking():
+    with _trial_on_cpu():
         shrunken = ShrunkenModel(config)
         cuts = _list_cuts(shrunken.build())
         if not cuts:
@@ -57,17 +58,18 @@ def find_cuts(config: Config) -> list[int]:
 
 
 def verify_split(config: Config, layers: Sequence[range]) -> bool:
-    """Check the pipeline whose ranks have `layers`, and return whether it can also decode in batches.
+    """Check that a pipeline whose ranks have `layers` computes the whole model's logits. Return whether it can batch.
 
     Raises:
         EngineError: It computes other logits than the whole model. The message gives the reason, and a valid cut.
     """
-    with _checking():
+    with _trial_on_cpu():
         shrunken = ShrunkenModel(config)
         boundaries = [0, *(stage_layers.stop for stage_layers in layers)]
         try:
             whole, stages = _verify_logits(shrunken, boundaries)
         except Exception as error:  # A layer fails in any way without the state that it expects.
+            # If a boundary is not a valid cut, name it and suggest the nearest valid one.
             cuts = _list_cuts(shrunken.build())
             invalid = set(boundaries[1:-1]) - set(cuts)
             if not cuts or not invalid:
@@ -96,8 +98,8 @@ def _splits_batches_correctly(whole: GenericModel, stages: Sequence[Stage]) -> b
 
 
 @contextmanager
-def _checking() -> Iterator[None]:
-    """Compute on the CPU, because GPU kernels require real head sizes, and turn any failure into a reason."""
+def _trial_on_cpu() -> Iterator[None]:
+    """Compute on the CPU, since GPU kernels need real head sizes. Raise any failure as `unsupported_model`."""
     mx.disable_compile()  # On a CPU, it runs a C++ compiler.
     try:
         with mx.stream(mx.cpu):
@@ -112,15 +114,16 @@ def _checking() -> Iterator[None]:
 
 
 def _list_cuts(model: Any) -> list[int]:
-    """Return the layers at which a stage can start, working backward from the last.
+    """Return the layers, other than 0, at which a stage can start. Return [] if even layer 0 fails the test.
 
-    A cut is valid if the layers up to the next valid one reproduce their outputs from its frames.
+    The search works backward from the last layer. A cut is valid if the layers from it to the next valid cut, given
+    only the activations that cross it, reproduce the outputs of a whole run.
     """
     dataflow = get_dataflow(model)
     tokens = _create_tokens(_SINGLE_STEPS)
     n_layers = len(dataflow.layers)
     new_cache = _create_black_box(model).new_cache
-    live = [[], *(dataflow.list_live(cut) for cut in range(1, n_layers + 1))]
+    live = [[], *(dataflow.list_live(cut) for cut in range(1, n_layers + 1))]  # The activations that cross each cut.
     all_live = list({activation for activations in live for activation in activations})
     whole = PartialPass(model, range(n_layers), [], all_live)
     expected = _run_single(lambda x, cache: whole.run_layers(x, cache, {}), new_cache, tokens)
@@ -142,21 +145,24 @@ def _list_cuts(model: Any) -> list[int]:
                 return describe_exception(error)
         return None
 
-    def overwrite_hidden_state(start: int, end: int) -> None:
-        """Leave the state of a single token, lazily. Stale indexes into a longer context would corrupt memory."""
+    def reset_shared_state(start: int, end: int) -> None:
+        """Run these layers lazily on one token, to overwrite any state that they share outside their caches.
+
+        Stale indexes into a longer context would corrupt memory in the next trial.
+        """
         incoming = {activation: copy.copy(expected[-1][activation]) for activation in live[start]}
         PartialPass(model, range(start, end), live[start], []).run_layers(tokens[-1], new_cache(), incoming)
 
     boundaries = [n_layers]
-    overwrite_hidden_state(0, n_layers)
+    reset_shared_state(0, n_layers)
     for cut in reversed(range(n_layers)):
         end = boundaries[0]
         if reason := compare_outputs(cut, end):
             log_note(f"no stage can start at layer {cut}", reason)
-            overwrite_hidden_state(0, end)
+            reset_shared_state(0, end)
         else:
             boundaries.insert(0, cut)
-            overwrite_hidden_state(cut, end)
+            reset_shared_state(cut, end)
     return boundaries[1:-1] if boundaries[0] == 0 else []
 
 
@@ -199,7 +205,7 @@ def _run_single(forward: _Forward, new_cache: Callable[[], PromptCache], inputs:
 
 
 def _run_batched(forward: _Forward, new_cache: Callable[[], PromptCache], inputs: Sequence[mx.array]) -> list[Any]:
-    """Prefill each longer input as a new row, and decode the others. The first row leaves when the batch shrinks."""
+    """Prefill each prompt as a new row and decode the other inputs. One with fewer rows first removes row 0."""
     store = KVCacheStore(new_cache)
     cache_id = 1
     batch = 0

@@ -36,14 +36,14 @@ def get_node(node: Any, path: Path) -> Any:
 
 
 def set_node(node: Any, path: Path, value: object) -> Any:
-    """Return `node` with `value` at `path`. Lists, dicts and objects change in place; missing tuples are created."""
+    """Return `node` with `value` at `path`. Lists, dicts and objects change in place; tuples are built anew."""
     if not path:
         return value
     key = path[0]
     rest = path[1:]
     if isinstance(key, int) and not isinstance(node, dict):
         items: list[Any] = node if isinstance(node, list) else list(node or ())
-        items += [None] * (key + 1 - len(items))
+        items += [None] * (key + 1 - len(items))  # Pad up to `key`.
         items[key] = set_node(items[key], rest, value)
         return node if items is node else tuple(items)
     fields = node if isinstance(node, dict) else vars(node)
