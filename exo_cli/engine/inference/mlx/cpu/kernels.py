@@ -36,6 +36,7 @@ from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
 _ACCUMULATORS = 2
 """Per position, to hide multiply-add latency. All tiles have as many, so that rounding does not depend on the batch."""
 TILE_SIZES = (0, 1, 2, 3, 4, 8)
+"""The positions that share each load of the weights. A kernel with size 0 only dequantizes."""
 COLUMN_MULTIPLE = 16
 """Row lengths and quantization group sizes must be multiples of this."""
 
@@ -96,16 +97,18 @@ class _MatmulEmitter:
         builder = self._builder
         scratch = self._scratch
         with emit_loop(builder, self._rows, BLOCK_ROWS) as first_row:
-            remaining = builder.sub(self._rows, first_row)
-            rows = builder.select(builder.icmp_unsigned("<", remaining, LONG(BLOCK_ROWS)), remaining, LONG(BLOCK_ROWS))
-            with emit_loop(builder, rows) as index:
+            rows_left = builder.sub(self._rows, first_row)
+            is_partial_block = builder.icmp_unsigned("<", rows_left, LONG(BLOCK_ROWS))
+            block_rows = builder.select(is_partial_block, rows_left, LONG(BLOCK_ROWS))
+            with emit_loop(builder, block_rows) as index:
                 self._dequantize_row(builder.add(first_row, index), builder.mul(index, self._columns), scratch)
             out = builder.gep(self._out, [first_row], source_etype=FLOAT)
             n_positions, n_rows, columns, out_stride = (
-                builder.trunc(size, INT) for size in (self._n_positions, rows, self._columns, self._out_stride)
+                builder.trunc(size, INT) for size in (self._n_positions, block_rows, self._columns, self._out_stride)
             )
             layout = map(INT, (CBLAS_ROW_MAJOR, CBLAS_NO_TRANS, CBLAS_TRANS))
-            operands = FLOAT(1.0), self._x, columns, scratch, columns, FLOAT(0.0), out, out_stride
+            alpha, beta = FLOAT(1.0), FLOAT(0.0)
+            operands = alpha, self._x, columns, scratch, columns, beta, out, out_stride
             call_external(builder, "cblas_sgemm", ir.VoidType(), *layout, n_positions, n_rows, columns, *operands)
         builder.ret_void()
 
@@ -134,33 +137,33 @@ class _MatmulEmitter:
                     builder.store(multiply_add(builder, weights, x, builder.load(total, typ=FLOAT_VECTOR)), total)
 
             self._visit_row(row, accumulate)
-            for position, total in zip(positions, self._accumulators, strict=True):
-                result = self._reduce_accumulators(total)
+            for position, sums in zip(positions, self._accumulators, strict=True):
+                result = self._reduce_accumulators(sums)
                 store_floats(builder, result, self._out, builder.add(builder.mul(position, self._out_stride), row))
 
     def _visit_row(self, row: Any, visit: Callable[[int, Any, Any], None]) -> None:
         """Loop over a row, emitting `visit(vector index in group, first column, weights)` for every eight weights."""
         builder = self._builder
-        groups = builder.udiv(self._columns, self._group_size)
-        with emit_loop(self._builder, groups) as group:
-            scaling = self._decoder.load_scaling(builder.add(builder.mul(row, groups), group))
-            offset = builder.mul(group, self._group_size)
-            self._decoder.prefetch_weights(builder.add(builder.mul(row, self._columns), offset))
+        n_groups = builder.udiv(self._columns, self._group_size)
+        with emit_loop(self._builder, n_groups) as group:
+            scaling = self._decoder.load_scaling(builder.add(builder.mul(row, n_groups), group))
+            group_start = builder.mul(group, self._group_size)
+            self._decoder.prefetch_weights(builder.add(builder.mul(row, self._columns), group_start))
             for index in range(0, self._group_size.constant, LANES):
-                column = builder.add(offset, LONG(index))
+                column = builder.add(group_start, LONG(index))
                 weights = self._decoder.load_weights(builder.add(builder.mul(row, self._columns), column), scaling)
                 visit(index // LANES, column, weights)
 
     def _reduce_accumulators(self, sums: list[Any]) -> Any:
-        """Sum all lanes of the accumulators in the order of `sum_each`, which `block_matmul` uses."""
+        """Sum all lanes of the accumulators pairwise, like `sum_each` in `block_matmul`, so that both round alike."""
         builder = self._builder
-        lanes = reduce(builder.fadd, [builder.load(accumulator, typ=FLOAT_VECTOR) for accumulator in sums])
-        while lanes.type.count > 1:  # Each step adds adjacent lanes.
-            count = lanes.type.count // 2
+        vector = reduce(builder.fadd, [builder.load(accumulator, typ=FLOAT_VECTOR) for accumulator in sums])
+        while vector.type.count > 1:  # Each step adds adjacent lanes.
+            count = vector.type.count // 2
             masks = [ir.Constant(ir.VectorType(INT, count), list(range(first, 2 * count, 2))) for first in (0, 1)]
-            even, odd = (builder.shuffle_vector(lanes, lanes, mask) for mask in masks)
-            lanes = builder.fadd(even, odd)
-        return builder.extract_element(lanes, INT(0))
+            even, odd = (builder.shuffle_vector(vector, vector, mask) for mask in masks)
+            vector = builder.fadd(even, odd)
+        return builder.extract_element(vector, INT(0))
 
 
 def swiglu(gate: mx.array, x: mx.array) -> mx.array:

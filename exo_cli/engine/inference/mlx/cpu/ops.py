@@ -134,7 +134,8 @@ def attention(
 ) -> mx.array:
     """Compute `mx.fast.scaled_dot_product_attention`, with one matmul for all query heads that share a KV head.
 
-    Shapes: queries [B, n_heads, L, D], keys and values [B, n_kv_heads, S, D].
+    Shapes: queries [B, n_heads, L, D], keys and values [B, n_kv_heads, S, D]. float32 input uses the JIT kernels, or
+    without them a softmax in NumPy. Other types, and sinks without the kernels, are left to MLX.
     """
     if queries.dtype == mx.float32 and has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.sdpa import attention as kernels

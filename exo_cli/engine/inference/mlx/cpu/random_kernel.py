@@ -25,7 +25,10 @@ def uniform_at(seed: int, size: int, indices: Array) -> Array:
 
 @cache
 def _compile_uniform() -> CompiledKernel:
-    """Compile a kernel that replaces indices by numbers. It takes their count, the size and both words of the key."""
+    """Compile a kernel that overwrites each int32 index in a buffer with the random float32 at that index.
+
+    It takes the buffer, its length, the size of the whole random array, and the two 32-bit words of the key.
+    """
 
     @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
@@ -35,21 +38,22 @@ def _compile_uniform() -> CompiledKernel:
         key.append(key[0] ^ key[1] ^ _KEY_PARITY)
         half = (size + 1) >> 1
         with emitter.loop(count, _LANES) as start:
-            # One hash gives a number to each half of the array. The middle of an odd size has no partner.
+            # MLX hashes the pair (i, i + half) and puts the two results at those indices. In an array of odd size, the
+            # middle index is paired with 0.
             index = (buffer.cast("int32") + start).load(_LANES)
-            is_first = index.less_than(half)
-            counter = (index - half).replace(is_first, index)
+            is_in_first_half = index.less_than(half)
+            counter = (index - half).replace(is_in_first_half, index)
             partner = index.like(0).replace((counter + half).less_than(size), counter + half)
             x = counter + key[0]
             y = partner + key[1]
-            for injection in range(1, _KEY_INJECTIONS + 1):
+            for injection in range(1, _KEY_INJECTIONS + 1):  # The 20 rounds of Threefry, in groups of four.
                 for bits in _ROTATIONS[(injection - 1) % 2]:
                     x += y
                     rotated = y << bits | y >> (32 - bits)
                     y = rotated ^ x
                 x = x + key[injection % 3]
                 y = y + key[(injection + 1) % 3] + injection
-            uniform = y.replace(is_first, x).convert("uitofp", FLOAT) * 2.0**-32
-            (buffer + start).store(uniform.at_most(1 - 2.0**-24))
+            uniform = y.replace(is_in_first_half, x).convert("uitofp", FLOAT) * 2.0**-32
+            (buffer + start).store(uniform.at_most(1 - 2.0**-24))  # The largest float32 below 1.
 
     return kernel

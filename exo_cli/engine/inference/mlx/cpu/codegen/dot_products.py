@@ -20,8 +20,8 @@ WeightLoader = Callable[[int], list[Value]]
 class SumLimit(NamedTuple):
     """A bound on activations, which lets a CPU without a dot product instruction add more products in an int16.
 
-    An int16 lane takes the lower or the upper two values of each word. Over `words` aligned words, those of one sign
-    add up to at most `total` in magnitude.
+    An int16 lane takes the lower or the upper two values of each word. In each aligned group of `words` words, a lane's
+    positive values add up to at most `total`, and its negative values to at least `-total`.
     """
 
     words: int
@@ -32,21 +32,22 @@ class SumLimit(NamedTuple):
         return max(32767 // (max_code * limit.total) * limit.words for limit in (self, NO_LIMIT))
 
     def select_scale(self, values: Value) -> Value:
-        """Return the scale that rounds float32 values, in the order of their words, to int8 within this bound."""
-        magnitudes = values.math("fabs")
+        """Return the scale that quantizes float32 `values` to int8: max|value| / 127, or more to keep this limit."""
+        magnitudes = values.math("fabs")  # The values are in the order of their words.
         scale = magnitudes.reduce(Value.at_least).at_least(1e-30) * (1 / 127)
         if self == NO_LIMIT:
             return scale
-        doubled_sums = self._sum_lanes(magnitudes) + self._sum_lanes(values).math("fabs")
+        # sum(|x|) + |sum(x)| is twice the sum of the positive or of the negative values, whichever is larger.
+        doubled_signed_sums = self._sum_lanes(magnitudes) + self._sum_lanes(values).math("fabs")
         # Rounding adds up to half a step for each of a word's two values.
-        return scale.at_least(doubled_sums.reduce(Value.at_least) * (0.5 / (self.total - self.words)))
+        return scale.at_least(doubled_signed_sums.reduce(Value.at_least) * (0.5 / (self.total - self.words)))
 
     def _sum_lanes(self, values: Value) -> Value:
-        """Add up the values that share an int16 lane."""
+        """Return one sum per int16 lane and group of `words` words, by adding pairs at shrinking distances."""
         word_distances = [4 * self.words >> level for level in range(1, self.words.bit_length())]
         for distance in (*word_distances, 1):  # The last step adds the two adjacent values within a word.
-            firsts = [index for index in range(values.lanes) if not index & distance]
-            values = values.shuffle(firsts) + values.shuffle([index + distance for index in firsts])
+            lower_indices = [index for index in range(values.lanes) if not index & distance]
+            values = values.shuffle(lower_indices) + values.shuffle([index + distance for index in lower_indices])
         return values
 
 
@@ -88,9 +89,12 @@ class InstructionSet(NamedTuple):
         max_code: int,
         limit: SumLimit = NO_LIMIT,
     ) -> Tile:
-        """Add to int32 `sums` the dot products of codes up to `max_code` with `words` words at each position of x."""
+        """Return int32 `sums` plus the dot products of weights and activations, using the best instruction available.
+
+        `load(word)` gives weight codes up to `max_code`. `x` points to `words` words for each position.
+        """
         if self.is_arm:
-            sign_bits = 0x80808080 if self.zero_point(max_code) else 0
+            sign_bits = 0x80808080 if self.zero_point(max_code) else 0  # The XOR subtracts 128 from each byte.
 
             def load_signed(word: int) -> list[Value]:
                 return [weights ^ sign_bits for weights in load(word)]
@@ -125,14 +129,14 @@ def host_instruction_set() -> InstructionSet | None:
 def accumulate(
     sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: range, step: Callable[[Value, Value, Value], Value]
 ) -> Tile:
-    """Apply `sum = step(sum, weights, broadcast activation word)` across a tile, for each word."""
+    """Return a copy of `sums` in which `sum = step(sum, weights, activations)` has been applied for each word."""
     sums = [list(row) for row in sums]
     for word in words:
-        vectors = load(word)
+        weight_vectors = load(word)
         for position, pointer in enumerate(x):
-            values = (pointer + word).load().broadcast(vectors[0].lanes)
-            for row, weights in zip(sums, vectors, strict=True):
-                row[position] = step(row[position], weights, values)
+            activations = (pointer + word).load().broadcast(weight_vectors[0].lanes)
+            for row, weights in zip(sums, weight_vectors, strict=True):
+                row[position] = step(row[position], weights, activations)
     return sums
 
 
@@ -154,16 +158,17 @@ def _sdot(total: Value, weights: Value, x: Value) -> Value:
     return total.call("llvm.aarch64.neon.sdot.v4i32.v16i8", total.ir.type, _as_bytes(weights), _as_bytes(x))
 
 
-def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int, run: int) -> Tile:
-    """Multiply without VNNI, widening the int16 sums after each `run` words."""
+def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int, words_per_sum: int) -> Tile:
+    """Multiply on x86 without VNNI: add up the products of `words_per_sum` words in int16, then widen to int32."""
     lanes = sums[0][0].lanes
     multiply_bytes, multiply_shorts = {
         8: ("llvm.x86.avx2.pmadd.ub.sw", "llvm.x86.avx2.pmadd.wd"),
         16: ("llvm.x86.avx512.pmaddubs.w.512", "llvm.x86.avx512.pmaddw.d.512"),
     }[lanes]
+    int16_zero = sums[0][0].view(SHORT, 2 * lanes).like(0)
 
     def multiply(weights: Value, values: Value) -> Value:
-        return _as_bytes(weights).call(multiply_bytes, zero.ir.type, _as_bytes(values))
+        return _as_bytes(weights).call(multiply_bytes, int16_zero.ir.type, _as_bytes(values))
 
     def widen(shorts: Value) -> Value:
         return shorts.call(multiply_shorts, vector_type(INT, lanes), shorts.like(1))
@@ -174,13 +179,12 @@ def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], wor
     def add_int16(total: Value, weights: Value, values: Value) -> Value:
         return pin(total + multiply(weights, values))
 
-    zero = sums[0][0].view(SHORT, 2 * lanes).like(0)
-    if run == 1:  # Widening at once leaves the registers to the int32 sums.
+    if words_per_sum == 1:  # Widening at once leaves the registers to the int32 sums.
         return accumulate(sums, load, x, range(words), add_widened)
-    for start in range(0, words, run):
-        zeros = [[zero] * len(x)] * len(sums)
-        span = range(start, min(words, start + run))
-        int16_sums = accumulate(zeros, load, x, span, add_int16)
+    for start in range(0, words, words_per_sum):
+        zeros = [[int16_zero] * len(x)] * len(sums)
+        word_range = range(start, min(words, start + words_per_sum))
+        int16_sums = accumulate(zeros, load, x, word_range, add_int16)
         sums = [
             [total + widen(addend) for total, addend in zip(totals, addends, strict=True)]
             for totals, addends in zip(sums, int16_sums, strict=True)
@@ -196,15 +200,16 @@ def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words:
     # Regroup the sums as [vector, pair of positions, half of the vector's rows]. The last line undoes this.
     blocks = [[[row[p].shuffle(half, row[p + 1]) for half in halves] for p in pair_starts] for row in sums]
     for word in range(0, words, 2):
+        # Each SMMLA operand is eight columns (two words) of one row or position, then those of the next.
         adjacent_words = zip(load(word), load(word + 1), strict=True)
         weights = [[low.shuffle(order, high) for order in interleavings] for low, high in adjacent_words]
         for pair, first in enumerate(pair_starts):
-            upper, lower = ((pointer + word).load(2).view(LONG, 1) for pointer in x[first : first + 2])
-            values = upper.shuffle((0, 1), lower).view(BYTE, 16)
+            x_first, x_second = ((pointer + word).load(2).view(LONG, 1) for pointer in x[first : first + 2])
+            activations = x_first.shuffle((0, 1), x_second).view(BYTE, 16)
             for vector, half in itertools.product(range(len(sums)), range(2)):
                 total = blocks[vector][pair][half]
-                rows = _as_bytes(weights[vector][half])
-                blocks[vector][pair][half] = total.call(_SMMLA, total.ir.type, values, rows)
+                weight_rows = _as_bytes(weights[vector][half])
+                blocks[vector][pair][half] = total.call(_SMMLA, total.ir.type, activations, weight_rows)
     return [[left.shuffle(half, right) for left, right in row for half in halves] for row in blocks]
 
 

@@ -122,7 +122,7 @@ class Value:
         return self._wrap(self.builder.shuffle_vector(self.ir, (other or self).ir, mask))
 
     def reduce(self, combine: Any) -> "Value":
-        """Reduce the lanes to a scalar by combining halves."""
+        """Reduce the lanes to a scalar, by repeatedly applying `combine` to the lower and upper half of the vector."""
         if self.lanes == 1:
             return self._wrap(self.builder.extract_element(self.ir, INT(0)))
         half = self.lanes // 2
@@ -139,7 +139,7 @@ class Value:
         return self._wrap(self.builder.insert_element(empty, self.ir, INT(0))).shuffle([0] * lanes)
 
     def like(self, other: "Value | float") -> "Value":
-        """Return a number or scalar with this value's shape."""
+        """Match `other` to this value: a number becomes a constant of its type, and a scalar is broadcast."""
         if isinstance(other, Value):
             return other.broadcast(self.lanes) if self.lanes and not other.lanes else other
         return self._wrap(ir.Constant(self.ir.type, [other] * self.lanes if self.lanes else other))
@@ -253,8 +253,8 @@ class Emitter:
     def loop_between(self, start: Value | int, end: Value | int, step: int = 1) -> Iterator[Value]:
         """Emit a loop over `range(start, end, step)`, which may be empty."""
         first = self.integer(start)
-        last = self.integer(end)
-        with self.when(first.less_than(last)), self.loop(last - first, step) as index:
+        stop = self.integer(end)
+        with self.when(first.less_than(stop)), self.loop(stop - first, step) as index:
             yield first + index
 
     @contextmanager
@@ -281,7 +281,7 @@ def vector_type(element: Any, lanes: int) -> Any:
 
 
 def jit(n_pointers: int, n_integers: int) -> Callable[[Callable[[Emitter], None]], CompiledKernel]:
-    """Return a decorator that replaces an emitting function with the compiled kernel."""
+    """Return a decorator that compiles a function, which emits IR through an `Emitter`, into a native kernel."""
 
     def compile_body(emit: Callable[[Emitter], None]) -> CompiledKernel:
         def emit_body(function: Any) -> None:

@@ -16,7 +16,10 @@ from exo_cli.engine.system.software.build import BUILD_VARIABLE, running_package
 
 
 def identify_generator(*values: object) -> str | None:
-    """Return a key for functions and their arguments, or None if there is none or no node has named the build."""
+    """Return a cache key that hashes the given functions and arguments together with the ID of exo's build.
+
+    Return None if the node has not put that ID in the environment, or if a value cannot be pickled.
+    """
     if not (build := os.environ.get(BUILD_VARIABLE)):
         return None
     stream = io.BytesIO()
@@ -30,7 +33,7 @@ def identify_generator(*values: object) -> str | None:
 
 
 def is_build_installed() -> bool:
-    """Return whether the source is still that of the keys. After an upgrade, a late import gets the new code."""
+    """Return whether the source on disk is still the build in the keys. If not, a late import gets newer code."""
     return running_package().read_build() == os.environ.get(BUILD_VARIABLE)
 
 
@@ -38,11 +41,12 @@ class _ClosurePickler(pickle.Pickler):
     """Writes a function as its code's position and its variables. The result is only hashed, never loaded."""
 
     def reducer_override(self, obj: Any) -> Any:
+        """Describe functions and MLX dtypes by value. NotImplemented leaves other objects to the default pickling."""
         if isinstance(obj, FunctionType):
             code = obj.__code__
-            cells = [cell.cell_contents for cell in obj.__closure__ or ()]
+            captured = [cell.cell_contents for cell in obj.__closure__ or ()]
             position = obj.__module__, code.co_qualname, code.co_firstlineno, code.co_linetable  # Lambdas share lines.
-            return tuple, (position, cells, obj.__defaults__, obj.__kwdefaults__)
+            return tuple, (position, captured, obj.__defaults__, obj.__kwdefaults__)
         if isinstance(obj, mx.Dtype):
             return mx.Dtype, (str(obj),)
         return NotImplemented

@@ -45,16 +45,17 @@ def compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], 
     """Compile a kernel that takes `n_pointers` pointers and `n_integers` integers; `emit_body` generates its IR.
 
     The IR function has an extra first argument, a scratch buffer, which is null in direct calls from Python.
+    Cached code is looked up first by the identity of `emit_body`, which spares generating the IR, and then by the IR.
     """
     arg_counts = {"kernel": 1 + n_pointers + n_integers, "trampoline": 2}
-    key = identify_generator(n_pointers, n_integers, emit_body)
-    index = ObjectCacheEntry(key, *_describe_target()) if key else None
-    code = index.follow() if index else None  # A hit spares generating the IR.
+    generator_key = identify_generator(n_pointers, n_integers, emit_body)
+    generator_entry = ObjectCacheEntry(generator_key, *_describe_target()) if generator_key else None
+    code = generator_entry.follow() if generator_entry else None
     if code is None:
         source = _generate_source(n_pointers, n_integers, emit_body)
         native_kernel, native_trampoline = compile_functions(source, **arg_counts)
-        if index and is_build_installed():
-            index.point_to(ObjectCacheEntry(source, *_describe_target()))
+        if generator_entry and is_build_installed():
+            generator_entry.point_to(ObjectCacheEntry(source, *_describe_target()))
     else:
         native_kernel, native_trampoline = _link(code, arg_counts)
     kernel: Any = partial(native_kernel, None)
@@ -86,7 +87,7 @@ def compile_task(source: str) -> TaskFunction:
 
 
 def compile_functions(source: str, **arg_counts: int) -> list[Any]:
-    """Compile LLVM IR and return the named functions, each taking the given number of pointers or integers."""
+    """Compile LLVM IR, or load its cached code. Return the functions that `arg_counts` maps to their arities."""
     entry = ObjectCacheEntry(source, *_describe_target())
     code = entry.load()
     if code is None:
@@ -306,8 +307,8 @@ class WeightDecoder:
         magnitude = builder.shl(magnitude, constant_vector(_MANTISSA_BITS - 3, int_type))
         sign = builder.shl(builder.and_(encoded, constant_vector(0x80, int_type)), constant_vector(24, int_type))
         float_type = ir.VectorType(FLOAT, int_type.count)
-        unscaled = builder.bitcast(builder.or_(magnitude, sign), float_type)
-        return builder.fmul(unscaled, constant_vector(2.0**_FP8_BIAS_OFFSET, float_type))
+        with_fp8_bias = builder.bitcast(builder.or_(magnitude, sign), float_type)
+        return builder.fmul(with_fp8_bias, constant_vector(2.0**_FP8_BIAS_OFFSET, float_type))
 
     def _decode_fp4(self, encoded: Any) -> Any:
         """Convert FP4 (E2M1) values to float32. All are multiples of 0.5, so they are decoded as doubled integers."""
@@ -332,13 +333,14 @@ def load_vector(builder: Any, pointer: Any, offset: Any) -> Any:
 
 def extend_float16(builder: Any, values: Any) -> Any:
     """Emit the conversion of a finite float16 scalar or vector to float32."""
-    count = getattr(values.type, "count", 0)
-    shorts, ints, floats = (ir.VectorType(element, count) if count else element for element in (SHORT, INT, FLOAT))
+    lanes = getattr(values.type, "count", 0)  # 0 for a scalar.
+    short_type, int_type, float_type = (ir.VectorType(each, lanes) if lanes else each for each in (SHORT, INT, FLOAT))
     if converts_float16():
-        return builder.fpext(values, floats)
+        return builder.fpext(values, float_type)
     # Move the sign, exponent and mantissa into place, then correct the exponent's bias.
-    bits = builder.shl(builder.sext(builder.bitcast(values, shorts), ints), ints(_MANTISSA_BITS - 10))
-    return builder.fmul(builder.bitcast(builder.and_(bits, ints(0x8FFFE000)), floats), floats(2.0 ** (127 - 15)))
+    bits = builder.shl(builder.sext(builder.bitcast(values, short_type), int_type), int_type(_MANTISSA_BITS - 10))
+    with_float16_bias = builder.bitcast(builder.and_(bits, int_type(0x8FFFE000)), float_type)
+    return builder.fmul(with_float16_bias, float_type(2.0 ** (127 - 15)))
 
 
 def flag_saturation(builder: Any, values: Any, clamped: Any) -> None:
@@ -380,20 +382,20 @@ def splat(builder: Any, scalar: Any) -> Any:
 
 def exp2(builder: Any, exponents: Any) -> Any:
     """Emit the lane-wise 2**x, with x clamped to the normal float32 exponent range. A NaN stays a NaN."""
-    floats = exponents.type
-    ints = ir.VectorType(INT, exponents.type.count)
+    float_type = exponents.type
+    int_type = ir.VectorType(INT, exponents.type.count)
     for comparison, bound in (("<", -_MAX_EXPONENT), (">", _MAX_EXPONENT)):
-        bounds = constant_vector(bound, floats)
+        bounds = constant_vector(bound, float_type)
         exponents = builder.select(builder.fcmp_ordered(comparison, exponents, bounds), bounds, exponents)
     # Split x into an integer and a fraction. A polynomial gives 2**fraction, and the exponent field gives 2**integer.
-    shifted = builder.fadd(exponents, constant_vector(ROUNDING_OFFSET, floats))
-    integer_part = builder.fsub(shifted, constant_vector(ROUNDING_OFFSET, floats))
+    shifted = builder.fadd(exponents, constant_vector(ROUNDING_OFFSET, float_type))
+    integer_part = builder.fsub(shifted, constant_vector(ROUNDING_OFFSET, float_type))
     fraction = builder.fsub(exponents, integer_part)
-    polynomial = constant_vector(_EXP2_COEFFICIENTS[-1], floats)
+    polynomial = constant_vector(_EXP2_COEFFICIENTS[-1], float_type)
     for coefficient in reversed(_EXP2_COEFFICIENTS[:-1]):
-        polynomial = multiply_add(builder, polynomial, fraction, constant_vector(coefficient, floats))
-    biased = builder.add(builder.bitcast(shifted, ints), constant_vector(127, ints))
-    integer_power = builder.bitcast(builder.shl(biased, constant_vector(_MANTISSA_BITS, ints)), floats)
+        polynomial = multiply_add(builder, polynomial, fraction, constant_vector(coefficient, float_type))
+    biased = builder.add(builder.bitcast(shifted, int_type), constant_vector(127, int_type))
+    integer_power = builder.bitcast(builder.shl(biased, constant_vector(_MANTISSA_BITS, int_type)), float_type)
     return builder.fmul(polynomial, integer_power)
 
 

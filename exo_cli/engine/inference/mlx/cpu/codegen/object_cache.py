@@ -38,7 +38,8 @@ class ObjectCacheEntry:
 
     def follow(self) -> bytes | None:
         """Return the code that this entry points to, or None if either entry is missing or damaged."""
-        return _read(key.decode()) if (key := self.load()) else None
+        target_key = self.load()
+        return _read(target_key.decode()) if target_key else None
 
 
 def _read(key: str) -> bytes | None:

@@ -30,7 +30,7 @@ def describe_arrays(*arrays: Array | None) -> Array:
 
 
 class StridedArray:
-    """A kernel's view of the array at `index` in the table, which is its first argument."""
+    """A kernel's view of one array: row `index` of the `describe_arrays` table that is the kernel's first argument."""
 
     def __init__(self, emitter: Emitter, index: int, dtype: str = "float32") -> None:
         row = emitter.pointers[0].cast("int64") + (1 + _AXES) * index

@@ -31,9 +31,9 @@ def compile_block_matmul(weight_format: WeightFormat) -> CompiledKernel:
 
 
 class _BlockEmitter:
-    """The scratch buffer holds a block's weights [row, column] and its partial sums [position, row, COLUMN_MULTIPLE].
+    """Emits the kernel. Tiles at an edge repeat the last row or position.
 
-    Tiles at an edge repeat the last row or position.
+    The scratch buffer holds a block's weights [row, column] and its partial sums [position, row, COLUMN_MULTIPLE].
     """
 
     def __init__(self, emitter: Emitter, weight_format: WeightFormat) -> None:
@@ -56,20 +56,24 @@ class _BlockEmitter:
     def emit(self) -> None:
         """Emit loops that dequantize each block of weights once, and multiply it with a block of positions in tiles."""
         emitter = self._emitter
-        with emitter.loop(self._positions, _BLOCK_POSITIONS) as first, emitter.loop(self._rows, _BLOCK_ROWS) as row:
-            n_rows = (self._rows - row).at_most(_BLOCK_ROWS)
-            count = (self._positions - first).at_most(_BLOCK_POSITIONS)
-            with emitter.loop(self._columns, _BLOCK_COLUMNS) as column:
-                width = (self._columns - column).at_most(_BLOCK_COLUMNS)
-                self._dequantize(row, n_rows, column, width)
+        with (
+            emitter.loop(self._positions, _BLOCK_POSITIONS) as block_position,
+            emitter.loop(self._rows, _BLOCK_ROWS) as block_row,
+        ):
+            n_rows = (self._rows - block_row).at_most(_BLOCK_ROWS)
+            n_positions = (self._positions - block_position).at_most(_BLOCK_POSITIONS)
+            with emitter.loop(self._columns, _BLOCK_COLUMNS) as block_column:
+                width = (self._columns - block_column).at_most(_BLOCK_COLUMNS)
+                self._dequantize(block_row, n_rows, block_column, width)
                 with (
-                    emitter.loop(count, self._tile_positions) as position,
+                    emitter.loop(n_positions, self._tile_positions) as position,
                     emitter.loop(n_rows, _TILE_ROWS) as tile_row,
                     emitter.loop(COLUMN_MULTIPLE, self._lanes) as lane,
                 ):
-                    self._multiply_tile(first, position, tile_row, lane, column, width)
-            with emitter.loop(count) as position:
-                self._store(self._out + (first + position) * self._out_stride + row, position, n_rows)
+                    self._multiply_tile(block_position, position, tile_row, lane, block_column, width)
+            with emitter.loop(n_positions) as position:
+                out = self._out + (block_position + position) * self._out_stride + block_row
+                self._store_sums(out, position, n_rows)
 
     def _dequantize(self, first_row: Value, n_rows: Value, first_column: Value, width: Value) -> None:
         """Store a block of weights as float32 in the scratch buffer, padded to whole tiles of rows."""
@@ -89,32 +93,38 @@ class _BlockEmitter:
         return self._partials + (position * _BLOCK_ROWS + row) * COLUMN_MULTIPLE
 
     def _multiply_tile(
-        self, first: Value, position: Value, row: Value, lane: Value, start: Value, width: Value
+        self, block_position: Value, position: Value, row: Value, lane: Value, block_column: Value, width: Value
     ) -> None:
-        """Add the products of the block at column `start` to one vector of each of a tile's partial sums."""
+        """Multiply a tile of rows and positions over the block's `width` columns, and add to their partial sums.
+
+        The tile starts at `position` and `row` in the block. One vector of each output's sums, from `lane`, is updated.
+        """
         lanes = self._lanes
         positions = range(self._tile_positions)
-        x = [self._x + (first + position + i).at_most(self._positions - 1) * self._columns + start for i in positions]
+        x = []
+        for i in positions:
+            clamped_position = (block_position + position + i).at_most(self._positions - 1)
+            x.append(self._x + clamped_position * self._columns + block_column)
         partials = [[self._locate_partials(position + i, row + j) + lane for i in positions] for j in range(_TILE_ROWS)]
-        totals = [[self._emitter.accumulator(lanes) for _ in positions] for _ in partials]
+        accumulators = [[self._emitter.accumulator(lanes) for _ in positions] for _ in partials]
         pairs: list[tuple[Pointer, Variable]] = []
-        for row_partials, row_totals in zip(partials, totals, strict=True):
-            pairs += zip(row_partials, row_totals, strict=True)
-        has_earlier_blocks = start.like(0).less_than(start)
+        for row_partials, row_accumulators in zip(partials, accumulators, strict=True):
+            pairs += zip(row_partials, row_accumulators, strict=True)
+        has_earlier_blocks = block_column.like(0).less_than(block_column)
         with self._emitter.when(has_earlier_blocks):
-            for partial, total in pairs:
-                total.value = partial.load(lanes)
+            for partial, accumulator in pairs:
+                accumulator.value = partial.load(lanes)
         with self._emitter.loop(width, COLUMN_MULTIPLE) as column:
             inputs = [(pointer + lane + column).load(lanes) for pointer in x]
-            for index, row_totals in enumerate(totals):
+            for index, row_accumulators in enumerate(accumulators):
                 weights = (self._weights + (row + index) * _ROW_STRIDE + lane + column).load(lanes)
-                for vector, total in zip(inputs, row_totals, strict=True):
-                    total.value = weights.multiply_add(vector, total.value)
-        for partial, total in pairs:
-            partial.store(total.value)
+                for vector, accumulator in zip(inputs, row_accumulators, strict=True):
+                    accumulator.value = weights.multiply_add(vector, accumulator.value)
+        for partial, accumulator in pairs:
+            partial.store(accumulator.value)
 
-    def _store(self, out: Pointer, position: Value, n_rows: Value) -> None:
-        """Add up a position's partial sums. The weights are no longer needed, so their memory holds the results."""
+    def _store_sums(self, out: Pointer, position: Value, n_rows: Value) -> None:
+        """Add up a position's partial sums into `out`, via the scratch of the weights, which are no longer needed."""
         with self._emitter.loop(n_rows, LANES) as row:
             partials = [self._locate_partials(position, (row + index).at_most(n_rows - 1)) for index in range(LANES)]
             (self._weights + row).store(sum_each([each.load(LANES) + (each + LANES).load(LANES) for each in partials]))

@@ -70,7 +70,7 @@ class BlockFormat:
 
     @cached_property
     def header(self) -> dict[int, int]:
-        """The size of each item besides the codes, by its offset."""
+        """The size in bytes of each of a block's scale and minimum fields, by the field's offset in the block."""
         sizes: dict[int, int] = {}
         for field in filter(None, (self.group_scales, self.group_minimums)):
             for group in range(self.n_groups):
@@ -82,9 +82,10 @@ class BlockFormat:
 
 
 def _planes(*planes: tuple[int, int, int]) -> Field:
-    """Describe an array by the (offset, width, span) of each part of its elements.
+    """Return the `Field` of an array whose elements are split into bit planes, each given as (offset, width, span).
 
-    Consecutive elements fill the lowest `width` bits of `span` bytes, then their next bits, and then the next bytes.
+    In a plane, consecutive elements fill the lowest `width` bits of `span` bytes, then the next `width` bits of those
+    bytes, and so on. When the bytes are full, the next `span` bytes follow.
     """
 
     def locate(index: int, offset: int, width: int, span: int) -> Bits:
@@ -95,7 +96,11 @@ def _planes(*planes: tuple[int, int, int]) -> Field:
 
 
 def _six_bit_field(offset: int, shift: int) -> Field:
-    """Describe the scales or minimums of Q4_K: four have a byte each, whose top bits complete the others' nibbles."""
+    """Return the `Field` of Q4_K's eight 6-bit scales or minimums.
+
+    The first four are the low 6 bits of the bytes from `offset`. Each of the last four has its low 4 bits at `shift` in
+    bytes 12 to 15, and its high 2 bits at the top of one of those first four bytes.
+    """
 
     def locate(index: int) -> list[Bits]:
         if index < 4:

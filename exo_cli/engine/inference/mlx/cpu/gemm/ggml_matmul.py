@@ -2,6 +2,9 @@
 
 A few positions unpack the weights in registers. For many, each panel is first unpacked into the scratch buffer. Both
 compute every output by the same operations in the same order, whatever the batch size or thread count.
+
+A *panel* is 32 interleaved rows, one per SIMD lane, and a *run* is 32 columns. A *group* is the columns of a run that
+share a scale, a *tile* is the positions computed together, and a *word* is 32 bits.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -83,13 +86,18 @@ class _GgmlEmitter:
         self._block_bytes = PANEL_ROWS * block_format.type.block_bytes
         self._n_blocks = columns // block_format.type.block_size
         self._n_runs = columns // RUN_COLUMNS
-        self._run_groups = RUN_COLUMNS // block_format.group_size
+        self._groups_per_run = RUN_COLUMNS // block_format.group_size
         self._has_bias = block_format.minimum is not None
-        self._unpacked_words = PANEL_ROWS * (RUN_WORDS + (1 + self._has_bias) * self._run_groups)
+        words_per_group = 2 if self._has_bias else 1  # A scale, and any bias.
+        self._unpacked_run_words = PANEL_ROWS * (RUN_WORDS + words_per_group * self._groups_per_run)
         self._unpacked_tile_size = isa.accumulators // 2
 
     def emit(self) -> None:
-        """Emit a loop over panels. Many positions use an unpacked copy of each, and the rest read it packed."""
+        """Emit a loop that multiplies each panel with all positions.
+
+        With enough positions, the panel is unpacked into scratch once, and all full tiles use that copy. The remaining
+        positions read the packed weights, in tiles of decreasing size.
+        """
         emitter = self._emitter
         positions = self._positions
         n_unpacked = positions - positions % self._unpacked_tile_size
@@ -110,62 +118,68 @@ class _GgmlEmitter:
 
     @contextmanager
     def _open_output(self, first_row: Value) -> Iterator[tuple[Pointer, Value]]:
-        """Yield where a panel's results go, and their stride. Those of a padded panel pass through scratch."""
+        """Yield the address and stride to which a panel's results are written.
+
+        A last panel that has padding rows writes to scratch instead, and on exit only its real rows are copied out.
+        """
         emitter = self._emitter
         out = self._out + first_row
         n_rows = self._rows - first_row
         is_padded = n_rows.less_than(PANEL_ROWS)
-        staging = emitter.scratch + self._n_runs * self._unpacked_words
+        staging = emitter.scratch + self._n_runs * self._unpacked_run_words
         target = Pointer(emitter.builder, emitter.builder.select(is_padded.ir, staging.ir, out.ir))
         yield target, self._out_stride.replace(is_padded, PANEL_ROWS)
         with emitter.when(is_padded), emitter.loop(self._positions) as position:
             (out + position * self._out_stride).copy_from(staging + position * PANEL_ROWS, n_rows * 4)
 
     def _unpack_panel(self, panel: Value) -> None:
-        """Store each run's values, and then its groups' scales and any biases, as words [N, PANEL_ROWS]."""
+        """Unpack each run of a panel into scratch as [N, PANEL_ROWS]: its values, then each group's scale and bias."""
         rows = [self._emitter.integer(row) for row in range(0, PANEL_ROWS, self._isa.lanes)]
         with self._loop_packed(panel, rows, self._emitter.integer(0)) as (index, run):
-            target = self._open_unpacked(index, rows)
+            target = self._locate_unpacked_run(index, rows)
             for vector in range(len(rows)):
                 values = [run.load_values(vector, word) for word in range(RUN_WORDS)]
-                for group in range(self._run_groups):
+                for group in range(self._groups_per_run):
                     scale, bias = run.load_scaling(vector, group)
                     values += [scale] if bias is None else [scale, bias]
                 for word, value in enumerate(values):
                     target.locate(vector, word).store(value)
 
-    def _open_unpacked(self, index: Value, rows: Sequence[Value]) -> _UnpackedRun:
-        words = self._emitter.scratch + index * self._unpacked_words
+    def _locate_unpacked_run(self, index: Value, rows: Sequence[Value]) -> _UnpackedRun:
+        words = self._emitter.scratch + index * self._unpacked_run_words
         return _UnpackedRun(words, rows, self._isa.lanes, self._has_bias)
 
     @contextmanager
     def _loop_packed(self, panel: Value, rows: Sequence[Value], _first: Value) -> Iterator[tuple[Value, _Run]]:
         """Emit a loop over the runs of a packed panel, which prefetches ahead of the weights that it reads."""
         emitter = self._emitter
-        n_runs = self._format.type.block_size // RUN_COLUMNS
-        run_bytes = self._block_bytes // n_runs
+        runs_per_block = self._format.type.block_size // RUN_COLUMNS
+        run_bytes = self._block_bytes // runs_per_block
         with emitter.loop(self._n_blocks) as block:
             start = self._weights + (panel * self._n_blocks + block) * self._block_bytes
             reader = BlockReader(emitter, self._format, self._isa, start, rows)
-            with emitter.loop(n_runs) as run:
+            with emitter.loop(runs_per_block) as run:
                 for offset in range(0, run_bytes, _CACHE_LINE_BYTES):
                     (start + run * run_bytes + (_PREFETCH_BYTES + offset)).prefetch(_PREFETCH_LEVEL)
-                yield block * n_runs + run, reader.open_run(run)
+                yield block * runs_per_block + run, reader.open_run(run)
 
     @contextmanager
     def _loop_unpacked(self, panel: Value, rows: Sequence[Value], first: Value) -> Iterator[tuple[Value, _Run]]:
         """Emit a loop over the unpacked runs. The first tiles also prefetch the next panel, a cache line per run."""
         panel_bytes = self._n_blocks * self._block_bytes
+        # A pass is one execution of this loop, for some of a tile's rows. Each prefetches where the last one stopped.
         passes_per_tile = PANEL_ROWS // (len(rows) * self._isa.lanes)
         rows_per_pass = PANEL_ROWS // passes_per_tile
-        earlier_passes = first // self._unpacked_tile_size * passes_per_tile + rows[0] // rows_per_pass
-        ahead = self._weights + (panel + 1) * panel_bytes
-        ahead += (earlier_passes * self._n_runs * _CACHE_LINE_BYTES).at_most(panel_bytes)
+        n_earlier_passes = first // self._unpacked_tile_size * passes_per_tile + rows[0] // rows_per_pass
+        prefetch_start = self._weights + (panel + 1) * panel_bytes
+        prefetch_start += (n_earlier_passes * self._n_runs * _CACHE_LINE_BYTES).at_most(panel_bytes)
         with self._emitter.loop(self._n_runs) as index:
-            (ahead + index * _CACHE_LINE_BYTES).prefetch(_PREFETCH_LEVEL)
-            yield index, self._open_unpacked(index, rows)
+            (prefetch_start + index * _CACHE_LINE_BYTES).prefetch(_PREFETCH_LEVEL)
+            yield index, self._locate_unpacked_run(index, rows)
 
-    def _emit_tile(self, loop: _RunLoop, panel: Value, first: Value, size: int, out: Pointer, stride: Value) -> None:
+    def _emit_tile(
+        self, loop_over_runs: _RunLoop, panel: Value, first: Value, size: int, out: Pointer, stride: Value
+    ) -> None:
         """Compute a panel's outputs for `size` positions from `first`."""
         emitter = self._emitter
         lanes = self._isa.lanes
@@ -173,39 +187,40 @@ class _GgmlEmitter:
         n_vectors = min(PANEL_ROWS // lanes, max_vectors)
         with emitter.loop(PANEL_ROWS, n_vectors * lanes) as first_row:
             rows = [first_row + vector * lanes for vector in range(n_vectors)]
-            totals = [[emitter.accumulator(lanes) for _ in range(size)] for _ in rows]
-            with loop(panel, rows, first) as (index, run):
-                x = [self._x + ((first + position) * self._n_runs + index) * INPUT_WORDS for position in range(size)]
-                sums = [[total.value for total in row] for row in totals]
-                for group in range(self._run_groups):
+            accumulators = [[emitter.accumulator(lanes) for _ in range(size)] for _ in rows]
+            with loop_over_runs(panel, rows, first) as (run_index, run):
+                x = [self._x + ((first + i) * self._n_runs + run_index) * INPUT_WORDS for i in range(size)]
+                sums = [[accumulator.value for accumulator in row] for row in accumulators]
+                for group in range(self._groups_per_run):
                     self._add_group(sums, run, x, group)
-                for variables, values in zip(totals, sums, strict=True):
-                    for total, value in zip(variables, values, strict=True):
-                        total.value = value
-            for row, variables in zip(rows, totals, strict=True):
-                for position, total in enumerate(variables):
-                    (out + (first + position) * stride + row).store(total.value)
+                for variables, values in zip(accumulators, sums, strict=True):
+                    for accumulator, value in zip(variables, values, strict=True):
+                        accumulator.value = value
+            for row, variables in zip(rows, accumulators, strict=True):
+                for position, accumulator in enumerate(variables):
+                    (out + (first + position) * stride + row).store(accumulator.value)
 
     def _add_group(self, sums: Tile, run: _Run, x: Sequence[Pointer], group: int) -> None:
         """Add `scale * (values . x - zero_point * sum(x)) + bias * sum(x)` of one group of a run."""
         isa = self._isa
         dots = self._multiply_group(len(sums), run, x, group)
-        sum_word = SUM_WORD if self._run_groups == 1 else HALF_SUM_WORDS + group
+        sum_word = SUM_WORD if self._groups_per_run == 1 else HALF_SUM_WORDS + group
         zero_point = self._format.zero_point - isa.zero_point(self._format.max_value)
-        offset = -zero_point / SUM_FACTORS[self._format.group_size]
+        # The stored sums of x are premultiplied by `SUM_FACTORS`, which this divides out.
+        zero_point_factor = -zero_point / SUM_FACTORS[self._format.group_size]
         scalings = [run.load_scaling(vector, group) for vector in range(len(sums))]
         for position, pointer in enumerate(x):
             x_scale, x_sum = ((pointer + word).load().broadcast(isa.lanes) for word in (SCALE_WORD, sum_word))
             for totals, row_dots, (scale, bias) in zip(sums, dots, scalings, strict=True):
                 dot = row_dots[position].convert("sitofp", FLOAT)
                 total = totals[position]
-                product = dot.multiply_add(x_scale, x_sum * offset) if offset else dot * x_scale
+                product = dot.multiply_add(x_scale, x_sum * zero_point_factor) if zero_point_factor else dot * x_scale
                 if bias is not None:
                     total = bias.multiply_add(x_sum, total)
                 totals[position] = scale.multiply_add(product, total)
 
     def _multiply_group(self, n_vectors: int, run: _Run, x: Sequence[Pointer], group: int) -> Tile:
-        """Return the exact dot products of a group's values."""
+        """Return the int32 dot products [vector of rows][position] of one group's weights with the activations x."""
         n_words = self._format.group_size // 4
         first_word = group * n_words
         zero = self._emitter.constant([0] * self._isa.lanes, INT)

@@ -40,21 +40,21 @@ class GgmlMatrix(WeightMatrix):
         allocate: Callable[[int], Array] = aligned_zeros,
     ) -> None:
         """Allocate the weights, which `store_rows` fills. `allocate(n)` returns n float32 aligned to a cache line."""
-        *outer, self.rows, self.columns = shape
-        self.experts = math.prod(outer)
+        *expert_axes, self.rows, self.columns = shape
+        self.experts = math.prod(expert_axes)
         self.descriptors = {}
         self.input_format = _RunFormat("int8 runs", sum_limit=select_sum_limit(block_format, isa))
         self._block_format = block_format
         self._isa = isa
         self._pack = compile_pack(block_format)
         self.row_bytes = self.columns // block_format.type.block_size * block_format.type.block_bytes
-        n_rows = self.experts * self.rows + -self.rows % PANEL_ROWS
-        self._arrays = [allocate(n_rows * self.row_bytes // 4).view(np.uint8).reshape(n_rows, -1)]
+        padded_rows = self.experts * self.rows + -self.rows % PANEL_ROWS
+        self._arrays = [allocate(padded_rows * self.row_bytes // 4).view(np.uint8).reshape(padded_rows, -1)]
         self.bases = np.array([self._arrays[0].ctypes.data, 0, 0])  # The blocks contain their scales and biases.
         self.strides = np.array([self.row_bytes, 0, 0])
 
     def store_rows(self, first_row: int, rows: Array) -> None:
-        """Store uint8 rows [N, row_bytes] as a file has them, from the start of a panel. Threads may share the work."""
+        """Pack a GGUF file's uint8 rows [N, row_bytes] at `first_row`, a panel's start. Threads may share the work."""
         if n_missing := -len(rows) % PANEL_ROWS:
             rows = np.pad(rows, ((0, n_missing), (0, 0)))
         self._pack(rows.ctypes.data, self._arrays[0][first_row:].ctypes.data, *rows.shape)

@@ -35,11 +35,12 @@ class Scaling(NamedTuple):
 
 
 def select_sum_limit(block_format: BlockFormat, isa: InstructionSet) -> SumLimit:
-    """Return the bound on the activations of a matrix.
+    """Return the limit on sums of int8 activations that keeps their products with this format within an int16.
 
-    The usual one suits 6-bit codes, and coarsens only runs of similar values. Whole bytes need a tighter one. Over one
-    word, it adds 4% to the KL divergence that rounding causes in SmolLM2-135M. Over four it adds 56%, which is for
-    blocks of 256 weights: llama.cpp gives their activations a single scale, and so adds 440%.
+    Codes of up to 6 bits, and CPUs with a dot product instruction, get a loose limit that coarsens only runs of similar
+    values. Without that instruction, 8-bit values need a tighter one. Applied per word (4 values), it adds 4% to the KL
+    divergence that rounding causes in SmolLM2-135M. Applied over four words it adds 56%, so that is used only for
+    blocks of 256 weights, where llama.cpp gives the activations a single scale and so adds 440%.
     """
     if isa.has_dot_product or block_format.max_value < 64:
         return SumLimit(4, 32767 // 63)
@@ -48,7 +49,7 @@ def select_sum_limit(block_format: BlockFormat, isa: InstructionSet) -> SumLimit
 
 @cache
 def compile_round_input(limit: SumLimit) -> CompiledKernel:
-    """Compile a task that rounds activations. It takes float32 x, the output and the number of values."""
+    """Compile a task that quantizes activations to int8 runs. It takes float32 x, the output and the value count."""
 
     @jit(2, 1)
     def kernel(emitter: Emitter) -> None:
@@ -58,12 +59,12 @@ def compile_round_input(limit: SumLimit) -> CompiledKernel:
             run = out + index * INPUT_WORDS
             scale = limit.select_scale(values)
             rounded = (values * (scale.like(1.0) / scale)).math("rint")
-            halves = [rounded.shuffle(range(start, start + 16)).reduce(operator.add) for start in (0, 16)]
-            total = halves[0] + halves[1]
+            half_sums = [rounded.shuffle(range(start, start + 16)).reduce(operator.add) for start in (0, 16)]
+            total = half_sums[0] + half_sums[1]
             (run + SCALE_WORD).store(scale + total * 0.0)  # Propagates NaN to the outputs.
             (run + SUM_WORD).store(total * scale * SUM_FACTORS[32])
-            for word, half in enumerate(halves, HALF_SUM_WORDS):
-                (run + word).store(half * scale * SUM_FACTORS[16])
+            for word, half_sum in enumerate(half_sums, HALF_SUM_WORDS):
+                (run + word).store(half_sum * scale * SUM_FACTORS[16])
             (run + VALUE_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE))
 
     return kernel
@@ -74,7 +75,7 @@ def compile_pack(block_format: BlockFormat) -> CompiledKernel:
     """Compile a kernel that packs stored rows into panels. It takes both addresses, a row count and a row's bytes."""
     tensor_type = block_format.type
     bits = block_format.bits
-    header = _locate_header(block_format)
+    header_offsets = _locate_header(block_format)
 
     @jit(2, 2)
     def kernel(emitter: Emitter) -> None:
@@ -85,15 +86,15 @@ def compile_pack(block_format: BlockFormat) -> CompiledKernel:
             emitter.loop(row_bytes, tensor_type.block_bytes) as offset,
             emitter.loop(PANEL_ROWS) as row,
         ):
-            stored = source + (first_row + row) * row_bytes + offset
-            block = target + first_row * row_bytes + offset * PANEL_ROWS
-            for byte, size in block_format.header.items():
-                (block + header[byte] + row * size).store((stored + byte).load(size))
-            words = (block + _count_header_bytes(block_format)).cast("int32") + row
+            file_block = source + (first_row + row) * row_bytes + offset
+            panel_block = target + first_row * row_bytes + offset * PANEL_ROWS
+            for field_offset, size in block_format.header.items():
+                (panel_block + header_offsets[field_offset] + row * size).store((file_block + field_offset).load(size))
+            words = (panel_block + _count_header_bytes(block_format)).cast("int32") + row
             for run in range(tensor_type.block_size // RUN_COLUMNS):
-                codes = _read_codes(emitter, block_format.codes, stored, run * RUN_COLUMNS)
+                codes = _read_codes(emitter, block_format.codes, file_block, run * RUN_COLUMNS)
                 if block_format.is_signed:
-                    codes ^= 0x80
+                    codes ^= 0x80  # From two's complement to offset binary.
                 packed = _pack_run(codes, bits)
                 for word in range(bits):
                     (words + (run * bits + word) * PANEL_ROWS).store(packed.shuffle([word]))
@@ -101,28 +102,29 @@ def compile_pack(block_format: BlockFormat) -> CompiledKernel:
     return kernel
 
 
-def _read_codes(emitter: Emitter, field: Field, stored: Pointer, first_column: int) -> Value:
-    """Return the codes of a run of a stored block, one in each byte."""
+def _read_codes(emitter: Emitter, field: Field, file_block: Pointer, first_column: int) -> Value:
+    """Return the 32 codes from `first_column` of a block in the GGUF file's layout, one in each byte."""
     parts = list[Value]()
-    position = 0
+    n_bits_read = 0
     parts_by_column = [field(first_column + column) for column in range(RUN_COLUMNS)]
     for plane in zip(*parts_by_column, strict=True):  # A plane is the same part of every column's code.
         offsets = [part.byte for part in plane]
         shifts = [part.shift for part in plane]
         width = plane[0].width
         start = min(offsets)
-        data = (stored + start).load(max(offsets) + 1 - start).shuffle([offset - start for offset in offsets])
+        data = (file_block + start).load(max(offsets) + 1 - start).shuffle([offset - start for offset in offsets])
         shifted = Value(data.builder, data.builder.lshr(data.ir, emitter.constant(shifts, BYTE).ir))
         mask = (1 << width) - 1
-        parts.append((shifted & mask) << position)
-        position += width
+        parts.append((shifted & mask) << n_bits_read)
+        n_bits_read += width
     return reduce(operator.or_, parts)
 
 
 def _pack_run(codes: Value, bits: int) -> Value:
-    """Pack 32 codes into `bits` words."""
+    """Pack 32 codes, one in each byte, into `bits` words in the layout of a run (see the module docstring)."""
     if bits == 8:
         return codes.view(INT, bits)
+    # Stream k is an int64 with the codes of columns k, k + 4, ..., k + 28.
     streams = codes.shuffle([4 * word + byte for byte in range(4) for word in range(RUN_WORDS)]).view(LONG, 4)
     for n_codes in (1, 2, 4):  # Close the gaps between neighbors, then between pairs, then between halves.
         field_bits = 8 * n_codes
@@ -130,6 +132,7 @@ def _pack_run(codes: Value, bits: int) -> Value:
         low = streams & even_fields
         high = (streams >> field_bits) & even_fields
         streams = low | (high << (bits * n_codes))
+    # Each stream now fills its low `bits` bytes. Word w takes byte w of every stream.
     order = [8 * byte + word for word in range(bits) for byte in range(4)]
     return streams.view(BYTE, RUN_COLUMNS).shuffle(order).view(INT, bits)
 
@@ -150,7 +153,7 @@ class BlockReader:
     def __init__(
         self, emitter: Emitter, block_format: BlockFormat, isa: InstructionSet, block: Pointer, rows: Sequence[Value]
     ) -> None:
-        """Decode the block's header."""
+        """Emit the loads of the block's scale and minimum for each vector of rows, and decode those of its groups."""
         self.emitter = emitter
         self.format = block_format
         self.isa = isa
@@ -190,9 +193,10 @@ class BlockReader:
         return Scaling(scale, bias)
 
     def _load_scale(self, offset: int, row: Value) -> Value:
+        """Load a vector of the block's scales or minimums as float32. `offset` locates the field in a file's block."""
         item = self._block + self._header[offset]
         lanes = self.isa.lanes
-        if self.format.has_exponent_scale:  # The table's values are doubled.
+        if self.format.has_exponent_scale:  # The scale is an exponent. It is halved, as the values are doubled.
             return ((item + row).load(lanes).convert("zext", INT) << 23).view(FLOAT, lanes) * 0.5
         return (item.cast("float16") + row).load(lanes)
 
@@ -204,11 +208,11 @@ class BlockReader:
         values = Pointer(builder, builder.bitcast(slot, ir.PointerType()), "int8")
         for group in range(self.format.n_groups):
             parts = []
-            position = 0
+            n_bits_read = 0
             for byte, shift, width in field(group):
                 part = (self._block + self._header[byte]).load(PANEL_ROWS).view(INT, PANEL_ROWS // 4)
-                parts.append(_move_bits(part, shift, position, width))
-                position += width
+                parts.append(_move_bits(part, shift, n_bits_read, width))
+                n_bits_read += width
             (values + group * PANEL_ROWS).store(reduce(operator.or_, parts).view(BYTE, PANEL_ROWS) - zero_point)
         return values
 
@@ -222,11 +226,11 @@ class PackedRun:
     first_group: Value
 
     def load_values(self, vector: int, word: int) -> Value:
-        """Return `table[code]` of four columns in the bytes of each lane."""
+        """Unpack the four columns of activation word `word` for a vector of rows, as `table[code]` in each byte."""
         reader = self.reader
         bits = self.reader.format.bits
-        first, shift = divmod(word * bits, 8)
-        words = self.words + first * PANEL_ROWS + reader.rows[vector]
+        packed_word, shift = divmod(word * bits, 8)
+        words = self.words + packed_word * PANEL_ROWS + reader.rows[vector]
         low_bits = min(bits, 8 - shift)
         codes = _move_bits(words.load(reader.isa.lanes), shift, 0, low_bits)
         if low_bits < bits:  # The codes continue in the next word.
@@ -269,11 +273,11 @@ def compile_dequantize(block_format: BlockFormat, isa: InstructionSet) -> Compil
         with emitter.loop(count) as position, emitter.loop(n_blocks) as block:
             row = (indices.cast("int64") + position).load()
             start = weights.cast("int8") + (row // PANEL_ROWS * n_blocks + block) * panel_block_bytes
-            # Decode the whole vector of rows that contains this one. `select` then extracts the row's lane.
+            # Decode the whole vector of rows that contains this one. `extract_row` then takes the row's lane.
             vector_start = row % PANEL_ROWS // isa.lanes * isa.lanes
             reader = BlockReader(emitter, block_format, isa, start, [vector_start])
 
-            def select(vector: Value) -> Value:
+            def extract_row(vector: Value) -> Value:
                 return Value(vector.builder, vector.builder.extract_element(vector.ir, (row % isa.lanes).ir))
 
             with emitter.loop(block_size // RUN_COLUMNS) as index:
@@ -281,8 +285,8 @@ def compile_dequantize(block_format: BlockFormat, isa: InstructionSet) -> Compil
                 target = out + position * columns + block * block_size + index * RUN_COLUMNS
                 for word in range(RUN_WORDS):
                     scale, bias = run.load_scaling(0, 4 * word // block_format.group_size)
-                    values = select(run.load_values(0, word)).view(BYTE, 4).convert("uitofp", FLOAT)
-                    values = (values - float(block_format.zero_point)) * select(scale)
-                    (target + 4 * word).store(values if bias is None else values + select(bias) * sum_factor)
+                    values = extract_row(run.load_values(0, word)).view(BYTE, 4).convert("uitofp", FLOAT)
+                    values = (values - float(block_format.zero_point)) * extract_row(scale)
+                    (target + 4 * word).store(values if bias is None else values + extract_row(bias) * sum_factor)
 
     return kernel

@@ -1,8 +1,8 @@
 """Matmul with a stack of experts. The tasks read the routing when they run, so a plan suits any routing.
 
-Shapes: P = positions, K = experts per position, I = input features, O = output features. Position p and its k-th
-expert form slot p * K + k. One task sorts the slots into a group per expert; each of the others multiplies one group
-by some rows of its expert.
+Shapes: P = positions, E = experts, K = experts per position, I = input features, O = output features. Position p and
+its k-th expert form slot p * K + k. One task sorts the slots into a group per expert; each of the others multiplies one
+group by some rows of its expert.
 """
 
 from collections.abc import Sequence
@@ -49,20 +49,20 @@ def plan_gather_matmul(
 
     Without `converts`, the caller must first run `plan_conversion` into the scratch buffer, after `routing_bytes`.
     """
-    slots = positions * top_k
-    experts = matrices[0].experts
-    routing = scratch_address, scratch_address + 8 * slots
-    conversion, inputs = plan_conversion(matrices, positions, x_address, scratch_address + routing_bytes(slots))
+    n_slots = positions * top_k
+    n_experts = matrices[0].experts
+    routing_addresses = scratch_address, scratch_address + 8 * n_slots  # The sorted slots, and the groups.
+    conversion, inputs = plan_conversion(matrices, positions, x_address, scratch_address + routing_bytes(n_slots))
     if not converts:
         conversion = []
-    sort = build_tasks(_compile_sort(), indices_address, *routing, slots, experts)
-    parts = _plan_groups(tuple(matrices), slots, top_k, pool.thread_count)
-    tasks = np.concatenate(parts)
-    tasks[:, _ROUTING_SLOTS] += routing
-    tasks[:, _INPUT_SLOT] = np.repeat(inputs, [len(part) for part in parts])
+    sort = build_tasks(_compile_sort(), indices_address, *routing_addresses, n_slots, n_experts)
+    tasks_by_matrix = _plan_groups(tuple(matrices), n_slots, top_k, pool.thread_count)
+    tasks = np.concatenate(tasks_by_matrix)
+    tasks[:, _ROUTING_SLOTS] += routing_addresses
+    tasks[:, _INPUT_SLOT] = np.repeat(inputs, [len(matrix_tasks) for matrix_tasks in tasks_by_matrix])
     tasks[:, _OUTPUT_SLOT] += out_address
     first_rounds = [sort, *conversion]
-    # Waking the pool for two tiny tasks would take longer than running them in turn.
+    # Sort and convert in one parallel round, unless they are only two tasks: waking the pool would take longer.
     if sum(map(len, conversion)) >= 2:
         first_rounds = [np.concatenate(first_rounds)]
     return [*first_rounds, tasks[::-1].copy()]  # The pool starts with the last task.
@@ -85,34 +85,34 @@ def routing_bytes(slots: int) -> int:
 
 
 @lru_cache(maxsize=512)
-def _plan_groups(matrices: tuple[WeightMatrix, ...], slots: int, top_k: int, threads: int) -> list[Array]:
-    """Plan each matrix's tasks, with the routing, input and output at address 0."""
-    n_groups = min(slots, matrices[0].experts)
+def _plan_groups(matrices: tuple[WeightMatrix, ...], n_slots: int, top_k: int, threads: int) -> list[Array]:
+    """Return each matrix's tasks, one per group and block of rows. The caller fills in the buffers' addresses."""
+    n_groups = min(n_slots, matrices[0].experts)
     total_rows = sum(matrix.rows for matrix in matrices)
     max_task_rows = min(_MAX_TASK_ROWS, -(-total_rows * n_groups // (_TASKS_PER_THREAD * threads)))
-    parts = []
-    offset = 0
+    tasks_by_matrix = []
+    out_column = 0
     for matrix in matrices:
         tasks_per_group = -(-matrix.rows // max_task_rows)
-        step = -(-matrix.rows // tasks_per_group)
-        step += -step % matrix.row_multiple(slots)
-        group, first_row = np.mgrid[:n_groups, : matrix.rows : step].reshape(2, -1)
+        task_rows = -(-matrix.rows // tasks_per_group)
+        task_rows += -task_rows % matrix.row_multiple(n_slots)
+        group, first_row = np.mgrid[:n_groups, : matrix.rows : task_rows].reshape(2, -1)
         group_offset = 8 * _GROUP_WORDS * group
-        out_offset = 4 * (offset + first_row)
+        out_offset = 4 * (out_column + first_row)
         buffers = 0, group_offset, 0, out_offset  # The sorted slots, the group, x and the output.
         weights = matrix.bases[:, None] + matrix.strides[:, None] * first_row
-        descriptor = buffer_address(_describe(matrix, slots > MAX_JIT_POSITIONS))
-        sizes = np.minimum(step, matrix.rows - first_row), top_k, total_rows
-        parts.append(build_tasks(_compile_group_matmul(), *buffers, *weights, descriptor, *sizes))
-        offset += matrix.rows
-    return parts
+        descriptor = buffer_address(_get_descriptor(matrix, n_slots > MAX_JIT_POSITIONS))
+        sizes = np.minimum(task_rows, matrix.rows - first_row), top_k, total_rows
+        tasks_by_matrix.append(build_tasks(_compile_group_matmul(), *buffers, *weights, descriptor, *sizes))
+        out_column += matrix.rows
+    return tasks_by_matrix
 
 
-def _describe(matrix: WeightMatrix, has_large_groups: bool) -> Array:
-    """Return the constants of a matrix's tasks, which live as long as it does.
+def _get_descriptor(matrix: WeightMatrix, has_large_groups: bool) -> Array:
+    """Return the int64 constants that a matrix's tasks read, cached on the matrix so that their address stays valid.
 
-    They are the kernels for one, a few and many positions, the three tensors' expert strides, I and the size of a
-    position of x.
+    They are the kernels for one, a few and many positions; the bytes per expert of the weights, scales and biases; I;
+    and the bytes per position of x.
     """
     if has_large_groups not in matrix.descriptors:
         few = 4
@@ -125,32 +125,35 @@ def _describe(matrix: WeightMatrix, has_large_groups: bool) -> Array:
 
 @cache
 def _compile_sort() -> CompiledKernel:
-    """Compile a counting sort. The task takes the indices, the sorted slots, the groups, P * K and the expert count."""
+    """Compile a counting sort of the slots by expert.
+
+    The task takes each slot's expert index, the outputs for the sorted slots and the groups, P * K and E.
+    """
 
     @jit(3, 2)
     def kernel(emitter: Emitter) -> None:
         indices = emitter.pointers[0].cast("int32")
-        slots, experts = emitter.integers
+        n_slots, n_experts = emitter.integers
         zero = emitter.integer(0)
-        order, groups, counters = (pointer.cast("int64") for pointer in (*emitter.pointers[1:], emitter.scratch))
+        sorted_slots, groups, counters = (pointer.cast("int64") for pointer in (*emitter.pointers[1:], emitter.scratch))
 
-        def advance(slot: Value) -> Value:
+        def count_slot(slot: Value) -> Value:
             """Increment the counter of a slot's expert, and return its previous value."""
             # Routing scores that are NaN must not lead outside the weights.
-            counter = counters + emitter.integer((indices + slot).load()).at_most(experts - 1)
+            counter = counters + emitter.integer((indices + slot).load()).at_most(n_experts - 1)
             count = counter.load()
             counter.store(count + 1)
             return count
 
         # Count each expert's slots.
-        with emitter.loop(experts) as expert:
+        with emitter.loop(n_experts) as expert:
             (counters + expert).store(zero)
-        with emitter.loop(slots) as slot:
-            advance(slot)
+        with emitter.loop(n_slots) as slot:
+            count_slot(slot)
         # Store a group for each expert that has any, and turn its counter into the group's start.
         start = Variable(zero)
         n_groups = Variable(zero)
-        with emitter.loop(experts) as expert:
+        with emitter.loop(n_experts) as expert:
             count = (counters + expert).load()
             with emitter.when(zero.less_than(count)):
                 for word, value in enumerate((expert, start.value, count)):
@@ -158,10 +161,10 @@ def _compile_sort() -> CompiledKernel:
                 (counters + expert).store(start.value)
                 start.value, n_groups.value = start.value + count, n_groups.value + 1
         # Clear the unused groups, and put each slot in its place.
-        with emitter.loop_between(n_groups.value * _GROUP_WORDS, slots.at_most(experts) * _GROUP_WORDS) as index:
+        with emitter.loop_between(n_groups.value * _GROUP_WORDS, n_slots.at_most(n_experts) * _GROUP_WORDS) as index:
             (groups + index).store(zero)
-        with emitter.loop(slots) as slot:
-            (order + advance(slot)).store(slot)
+        with emitter.loop(n_slots) as slot:
+            (sorted_slots + count_slot(slot)).store(slot)
 
     return kernel
 
@@ -172,22 +175,23 @@ def _compile_group_matmul() -> CompiledKernel:
 
     @jit(8, 3)
     def kernel(emitter: Emitter) -> None:
-        order, group, x, out, *tensors, descriptor = emitter.pointers
+        sorted_slots, group, x, out, *tensors, descriptor = emitter.pointers
         rows, top_k, out_stride = emitter.integers
         expert, start, size = ((group.cast("int64") + word).load() for word in range(_GROUP_WORDS))
-        one, few, many, *strides, columns, x_bytes = ((descriptor.cast("int64") + word).load() for word in range(8))
+        constants = ((descriptor.cast("int64") + word).load() for word in range(8))  # See `_get_descriptor`.
+        kernel_for_one, kernel_for_few, kernel_for_many, *strides, columns, x_bytes = constants
         weights = [tensor.cast("int8") + expert * stride for tensor, stride in zip(tensors, strides, strict=True)]
         inputs = emitter.scratch.cast("int8")
         outputs = emitter.scratch + columns * _BATCH_POSITIONS
         with emitter.loop_between(0, size, _BATCH_POSITIONS) as first:
             count = (size - first).at_most(_BATCH_POSITIONS)
-            slots = order.cast("int64") + start + first
+            slots = sorted_slots.cast("int64") + start + first
             with emitter.loop(count) as index:
                 (inputs + index * x_bytes).copy_from(
                     x.cast("int8") + (slots + index).load() // top_k * x_bytes, x_bytes
                 )
-            kernel_address = many.replace(count.less_than(MAX_JIT_POSITIONS + 1), few)
-            kernel_address = kernel_address.replace(count.less_than(2), one)
+            kernel_address = kernel_for_many.replace(count.less_than(MAX_JIT_POSITIONS + 1), kernel_for_few)
+            kernel_address = kernel_address.replace(count.less_than(2), kernel_for_one)
             scratch = outputs + rows * _BATCH_POSITIONS
             emitter.call_task(kernel_address, scratch, *weights, inputs, outputs, rows, columns, count, rows)
             with emitter.loop(count) as index:

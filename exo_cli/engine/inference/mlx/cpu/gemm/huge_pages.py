@@ -29,7 +29,7 @@ def use_huge_pages(extents: Iterable[range]) -> None:
 
 
 def find_whole_pages(extents: Iterable[range], page_bytes: int) -> list[range]:
-    """Return the aligned ranges that the extents fill. A partly used page would add to the resident memory."""
+    """Merge nearby address ranges, and shrink each to whole pages. A partly used page would waste memory."""
     merged: list[range] = []
     for extent in sorted(extents, key=lambda extent: extent.start):
         if merged and extent.start <= merged[-1].stop + _MAX_GAP_BYTES:

@@ -1,7 +1,8 @@
 """Weight matrices, and the thread pool tasks that multiply them.
 
-Shapes: P = positions, I = input features, O = output features, E = experts. Interleaved matrices use the panel
-kernel. Others use the row kernels for small batches, and the block kernel or OpenBLAS for large ones.
+Shapes: P = positions, I = input features, O = output features, E = experts. Matrices that are interleaved into *panels*
+of 32 rows use the panel kernel. Others use the row kernels for small batches, and the block kernel or OpenBLAS for
+large ones. A *round* is an array of tasks that run in parallel, with one row per task.
 """
 
 import itertools
@@ -50,8 +51,8 @@ _MIN_PANELS_PER_THREAD, _MIN_BATCH_POSITIONS, _BATCH_MULTIPLE = 8, 32, 8
 _MIN_PANEL_SIZE = 512
 """Matrices with fewer rows or columns gain little from rounded inputs, and include MoE routers, which are sensitive."""
 _MIN_EXPERT_PANEL_SIZE = 128
-_INPUT_SLOT, _OUTPUT_SLOT = 4, 5
-"""Columns of a task row that hold addresses."""
+_INPUT_SLOT, _OUTPUT_SLOT, _CONVERSION_SLOTS = 4, 5, slice(1, 3)
+"""Columns of a task row that hold addresses: a matmul's input and output, and a conversion's source and target."""
 _TENSOR_NAMES = ("weight", "scales", "biases")
 
 
@@ -99,20 +100,22 @@ class WeightMatrix:
         isa = dot_products.host_instruction_set()
         min_size = _MIN_PANEL_SIZE if self.experts == 1 else _MIN_EXPERT_PANEL_SIZE
         is_large = min(self.rows, self.columns) >= min_size
-        if isa is None or not is_large or self.rows % PANEL_ROWS or self.columns % RUN_COLUMNS:
+        fills_whole_panels = self.rows % PANEL_ROWS == 0 and self.columns % RUN_COLUMNS == 0
+        if isa is None or not is_large or not fills_whole_panels:
             return
         if (input_format := select_input_format(self._format, isa)) is None:
             return
-        weights, *scaling = self._arrays
+        weights, *scales_and_biases = self._arrays
         self._layouts = [select_interleaving(self._format, input_format, weights.itemsize)]
-        self._layouts += [Interleaving(1, 1, array.itemsize) for array in scaling]
+        self._layouts += [Interleaving(1, 1, array.itemsize) for array in scales_and_biases]
         self.input_format = input_format
         self._compile_panel_kernel = partial(compile_panel_matmul, self._format, input_format, isa)
         first_rows = np.arange(0, len(weights), _INTERLEAVE_TASK_ROWS)
-        counts = np.minimum(_INTERLEAVE_TASK_ROWS, len(weights) - first_rows)
+        row_counts = np.minimum(_INTERLEAVE_TASK_ROWS, len(weights) - first_rows)
         for name, layout, base, stride in zip(_TENSOR_NAMES, self._layouts, self.bases, self.strides, strict=False):
-            pool.run(build_tasks(compile_interleave(layout), base + stride * first_rows, counts, stride))
-            module[name] = layout.restore(module[name])  # Takes memory only in a model that reads the weights directly.
+            pool.run(build_tasks(compile_interleave(layout), base + stride * first_rows, row_counts, stride))
+            # The module keeps a lazy array in the original order, which takes memory only if the model reads it.
+            module[name] = layout.restore(module[name])
 
     def select_kernel(self, positions: int) -> CompiledKernel:
         """Return the matmul kernel for this number of input positions, compiling it on first use."""
@@ -151,7 +154,7 @@ def padded_positions(positions: int) -> int:
 
 
 def scratch_floats(positions: int, columns: int) -> int:
-    """Return the room that `plan_conversion` needs for x in every input format at once."""
+    """Return how many floats `plan_conversion` needs to store x in every input format at once."""
     return positions * columns * 5 // 4
 
 
@@ -163,29 +166,31 @@ def input_floats(positions: int, columns: int) -> int:
 def plan_conversion(
     matrices: Sequence[WeightMatrix], positions: int, x_address: int, scratch_address: int, bounds: Array | None = None
 ) -> tuple[list[Array], list[int]]:
-    """Return the round, if any, that converts x [P, I] to the matrices' input formats, and each matrix's input.
+    """Plan the conversion of float32 x [P, I] to each of the matrices' input formats, into the scratch buffer.
 
-    Each format gets a task for each pair of `bounds`, which count values and lie between its blocks.
+    Return the rounds (one, or none if all matrices read float32), and the address of each matrix's input. Each format
+    gets one task for each range between `bounds`, which are element offsets in x at the boundaries of its blocks.
     """
-    size = positions * matrices[0].columns
-    addresses = {InputFormat(): x_address}
+    n_values = positions * matrices[0].columns
+    address_by_format = {InputFormat(): x_address}
     tasks = []
     if bounds is None:
-        bounds = np.append(np.arange(0, size, _CONVERSION_TASK_VALUES), size)
+        bounds = np.append(np.arange(0, n_values, _CONVERSION_TASK_VALUES), n_values)
     used_bytes = 0
     for matrix in matrices:
         input_format = matrix.input_format
-        if input_format in addresses:
+        if input_format in address_by_format:
             continue
-        addresses[input_format] = scratch_address + used_bytes
+        address_by_format[input_format] = scratch_address + used_bytes
         starts = bounds[:-1]
-        targets = addresses[input_format] + starts // input_format.block_columns * 4 * input_format.block_words
+        block_bytes = 4 * input_format.block_words
+        targets = address_by_format[input_format] + starts // input_format.block_columns * block_bytes
         tasks.append(build_tasks(matrix.select_input_kernel(), x_address + 4 * starts, targets, np.diff(bounds)))
-        used_bytes += input_format.size_bytes(size)
-    if used_bytes > 4 * scratch_floats(size, 1):
+        used_bytes += input_format.size_bytes(n_values)
+    if used_bytes > 4 * scratch_floats(n_values, 1):
         raise ValueError("the matrices that share an input have too many formats")
     rounds = [np.concatenate(tasks)] if tasks else []
-    return rounds, [addresses[matrix.input_format] for matrix in matrices]
+    return rounds, [address_by_format[matrix.input_format] for matrix in matrices]
 
 
 def plan_matmul(
@@ -193,14 +198,14 @@ def plan_matmul(
 ) -> list[Array]:
     """Return the rounds of tasks that multiply an input buffer by each matrix, concatenated as [P, sum of O].
 
-    Without `converts`, the caller must first run `plan_conversion` into the room after x.
+    Without `converts`, the caller must already have run `plan_conversion`, with the room after x as its scratch.
     """
     rounds = _plan_rounds(tuple(matrices), positions, pool.thread_count)
     if not converts:
         rounds = rounds[-1:]
     rounds = [tasks.copy() for tasks in rounds]  # The cached plan has its addresses relative to 0.
     if len(rounds) > 1:  # The first round converts x.
-        rounds[0][:, 1:3] += x_address
+        rounds[0][:, _CONVERSION_SLOTS] += x_address
     rounds[-1][:, _INPUT_SLOT : _OUTPUT_SLOT + 1] += (x_address, out_address)
     return rounds
 
@@ -220,41 +225,45 @@ def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: in
     """Plan a matmul with its input and output at address 0. Each task has a block of rows and a batch of positions."""
     columns = matrices[0].columns
     total_rows = sum(matrix.rows for matrix in matrices)
-    conversion, inputs = plan_conversion(matrices, positions, 0, 4 * padded_positions(positions) * columns)
-    batches = _split_positions(matrices, positions, threads)
-    n_batches = len(batches) - 1
+    conversion, input_offsets = plan_conversion(matrices, positions, 0, 4 * padded_positions(positions) * columns)
+    batch_bounds = _split_positions(matrices, positions, threads)
+    n_batches = len(batch_bounds) - 1
     row_threads = -(-threads // n_batches)
     tasks = []
-    offset = 0
-    for matrix, x in zip(matrices, inputs, strict=True):
-        bounds = [0]
-        while bounds[-1] < matrix.rows:
+    out_column = 0
+    for matrix, x_offset in zip(matrices, input_offsets, strict=True):
+        row_bounds = [0]
+        while row_bounds[-1] < matrix.rows:
             # Guided scheduling: long tasks stream memory well, and short ones at the end balance the threads.
-            rows_left = total_rows - offset - bounds[-1]
+            rows_left = total_rows - out_column - row_bounds[-1]
             min_rows = _MIN_TASK_MULTIPLIES // (positions * columns)
-            size = max(rows_left // (2 * row_threads - 1), min_rows, 1)
-            size += -size % matrix.row_multiple(positions)
-            bounds.append(min(matrix.rows, bounds[-1] + size))
-        block, batch = np.indices((len(bounds) - 1, n_batches)).reshape(2, -1)
-        first_rows = np.array(bounds)[block]
-        first_positions = batches[batch]
-        weights = matrix.bases[:, None] + matrix.strides[:, None] * first_rows
-        source = x + first_positions * matrix.input_format.size_bytes(columns)
-        target = 4 * (first_positions * total_rows + offset + first_rows)
-        sizes = np.diff(bounds)[block], columns, np.diff(batches)[batch], total_rows
-        tasks.append(build_tasks(matrix.select_kernel(positions), *weights, source, target, *sizes))
-        offset += matrix.rows
+            task_rows = max(rows_left // (2 * row_threads - 1), min_rows, 1)
+            task_rows += -task_rows % matrix.row_multiple(positions)  # Round up.
+            row_bounds.append(min(matrix.rows, row_bounds[-1] + task_rows))
+        # Build one task for each combination of a block of rows and a batch of positions.
+        block, batch = np.indices((len(row_bounds) - 1, n_batches)).reshape(2, -1)
+        first_rows = np.array(row_bounds)[block]
+        first_positions = batch_bounds[batch]
+        weight_addresses = matrix.bases[:, None] + matrix.strides[:, None] * first_rows
+        source = x_offset + first_positions * matrix.input_format.size_bytes(columns)
+        target = 4 * (first_positions * total_rows + out_column + first_rows)
+        sizes = np.diff(row_bounds)[block], columns, np.diff(batch_bounds)[batch], total_rows
+        tasks.append(build_tasks(matrix.select_kernel(positions), *weight_addresses, source, target, *sizes))
+        out_column += matrix.rows
     return [*conversion, np.concatenate(tasks)[::-1].copy()]  # The pool starts with the last task.
 
 
 def _split_positions(matrices: Sequence[WeightMatrix], positions: int, threads: int) -> Array:
-    """Return the bounds of batches. There are several only if the panels are too few to balance the threads."""
+    """Divide the positions into batches, and return the start of each followed by `positions`.
+
+    There are several batches only if the matrices have too few panels to balance the threads.
+    """
     n_panels = sum(-(-matrix.rows // PANEL_ROWS) for matrix in matrices)
     batches_to_balance = -(-_MIN_PANELS_PER_THREAD * (threads - 1) // n_panels)
-    count = min(batches_to_balance, positions // _MIN_BATCH_POSITIONS)
-    if count < 2 or any(matrix.uses_blas for matrix in matrices):
+    n_batches = min(batches_to_balance, positions // _MIN_BATCH_POSITIONS)
+    if n_batches < 2 or any(matrix.uses_blas for matrix in matrices):
         return np.array([0, positions])
-    starts = np.arange(count) * positions // count
+    starts = np.arange(n_batches) * positions // n_batches
     return np.append(starts // _BATCH_MULTIPLE * _BATCH_MULTIPLE, positions)
 
 
@@ -269,12 +278,13 @@ def supports_module(module: Any) -> bool:
 
     A thread's scratch buffer must hold a block of rows, and for experts also a batch of inputs and outputs.
     """
-    if hasattr(module, "ggml_matrix"):
+    if hasattr(module, "ggml_matrix"):  # GGUF weights are loaded straight into the kernels' layout.
         return True
     columns = _input_dims(module)
     is_dense = module.weight.ndim == 2
     max_columns = SCRATCH_FLOATS // BLOCK_ROWS // (1 if is_dense else 3)
-    return columns % COLUMN_MULTIPLE == 0 and columns <= max_columns and getattr(module, "global_scale", None) is None
+    has_global_scale = getattr(module, "global_scale", None) is not None
+    return columns % COLUMN_MULTIPLE == 0 and columns <= max_columns and not has_global_scale
 
 
 def _input_dims(module: Any) -> int:

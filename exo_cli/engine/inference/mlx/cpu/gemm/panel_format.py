@@ -22,7 +22,7 @@ FP4_ZERO_POINT = 12
 
 
 class Interleaving(NamedTuple):
-    """A row of bytes [runs, parts, words, bytes] becomes part of a panel [runs, words, PANEL_ROWS, parts, bytes]."""
+    """A layout that moves each row's bytes [runs, parts, words, bytes] into [runs, words, PANEL_ROWS, parts, bytes]."""
 
     parts: int
     words: int
@@ -51,13 +51,14 @@ def compile_interleave(layout: Interleaving) -> CompiledKernel:
     @jit(1, 2)
     def kernel(emitter: Emitter) -> None:
         rows, row_bytes = emitter.integers
-        copy = emitter.scratch.cast("int8")
+        original = emitter.scratch.cast("int8")
         with emitter.loop(rows, PANEL_ROWS) as first_row:
             panel = emitter.pointers[0].cast("int8") + first_row * row_bytes
-            copy.copy_from(panel, row_bytes * PANEL_ROWS)
+            original.copy_from(panel, row_bytes * PANEL_ROWS)  # The loop below overwrites the panel.
             with emitter.loop(row_bytes, run_bytes) as offset, emitter.loop(PANEL_ROWS) as row:
-                run = (copy + row * row_bytes + offset).load(run_bytes)
+                run = (original + row * row_bytes + offset).load(run_bytes)
                 for word in range(words):
+                    # A word takes the same piece from each part of the run.
                     order = [(part * words + word) * part_bytes + i for part in range(parts) for i in range(part_bytes)]
                     (panel + offset * PANEL_ROWS + (row + word * PANEL_ROWS) * word_bytes).store(run.shuffle(order))
 
@@ -96,12 +97,13 @@ class InputFormat(NamedTuple):
 def select_input_format(weight_format: WeightFormat, isa: InstructionSet) -> InputFormat | None:
     """Return the input format of the panel kernel for these weights, or None if there is no such kernel."""
     if not weight_format.bits:
-        has_dot_product = weight_format.dtype == "bfloat16" and "avx512bf16" in isa.features
-        return InputFormat("bfloat16" if has_dot_product else "float32")
+        multiplies_bfloat16 = weight_format.dtype == "bfloat16" and "avx512bf16" in isa.features
+        return InputFormat("bfloat16" if multiplies_bfloat16 else "float32")
     if weight_format.mode not in ("affine", "mxfp4"):
         return None
     is_8_bit = weight_format.bits == 8
-    # A block of 64 is a fifth faster, but an outlier coarsens more values. That shows only next to 8-bit weights.
+    # Scaling 64 activations together is a fifth faster than 32, but an outlier then costs more of them their precision.
+    # That error shows only with 8-bit weights, whose own error is small.
     block_columns = min(weight_format.group_size, 32 if is_8_bit else 64)
     # Without a dot product instruction, the products with codes up to 255 must add up within an int16.
     limit = SumLimit(1, 32767 // 255) if is_8_bit and not isa.has_dot_product else NO_LIMIT
@@ -111,8 +113,8 @@ def select_input_format(weight_format: WeightFormat, isa: InstructionSet) -> Inp
 def select_interleaving(weight_format: WeightFormat, input_format: InputFormat, item_bytes: int) -> Interleaving:
     """Return the layout of a weight tensor. Scales and biases use `Interleaving(1, 1, item_bytes)`."""
     if weight_format.bits:
-        return Interleaving(4, weight_format.bits, 1)
-    return Interleaving(1, 1, 4 if input_format.dtype == "bfloat16" else item_bytes)
+        return Interleaving(parts=4, words=weight_format.bits, part_bytes=1)
+    return Interleaving(parts=1, words=1, part_bytes=4 if input_format.dtype == "bfloat16" else item_bytes)
 
 
 def _list_unpacking_order(columns: int) -> list[int]:

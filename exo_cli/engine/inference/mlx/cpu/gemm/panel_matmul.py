@@ -1,7 +1,9 @@
 """Matmul of weights in panels (see `panel_format`), for any number of positions.
 
 Quantized weights are unpacked in registers and multiplied with int8 activations. Every output is computed by the same
-operations in the same order, whatever the batch size or thread count.
+operations in the same order, whatever the batch size or thread count. A *panel* is 32 interleaved rows, one per SIMD
+lane. A *block* is the columns that share an activation scale, a *tile* is the positions computed together, a *code* is
+a quantized weight, and a *word* is 32 bits.
 """
 
 from collections.abc import Sequence
@@ -44,8 +46,9 @@ class _PanelEmitter:
         self._isa = isa
         self._weights, self._scales, self._biases, self._x, self._out = emitter.pointers
         self._rows, self._columns, self._positions, self._out_stride = emitter.integers
-        self._blocks = self._columns // input_format.block_columns
-        bits = weight_format.bits or (32 if weight_format.dtype == "float32" else 16)
+        self._n_blocks = self._columns // input_format.block_columns
+        float_bits = 32 if weight_format.dtype == "float32" else 16
+        bits = weight_format.bits or float_bits  # Unquantized formats have `bits` 0.
         self._block_bytes = PANEL_ROWS * input_format.block_columns * bits // 8
         self._tile_sizes = [size for size in _TILE_SIZES if 2 * size <= isa.accumulators]
 
@@ -56,7 +59,7 @@ class _PanelEmitter:
         with emitter.loop(self._rows // PANEL_ROWS) as panel:
             start = emitter.integer(0)
             for size in self._tile_sizes:
-                # The largest power of two that fits in the registers.
+                # Take as many vectors of rows at a time as the registers can accumulate, rounded to a power of two.
                 max_vectors = 1 << ((self._isa.accumulators // size).bit_length() - 1)
                 vectors = min(PANEL_ROWS // lanes, max_vectors)
                 end = self._positions - (self._positions - start) % size
@@ -65,43 +68,43 @@ class _PanelEmitter:
                 start = end
 
     def _emit_tile(self, panel: Value, rows: Sequence[Value], first: Value, size: int) -> None:
-        """Compute the vectors that start at `rows` of a panel, for `size` positions from `first`."""
+        """Compute and store a panel's outputs for `size` positions from `first`, and a vector from each of `rows`."""
         emitter = self._emitter
-        blocks = self._blocks
+        n_blocks = self._n_blocks
         block_words = self._input.block_words
-        totals = [[emitter.accumulator(self._isa.lanes) for _ in range(size)] for _ in rows]
-        weights = self._weights.cast("int8") + panel * blocks * self._block_bytes
-        ahead, stride = self._plan_prefetch(first)
-        with emitter.loop(blocks) as block:
+        accumulators = [[emitter.accumulator(self._isa.lanes) for _ in range(size)] for _ in rows]
+        weights = self._weights.cast("int8") + panel * n_blocks * self._block_bytes
+        prefetch_start, prefetch_step = self._plan_prefetch(first)
+        with emitter.loop(n_blocks) as block:
             for offset in range(0, self._block_bytes, _CACHE_LINE_BYTES):
-                (weights + ahead + block * stride + offset).prefetch(_PREFETCH_LEVEL)
-            x = [self._x + ((first + index) * blocks + block) * block_words for index in range(size)]
-            sums = [[total.value for total in row] for row in totals]
-            words = weights + block * self._block_bytes
+                (weights + prefetch_start + block * prefetch_step + offset).prefetch(_PREFETCH_LEVEL)
+            x = [self._x + ((first + index) * n_blocks + block) * block_words for index in range(size)]
+            sums = [[accumulator.value for accumulator in row] for row in accumulators]
+            block_weights = weights + block * self._block_bytes
             if self._format.bits:
                 groups_per_row = self._columns // self._format.group_size
                 blocks_per_group = self._format.group_size // self._input.block_columns
                 group = panel * groups_per_row + block // blocks_per_group
-                sums = self._multiply_codes(sums, words, rows, x, group * PANEL_ROWS)
+                sums = self._multiply_codes(sums, block_weights, rows, x, group * PANEL_ROWS)
             else:
-                sums = self._multiply_floats(sums, words, rows, x)
-            for variables, values in zip(totals, sums, strict=True):
-                for total, value in zip(variables, values, strict=True):
-                    total.value = value
-        for row, variables in zip(rows, totals, strict=True):
-            for index, total in enumerate(variables):
-                (self._out + (first + index) * self._out_stride + panel * PANEL_ROWS + row).store(total.value)
+                sums = self._multiply_floats(sums, block_weights, rows, x)
+            for variables, values in zip(accumulators, sums, strict=True):
+                for accumulator, value in zip(variables, values, strict=True):
+                    accumulator.value = value
+        for row, variables in zip(rows, accumulators, strict=True):
+            for index, accumulator in enumerate(variables):
+                (self._out + (first + index) * self._out_stride + panel * PANEL_ROWS + row).store(accumulator.value)
 
     def _plan_prefetch(self, first: Value) -> tuple[Value, Value]:
         """Return the offset from the panel at which a tile starts to prefetch, and its advance per block, in bytes.
 
-        A single tile streams the weights. Several tiles each fetch a part of the next panel while they compute.
+        A single tile prefetches a fixed distance ahead. Several tiles each prefetch their share of the next panel.
         """
-        size = self._tile_sizes[0]
-        tiles = (self._positions + (size - 1)) // size
-        stride = tiles.like(self._block_bytes) // tiles
-        ahead = self._blocks * (first // size * stride + self._block_bytes)
-        return ahead.replace(tiles.less_than(2), _PREFETCH_BYTES), stride
+        tile_size = self._tile_sizes[0]
+        n_tiles = (self._positions + (tile_size - 1)) // tile_size
+        step = n_tiles.like(self._block_bytes) // n_tiles
+        share_of_next_panel = self._n_blocks * (first // tile_size * step + self._block_bytes)
+        return share_of_next_panel.replace(n_tiles.less_than(2), _PREFETCH_BYTES), step
 
     def _multiply_floats(self, sums: Tile, block: Pointer, rows: Sequence[Value], x: Sequence[Pointer]) -> Tile:
         """Add one block's products for unquantized weights. With bfloat16 input, each word is a pair of columns."""
@@ -126,15 +129,16 @@ class _PanelEmitter:
         """Add one block's `scale * (codes . x) + bias * sum(x)`. `group` indexes the panel's scales and biases."""
         isa = self._isa
         is_fp4 = self._format.mode == "mxfp4"
-        words = [pointer.cast("int32") for pointer in x]
+        x_words = [pointer.cast("int32") for pointer in x]
         max_code = max(_FP4_CODES) if is_fp4 else (1 << self._format.bits) - 1
-        zero = self._emitter.constant([0] * isa.lanes, INT)
-        initial_dots = [zero.like((pointer + OFFSET_WORD).load() if is_fp4 else 0) for pointer in words]
+        zeros = self._emitter.constant([0] * isa.lanes, INT)
+        # FP4 codes are offset by a zero point. Starting from the activations' OFFSET_WORD cancels that.
+        initial_dots = [zeros.like((pointer + OFFSET_WORD).load() if is_fp4 else 0) for pointer in x_words]
 
         def load_codes(word: int) -> list[Value]:
             return [self._unpack(block.cast("int32") + row, word) for row in rows]
 
-        activations = [pointer + HEADER_WORDS for pointer in words]
+        activations = [pointer + HEADER_WORDS for pointer in x_words]
         n_words = self._input.block_columns // 4
         limit = self._input.sum_limit
         dots = isa.multiply([initial_dots] * len(rows), load_codes, activations, n_words, max_code, limit)
@@ -148,7 +152,7 @@ class _PanelEmitter:
         return sums
 
     def _unpack(self, words: Pointer, index: int) -> Value:
-        """Return the codes that multiply activation word `index` of a block, one in each byte."""
+        """Unpack from `words` the four codes per row that multiply activation word `index`, one in each byte."""
         bits = self._format.bits
         lanes = self._isa.lanes
         word, shift = divmod(index * bits, 8)
@@ -161,12 +165,12 @@ class _PanelEmitter:
         return self._isa.look_up(self._emitter.constant(_FP4_CODES, BYTE), codes) if is_fp4 else codes
 
     def _load_scaling(self, index: Value, zero_point: int) -> tuple[Value, Value | None]:
-        """Return a vector of scales, and of biases if the format has them, for codes less `zero_point`."""
+        """Load a vector of scales and of biases (None for FP4). The biases make up for subtracting `zero_point`."""
         lanes = self._isa.lanes
         is_fp4 = self._format.mode == "mxfp4"
         tensors = (self._scales,) if is_fp4 else (self._scales, self._biases)
         pointers = [tensor.cast("int8" if is_fp4 else self._format.dtype) + index for tensor in tensors]
-        for pointer in pointers:
+        for pointer in pointers:  # Prefetch 16 quantization groups ahead.
             (pointer + 16 * PANEL_ROWS).prefetch(_PREFETCH_LEVEL)
         scale = pointers[0].load(lanes)
         if is_fp4:  # The scale is an exponent, and the codes are doubled.

@@ -56,7 +56,7 @@ class Elementwise(RangeOperation):
 
     def __init__(self, value: views.Value, reduction: str | None = None, axis: int | None = None) -> None:
         self.inputs = views.list_views([value])
-        self._formula = self._strip(value)
+        self._formula = self._to_formula(value)
         self._shape = value.shape
         self._reduction = reduction
         self._axis = axis
@@ -69,6 +69,7 @@ class Elementwise(RangeOperation):
         return [*self.plan_ranges(inputs, outputs, None)]
 
     def find_domain(self, inputs: Sequence[views.View], outputs: Sequence[views.View]) -> Domain | None:
+        """Return None for a reduction, a gather, or rows that are not multiples of `_RANGE_COLUMNS`: none is split."""
         has_whole_units = bool(self._shape) and self._shape[-1] % _RANGE_COLUMNS == 0
         if self._reduction or not has_whole_units or self._formula.has_take():
             return None
@@ -78,41 +79,45 @@ class Elementwise(RangeOperation):
         arrays = [*inputs, *outputs]
         if not self._shape:  # A scalar becomes a row of one element.
             arrays = [array[None] for array in arrays]
-        is_across = self._axis == len(self._shape) - 1  # Whether a reduction runs along the rows.
-        layout = row_layout(arrays, None if is_across else self._axis)
-        kernel, layout = _select_kernel(self._formula, self._reduction, tuple(layout), is_across=is_across)
+        reduces_width = self._axis == len(self._shape) - 1
+        layout = row_layout(arrays, None if reduces_width else self._axis)
+        kernel, layout = _select_kernel(self._formula, self._reduction, tuple(layout), reduces_width=reduces_width)
         return [plan_rows(kernel, arrays, layout, split)]
 
-    def _strip(self, value: views.Value) -> _Formula:
+    def _to_formula(self, value: views.Value) -> _Formula:
         if isinstance(value, views.View):
             return _Formula(self.inputs.index(value), value.dtype)
-        return _Formula(value.name, value.dtype, tuple(map(self._strip, value.operands)))
+        return _Formula(value.name, value.dtype, tuple(map(self._to_formula, value.operands)))
 
 
 def plan_function(name: str, inputs: Sequence[Array], out: Array) -> Array:
     """Return the round of tasks that applies one function to float32 arrays. `out` may be one of them."""
     formula = _Formula(name, mx.float32, tuple(_Formula(index, mx.float32) for index in range(len(inputs))))
-    kernel, layout = _select_kernel(formula, None, tuple(row_layout([*inputs, out])), is_across=False)
+    kernel, layout = _select_kernel(formula, None, tuple(row_layout([*inputs, out])), reduces_width=False)
     return plan_rows(kernel, [*inputs, out], layout)
 
 
 @lru_cache(maxsize=512)
 def _select_kernel(
-    formula: _Formula, reduction: str | None, layout: tuple[views.Shape, ...], *, is_across: bool
+    formula: _Formula, reduction: str | None, layout: tuple[views.Shape, ...], *, reduces_width: bool
 ) -> tuple[CompiledKernel, list[views.Shape]]:
-    """Return a kernel, which is vectorized if every row is contiguous or repeats one element, and its layout."""
-    joined = list(layout) if is_across else join_short_rows(layout)
+    """Return the kernel for a formula and layout, and the layout to run it with, in which short rows are joined.
+
+    The kernel is vectorized if each array's rows are either contiguous or one repeated element (stride 0).
+    """
+    joined = list(layout) if reduces_width else join_short_rows(layout)
     shape, *array_strides = joined
-    strides = [axes[-1] for axes in array_strides]
-    output_index = len(strides) - 1
+    column_strides = [axes[-1] for axes in array_strides]
+    output_index = len(column_strides) - 1
     dense_strides = {output_index: formula.dtype.size, **_dense_strides(formula)}
-    is_vector = shape[-1] > 1 and all(stride in (0, dense_strides[index]) for index, stride in enumerate(strides))
-    repeats = tuple(is_vector and stride == 0 for stride in strides)
-    return _compile(formula, reduction, repeats, vector_lanes() if is_vector else 1, is_across=is_across), joined
+    is_vectorized = shape[-1] > 1 and all(stride in (0, dense_strides[i]) for i, stride in enumerate(column_strides))
+    repeats = tuple(is_vectorized and stride == 0 for stride in column_strides)
+    lanes = vector_lanes() if is_vectorized else 1
+    return _compile(formula, reduction, repeats, lanes, reduces_width=reduces_width), joined
 
 
 def _dense_strides(formula: _Formula) -> dict[int, int]:
-    """Return the stride at which each input can be loaded as a vector."""
+    """Return, by input index, the stride in bytes that the input must have to be loaded as a vector."""
     if isinstance(formula.name, int):
         return {formula.name: formula.dtype.size}
     strides: dict[int, int] = {}
@@ -126,39 +131,41 @@ def _dense_strides(formula: _Formula) -> dict[int, int]:
 
 @cache
 def _compile(
-    formula: _Formula, reduction: str | None, repeats: tuple[bool, ...], lanes: int, *, is_across: bool
+    formula: _Formula, reduction: str | None, repeats: tuple[bool, ...], lanes: int, *, reduces_width: bool
 ) -> CompiledKernel:
-    """Compile a formula. A `reduction` runs across each row if `is_across`, and otherwise along the depth.
+    """Compile a formula. A `reduction` runs over each row's width if `reduces_width`, and else over its depth.
 
     `repeats` tells for each array whether its rows repeat one element. The last array is the output.
     """
 
     def emit_row(emitter: Emitter, rows: Sequence[Row], depth: Value, width: Value) -> None:
-        def evaluate(index: Value, level: Value, count: int) -> Value:
-            pointers = [row.at(index) + row.depth_stride * level for row in rows]
-            return _emit_formula(emitter, formula, pointers, repeats, count)
+        def evaluate(column: Value, depth_index: Value, n_lanes: int) -> Value:
+            pointers = [row.at(column) + row.depth_stride * depth_index for row in rows]
+            return _emit_formula(emitter, formula, pointers, repeats, n_lanes)
 
-        def emit_map(index: Value, count: int) -> None:
-            store(rows[-1].at(index), formula.dtype, evaluate(index, index.like(0), count))
+        def emit_map(column: Value, n_lanes: int) -> None:
+            store(rows[-1].at(column), formula.dtype, evaluate(column, column.like(0), n_lanes))
 
         if reduction is None:
             return emit_columns(emitter, width, lanes, emit_map)
         combine = FUNCTIONS[reduction]
         identity = REDUCTION_IDENTITIES[reduction]
         # One total is for whole vectors, and one for the remaining elements.
-        totals = {count: Variable(emitter.constant([identity] * count)) for count in (lanes, 1)}
+        totals = {n_lanes: Variable(emitter.constant([identity] * n_lanes)) for n_lanes in (lanes, 1)}
 
-        def accumulate(index: Value, count: int, level: Value | None = None) -> None:
-            totals[count].value = combine(totals[count].value, evaluate(index, level or index.like(0), count))
+        def accumulate(column: Value, n_lanes: int, depth_index: Value | None = None) -> None:
+            if depth_index is None:
+                depth_index = column.like(0)
+            totals[n_lanes].value = combine(totals[n_lanes].value, evaluate(column, depth_index, n_lanes))
 
-        def emit_column_totals(index: Value, count: int) -> None:
-            totals[count].value = emitter.constant([identity] * count)
-            with emitter.loop(depth) as level:
-                accumulate(index, count, level)
-            store(rows[-1].at(index), formula.dtype, totals[count].value)
+        def emit_column_totals(column: Value, n_lanes: int) -> None:
+            totals[n_lanes].value = emitter.constant([identity] * n_lanes)
+            with emitter.loop(depth) as depth_index:
+                accumulate(column, n_lanes, depth_index)
+            store(rows[-1].at(column), formula.dtype, totals[n_lanes].value)
 
-        emit_columns(emitter, width, lanes, accumulate if is_across else emit_column_totals)
-        if is_across:
+        emit_columns(emitter, width, lanes, accumulate if reduces_width else emit_column_totals)
+        if reduces_width:
             total = totals[lanes].value.reduce(combine).broadcast(1)
             store(rows[-1].start, formula.dtype, combine(total, totals[1].value) if lanes > 1 else total)
         return None

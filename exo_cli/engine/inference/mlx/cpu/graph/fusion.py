@@ -24,37 +24,45 @@ _TASK_WORDS = 1 + MAX_TASK_ARGS
 
 
 class _Fused(Operation):
-    """Takes the inputs and outputs of all its members. Those of one size form a chain, and chains are independent."""
+    """Several calls as one operation, which takes all their inputs and outputs.
+
+    The members with the same number of elements form a *chain*, and are split into the same ranges. Chains do not
+    depend on each other.
+    """
 
     def __init__(self, members: Sequence[tuple[Call, Domain]]) -> None:
         self._members = members
-        self._kept: list[Array] = []
+        self._referenced_arrays: list[Array] = []
 
     def describe(self) -> str:
         return "; ".join(call.operation.describe() for call, _ in self._members)
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        """Plan each member over the ranges of its chain, and join the rounds into one whose tasks each run a chain."""
+        """Plan each member's rounds, then join them into one round in which each task runs one range of one chain."""
         splits = _split_chains(tuple(domain for _, domain in self._members), pool.thread_count)
-        chains: dict[int, list[Array]] = {size: [] for size in splits}
+        rounds_by_size: dict[int, list[Array]] = {size: [] for size in splits}
         for call, domain in self._members:
             assert isinstance(call.operation, RangeOperation), "it has a domain"
             n_inputs = len(call.inputs)
             n_outputs = len(call.outputs)
             split = splits[domain.size]
-            chains[domain.size] += call.operation.plan_ranges(inputs[:n_inputs], outputs[:n_outputs], split)
+            rounds_by_size[domain.size] += call.operation.plan_ranges(inputs[:n_inputs], outputs[:n_outputs], split)
             inputs = inputs[n_inputs:]
             outputs = outputs[n_outputs:]
-        links = [tasks for chain in chains.values() for tasks in chain]
-        if len(links) == 1 or all(len(tasks) == 1 for tasks in links):  # Joining would save no barrier.
-            return [*links]
-        tables = [np.stack(chain, axis=1) for chain in chains.values()]
-        self._kept = links + tables  # The tasks point into these.
+        member_rounds = [tasks for chain in rounds_by_size.values() for tasks in chain]
+        if len(member_rounds) == 1 or all(len(tasks) == 1 for tasks in member_rounds):  # Joining saves no barrier.
+            return [*member_rounds]
+        tables = [np.stack(chain, axis=1) for chain in rounds_by_size.values()]
+        self._referenced_arrays = member_rounds + tables  # The tasks point into these.
         return [np.concatenate([_build_chain_tasks(table) for table in tables])]
 
 
 def fuse_calls(calls: Sequence[Call]) -> list[Call]:
-    """Replace each run of range operations by one call, as far as each range needs no other range's results."""
+    """Replace each run of consecutive range operations by one fused call.
+
+    A run ends before a call that reads an earlier member's result in another order or size, or that overwrites a buffer
+    which the run uses. Either would make one range depend on another.
+    """
     fused: list[Call] = []
     members: list[tuple[Call, Domain]] = []
     written = set[Buffer]()
@@ -89,7 +97,7 @@ def fuse_calls(calls: Sequence[Call]) -> list[Call]:
 
 @lru_cache(maxsize=512)
 def _split_chains(domains: tuple[Domain, ...], threads: int) -> dict[int, Split]:
-    """Split the chain of each size, unless that would save less than a barrier costs."""
+    """Return the split of each chain, by its size. All stay whole if threads would save less than a barrier costs."""
     chains: dict[int, list[Domain]] = {}
     for domain in domains:
         chains.setdefault(domain.size, []).append(domain)
@@ -102,22 +110,23 @@ def _split_chains(domains: tuple[Domain, ...], threads: int) -> dict[int, Split]
 
 
 def _split_chain(chain: Sequence[Domain], threads: int) -> Split:
-    """Divide a chain's elements into ranges for the threads.
+    """Divide a chain's elements into ranges for the threads, each a multiple of a unit.
 
-    It prefers a large unit, because a kernel has an overhead for each row or part of a row.
+    The unit is as large as still balances the tasks, because a kernel has an overhead for each row or part of a row.
     """
     size = chain[0].size
     work = size * len(chain)
-    count = max(1, min(threads, work // _MIN_TASK_WORK), work // _MAX_TASK_WORK)
+    n_tasks = max(1, min(threads, work // _MIN_TASK_WORK), work // _MAX_TASK_WORK)
     min_unit = math.lcm(*(domain.unit for domain in chain))
-    row = math.lcm(min_unit, *(domain.width for domain in chain))
+    row_size = math.lcm(min_unit, *(domain.width for domain in chain))
     # Start from the smallest divisor of a row that gives each task at most one unit, or else from a whole row.
-    divisors = (unit for unit in range(min_unit, row, min_unit) if row % unit == 0)
-    unit = next((unit for unit in divisors if unit * count >= size), row)
-    while size % (2 * unit) == 0 and size >= 2 * unit * _MIN_UNITS_PER_TASK * count:
+    divisors = (unit for unit in range(min_unit, row_size, min_unit) if row_size % unit == 0)
+    unit = next((unit for unit in divisors if unit * n_tasks >= size), row_size)
+    # Double the unit while each task still gets several.
+    while size % (2 * unit) == 0 and size >= 2 * unit * _MIN_UNITS_PER_TASK * n_tasks:
         unit *= 2
-    count = min(count, size // unit)
-    return Split(size, unit if count > 1 else size, count)
+    n_tasks = min(n_tasks, size // unit)
+    return Split(size, unit if n_tasks > 1 else size, n_tasks)
 
 
 def _build_chain_tasks(table: Array) -> Array:

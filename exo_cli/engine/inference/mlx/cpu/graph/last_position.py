@@ -15,23 +15,27 @@ _ALONG_AXIS = {"ArgPartition", "ArgReduce", "ArgSort", "Concatenate", "GatherAxi
 
 
 def push_down_slice(graph: Graph) -> Graph:
-    """If a graph's output is `x[:, -1:]`, take that slice as early as possible."""
-    last = next((node for node in reversed(graph.nodes) if graph.output in node.outputs), None)
-    if last is None or not _is_last_position_slice(last):
+    """If a graph's output is `x[:, -1:]`, take that slice as early as possible. Otherwise return the graph as is.
+
+    A *narrowed* node or variable has only the last position. Slices are inserted where a narrowed node reads a whole
+    variable.
+    """
+    output_node = next((node for node in reversed(graph.nodes) if graph.output in node.outputs), None)
+    if output_node is None or not _is_last_position_slice(output_node):
         return graph
-    narrowed = _plan_narrowing(graph, last)
+    flags_by_node = _plan_narrowing(graph, output_node)
     nodes = []
-    available = set[Variable]()
+    already_narrowed = set[Variable]()
     for node in graph.nodes:
-        flags = narrowed.get(id(node))
-        if not flags:
+        narrows_input = flags_by_node.get(id(node))
+        if not narrows_input:
             nodes.append(node)
             continue
-        sources = list(compress(node.inputs, flags))
-        nodes += [_slice_last(variable) for variable in sources if variable not in available]
-        available.update(sources, node.outputs)
+        sources = list(compress(node.inputs, narrows_input))
+        nodes += [_slice_last(variable) for variable in sources if variable not in already_narrowed]
+        already_narrowed.update(sources, node.outputs)
         inputs = [_narrow(variable) if variable in sources else variable for variable in node.inputs]
-        if node is last:
+        if node is output_node:
             nodes.append(Node("Copy", (), inputs, node.outputs))
         else:
             nodes.append(node._replace(inputs=inputs, outputs=list(map(_narrow, node.outputs))))
@@ -47,21 +51,21 @@ def _is_last_position_slice(node: Node) -> bool:
 
 
 def _plan_narrowing(graph: Graph, last: Node) -> dict[int, list[bool]]:
-    """Return which inputs of each node to slice, by the node's `id`. A node without flags computes every position.
+    """Return, by each node's `id`, which of its inputs to narrow. With no entry or [], a node is left unchanged.
 
     The search runs backwards from the slice `last`. A node is narrowed only if nothing needs one of its outputs whole.
     """
     _, sliced_shape, _ = last.inputs[0]
     needed_whole = {name for name, _, _ in filter(None, graph.new_states)}
-    narrowed = {id(last): [True]}
+    flags_by_node = {id(last): [True]}
     for node in reversed(graph.nodes):
         if node is not last and not any(name in needed_whole for name, _, _ in node.outputs):
-            narrowed[id(node)] = _select_narrowed_inputs(node, sliced_shape[:2])
-        flags = narrowed.get(id(node)) or [False] * len(node.inputs)
+            flags_by_node[id(node)] = _select_narrowed_inputs(node, sliced_shape[:2])
+        flags = flags_by_node.get(id(node)) or [False] * len(node.inputs)
         for (name, _, _), is_narrowed in zip(node.inputs, flags, strict=True):
             if not is_narrowed:
                 needed_whole.add(name)
-    return narrowed
+    return flags_by_node
 
 
 def _narrow(variable: Variable) -> Variable:
@@ -75,27 +79,27 @@ def _slice_last(variable: Variable) -> Node:
     return Node("Slice", [starts, shape, (1,) * len(shape)], [variable], [_narrow(variable)])
 
 
-def _select_narrowed_inputs(node: Node, prefix: tuple[int, ...]) -> list[bool]:
+def _select_narrowed_inputs(node: Node, batch_and_length: tuple[int, ...]) -> list[bool]:
     """Return which inputs to slice along axis 1 in order to slice the outputs, or [] if that is not possible.
 
-    `prefix` is the batch size and the length, with which the shape of an array that has positions starts.
+    An array counts as having positions along axis 1 if its shape starts with `batch_and_length`.
     """
     shapes = [shape for _, shape, _ in node.inputs]
     _, out_shape, _ = node.outputs[0]
-    has_prefix = [shape[:2] == prefix for shape in shapes]
-    if any(shape[:2] != prefix for _, shape, _ in node.outputs):
+    has_positions = [shape[:2] == batch_and_length for shape in shapes]
+    if any(shape[:2] != batch_and_length for _, shape, _ in node.outputs):
         return []
     if node.name == "Broadcast":
-        aligned = (1,) * (len(out_shape) - len(shapes[0])) + shapes[0]
-        if aligned[1] == 1:  # All positions share the input.
+        padded_shape = (1,) * (len(out_shape) - len(shapes[0])) + shapes[0]
+        if padded_shape[1] == 1:  # All positions share the input.
             return [False]
-        return [True] if aligned == shapes[0] else []
+        return [True] if padded_shape == shapes[0] else []
     if node.name == "Gather":  # Only the indices are sliced.
-        return [False, *has_prefix[1:]] if all(has_prefix[1:]) else []
-    if isinstance(node.operation, RowOperation):
+        return [False, *has_positions[1:]] if all(has_positions[1:]) else []
+    if isinstance(node.operation, RowOperation):  # Such as RMSNorm, whose weight vector stays whole.
         others_are_vectors = all(len(shape) == 1 for shape in shapes[1:])
-        return has_prefix if len(out_shape) > 2 and others_are_vectors else []
-    return has_prefix if _keeps_positions_apart(node) and all(has_prefix) else []
+        return has_positions if len(out_shape) > 2 and others_are_vectors else []
+    return has_positions if _keeps_positions_apart(node) and all(has_positions) else []
 
 
 def _keeps_positions_apart(node: Node) -> bool:
@@ -111,8 +115,10 @@ def _keeps_positions_apart(node: Node) -> bool:
     if node.name == "Slice":
         strides: list[int] = node.arguments[2]
         return strides[1] == 1
-    if node.name == "Softmax":
+    if node.name == "Softmax":  # It mixes the last axis.
         _, shape, _ = node.outputs[0]
         return len(shape) > 2
     input_ranks = [len(shape) for _, shape, _ in node.inputs]
-    return isinstance(node.operation, Projection) and input_ranks in ([3], [5, 3])
+    dense_ranks = [3]  # x [B, L, I]
+    expert_ranks = [5, 3]  # x [B, L, 1 or K, 1, I] and expert indices [B, L, K]
+    return isinstance(node.operation, Projection) and input_ranks in (dense_ranks, expert_ranks)

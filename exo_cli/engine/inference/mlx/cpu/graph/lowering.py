@@ -28,52 +28,61 @@ class Lowering:
             name: view for (name, *_), view in zip(graph.inputs, self.inputs, strict=True)
         }
         results = [graph.output, *filter(None, graph.new_states)]
-        self._uses = Counter(name for name, _, _ in results)
-        self._siblings: defaultdict[tuple[Variable, ...], list[Node]] = defaultdict(list)
+        self._use_counts = Counter(name for name, _, _ in results)
+        self._projections_by_inputs: defaultdict[tuple[Variable, ...], list[Node]] = defaultdict(list)
         nodes = self._drop_unused(graph.nodes)
-        self._overwritable: set[str] = set()
+        self._overwritable_states: set[str] = set()
         states = self._allocate_states()
-        self._state_names = {name for name, _, _ in filter(None, graph.new_states)}
+        self._new_state_names = {name for name, _, _ in filter(None, graph.new_states)}
         for node in nodes:
             name, _, _ = node.outputs[0]
-            if name not in self._values:  # A projection may have been lowered with a sibling.
+            if name not in self._values:  # A projection may have been lowered with another of the same input.
                 self._lower(node)
-        self.output = self._detach(self._get(graph.output))
+        self.output = self._to_own_temporary(self._get_value(graph.output))
         self._store_states(states)
 
     def _allocate_states(self) -> list[View | None]:
-        """Return a view of each recurrent state, which also holds its old value. None stands for an absent state."""
-        states = [new and View.allocate(*new[1:], index) for index, new in enumerate(self._graph.new_states)]
+        """Return a view for each recurrent state, or None for an absent one. It holds the old value and then the new.
+
+        An old state that has only one reader is marked as overwritable.
+        """
+        states: list[View | None] = []
+        for index, new in enumerate(self._graph.new_states):
+            if new is None:
+                states.append(None)
+            else:
+                _, shape, dtype = new
+                states.append(View.allocate(shape, dtype, state_index=index))
         for old, view in zip(self._graph.old_states, states, strict=True):
             if old and view:
                 name, _, _ = old
                 self._values[name] = view
-                if self._uses[name] == 1:
-                    self._overwritable.add(name)
+                if self._use_counts[name] == 1:
+                    self._overwritable_states.add(name)
         return states
 
     def _store_states(self, states: Sequence[View | None]) -> None:
         """Copy each new state to its view, unless it was computed there."""
         new_states = self._graph.new_states
-        stores = [(self._get(new), view) for new, view in zip(new_states, states, strict=True) if new and view]
-        # Detach all sources before the first store, which could overwrite a state that another source reads.
-        detached = [(self._detach(source), target) for source, target in stores if source != target]
-        for source, target in detached:
+        stores = [(self._get_value(new), view) for new, view in zip(new_states, states, strict=True) if new and view]
+        # Move all sources to temporaries first, since a store could overwrite a state that another source reads.
+        safe_stores = [(self._to_own_temporary(source), target) for source, target in stores if source != target]
+        for source, target in safe_stores:
             self._schedule.store(source, target)
 
     def _drop_unused(self, nodes: Sequence[Node]) -> list[Node]:
-        """Return the nodes that matter. Count the uses of each array, and group the matmuls by their inputs."""
+        """Return the nodes that have side effects or feed a result. Also count uses, and group projections by input."""
         kept = []
         for node in reversed(nodes):
             has_effects = node.cache_index is not None or (node.operation and node.operation.is_collective)
-            if has_effects or any(name in self._uses for name, _, _ in node.outputs):
+            if has_effects or any(name in self._use_counts for name, _, _ in node.outputs):
                 kept.append(node)
-                self._uses.update([name for name, _, _ in node.inputs])
+                self._use_counts.update([name for name, _, _ in node.inputs])
                 if isinstance(node.operation, Projection):
-                    self._siblings[tuple(node.inputs)].insert(0, node)
+                    self._projections_by_inputs[tuple(node.inputs)].insert(0, node)
         return kept[::-1]
 
-    def _get(self, variable: Variable) -> Value:
+    def _get_value(self, variable: Variable) -> Value:
         """Return the value of an array. One that no node has computed is a constant of the graph."""
         name, shape, dtype = variable
         if name not in self._values:
@@ -84,24 +93,24 @@ class Lowering:
                 self._values[name] = View.of_constant(array)
         return self._schedule.latest(self._values[name])
 
-    def _detach(self, value: Value) -> View:
+    def _to_own_temporary(self, value: Value) -> View:
         """Return a value in a temporary of its own, which no update of a state can change."""
-        is_detached = isinstance(value, View) and value.buffer.is_temporary and value.fills_buffer
-        return self._schedule.evaluate(value) if is_detached else self._schedule.copy(value)
+        is_own_temporary = isinstance(value, View) and value.buffer.is_temporary and value.fills_buffer
+        return self._schedule.evaluate(value) if is_own_temporary else self._schedule.copy(value)
 
     def _lower(self, node: Node) -> None:
         """Schedule a node, and record the values of its outputs. Projections of one input are scheduled together."""
-        inputs = [self._get(variable) for variable in node.inputs]
+        inputs = [self._get_value(variable) for variable in node.inputs]
         outputs = node.outputs
         if not DTYPES.issuperset(dtype for _, _, dtype in (*node.inputs, *outputs)):
             raise CaptureError(f"{node.name} has an unsupported type")
         results: Sequence[Value]
         if isinstance(node.operation, Projection):
-            siblings = self._siblings[tuple(node.inputs)]
+            siblings = self._projections_by_inputs[tuple(node.inputs)]
             outputs = [sibling.outputs[0] for sibling in siblings]
             results = project(self._schedule, [sibling.operation for sibling in siblings], *inputs)
         elif node.operation is not None:
-            results = self._call(node, node.operation, inputs)
+            results = self._call_operation(node, node.operation, inputs)
         elif node.name in RULES:
             result = RULES[node.name](self._schedule, node, *inputs)
             results = result if isinstance(result, list) else [result]
@@ -114,17 +123,18 @@ class Lowering:
             if (value.shape, value.dtype) != (shape, dtype):
                 raise CaptureError(f"{node.name} gives {value.dtype} {value.shape}, not {dtype} {shape}")
             is_in_place = isinstance(value, View) and value.buffer.state_index is not None and value.fills_buffer
-            self._values[name] = self._detach(value) if name in self._state_names and not is_in_place else value
+            needs_temporary = name in self._new_state_names and not is_in_place  # `_store_states` copies it later.
+            self._values[name] = self._to_own_temporary(value) if needs_temporary else value
 
-    def _call(self, node: Node, operation: Operation, values: Sequence[Value]) -> list[View]:
+    def _call_operation(self, node: Node, operation: Operation, values: Sequence[Value]) -> list[View]:
         """Schedule a native operation. It updates a recurrent state in place if nothing else reads the old one."""
         inputs = [self._schedule.contiguous(value, only_rows=operation.accepts_strides) for value in values]
         outputs = [View.allocate(shape, dtype) for _, shape, dtype in node.outputs]
-        for target, source in operation.in_place.items():
-            name, input_shape, input_dtype = node.inputs[source]
-            _, output_shape, output_dtype = node.outputs[target]
-            if name in self._overwritable and (input_shape, input_dtype) == (output_shape, output_dtype):
-                outputs[target] = inputs[source]
+        for output_index, input_index in operation.in_place.items():
+            name, input_shape, input_dtype = node.inputs[input_index]
+            _, output_shape, output_dtype = node.outputs[output_index]
+            if name in self._overwritable_states and (input_shape, input_dtype) == (output_shape, output_dtype):
+                outputs[output_index] = inputs[input_index]
         self.calls.append(Call(operation, inputs, outputs, node.cache_index))
         return outputs
 

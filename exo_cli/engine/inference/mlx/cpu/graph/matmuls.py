@@ -21,9 +21,9 @@ nn: Any = mlx.nn  # mlx.nn has no type annotations.
 
 
 class Projection(Operation):
-    """Multiplies x [P, I] by `matrices`, or with indices [P, top_k] by their experts. `project` allocates for it.
+    """Multiplies x [P, I] by `matrices`, or with indices [P, top_k] by their experts.
 
-    A `_Conversion` of x must precede it.
+    `project` schedules it: it allocates the buffers, and first adds any `_Conversion` that rounds x.
     """
 
     def __init__(self, *matrices: WeightMatrix) -> None:
@@ -34,7 +34,7 @@ class Projection(Operation):
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         addresses = [array.ctypes.data for array in (*inputs, *outputs)]
-        if len(inputs) == 1:
+        if len(inputs) == 1:  # There are no expert indices.
             return [*matmul.plan_matmul(self.matrices, len(inputs[0]), *addresses, converts=False)]
         return [*grouped_matmul.plan_gather_matmul(self.matrices, *inputs[1].shape, *addresses, converts=False)]
 
@@ -44,7 +44,7 @@ class _Conversion(RangeOperation):
 
     def __init__(self, matrices: Sequence[WeightMatrix]) -> None:
         self._matrices = matrices
-        self.formats = {matrix.input_format for matrix in matrices} - {InputFormat()}
+        self.formats = {matrix.input_format for matrix in matrices} - {InputFormat()}  # float32 needs no conversion.
 
     def describe(self) -> str:
         return f"Conversion to {', '.join(sorted(each.dtype for each in self.formats))}"
@@ -95,13 +95,13 @@ def record_lookup(module: Any, indices: mx.array) -> mx.array:
 def project(schedule: Schedule, operations: Sequence[Any], x: Value, indices: Value | None = None) -> list[View]:
     """Schedule projections of one input as a single operation, and return each one's result."""
     merged = Projection(*(matrix for operation in operations for matrix in operation.matrices))
-    bounds = list(itertools.accumulate((matrix.rows for matrix in merged.matrices), initial=0))
+    column_bounds = list(itertools.accumulate((matrix.rows for matrix in merged.matrices), initial=0))
     x = x if x.dtype == mx.float32 else schedule.apply("AsType", mx.float32, x)
     if indices is None:
-        out = _project_dense(schedule, merged, x, bounds[-1])
+        out = _project_dense(schedule, merged, x, column_bounds[-1])
     else:
-        out = _project_experts(schedule, merged, x, indices, bounds[-1])
-    return [out.narrow(len(out.shape) - 1, start, end - start) for start, end in itertools.pairwise(bounds)]
+        out = _project_experts(schedule, merged, x, indices, column_bounds[-1])
+    return [out.narrow(len(out.shape) - 1, start, end - start) for start, end in itertools.pairwise(column_bounds)]
 
 
 def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: int) -> View:
@@ -109,10 +109,10 @@ def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: i
     positions = math.prod(x.shape[:-1])
     columns = x.shape[-1]
     source = schedule.evaluate(x)
-    if not (source.buffer.is_temporary and source.fills_buffer):
+    if not (source.buffer.is_temporary and source.fills_buffer):  # Only a whole temporary can be padded.
         source = schedule.copy(source)
     padding_bytes = 4 * matmul.input_floats(positions, columns) - source.buffer.size_bytes
-    source.buffer.padding_bytes = max(source.buffer.padding_bytes, padding_bytes)  # Another shape may need more.
+    source.buffer.padding_bytes = max(source.buffer.padding_bytes, padding_bytes)  # Another matmul may need more.
     out = View.allocate((*x.shape[:-1], width), mx.float32)
     out.buffer.padding_bytes = 4 * (matmul.padded_positions(positions) - positions) * width
     inputs = [source.reshape((positions, columns))]
@@ -125,31 +125,35 @@ def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: i
 
 def _project_experts(schedule: Schedule, operation: Projection, x: Value, indices: Value, width: int) -> View:
     """Schedule a matmul with the experts at `indices`. Its scratch holds the routing, then the rounded inputs."""
-    shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2])
-    # The experts of one position share its input.
-    top_k = shape[-2] if x.shape[-3:-1] == (1, 1) else 1
-    x = schedule.broadcast(x, (*shape[:-2], shape[-2] // top_k, *x.shape[-2:]))
-    indices = schedule.broadcast(schedule.reshape(indices, (*indices.shape, 1)), shape)
+    slot_shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2])
+    # If x has one row per position, its `top_k` experts share that row. Otherwise each row has a single expert.
+    top_k = slot_shape[-2] if x.shape[-3:-1] == (1, 1) else 1
+    x = schedule.broadcast(x, (*slot_shape[:-2], slot_shape[-2] // top_k, *x.shape[-2:]))
+    indices = schedule.broadcast(schedule.reshape(indices, (*indices.shape, 1)), slot_shape)
     if indices.dtype != mx.uint32:
         indices = schedule.apply("AsType", mx.uint32, indices)
-    positions = math.prod(shape) // top_k
+    positions = math.prod(slot_shape) // top_k
     inputs = [
         schedule.contiguous(x).reshape((positions, x.shape[-1])),
         schedule.contiguous(indices).reshape((positions, top_k)),
     ]
     scratch = View.allocate((grouped_matmul.gather_scratch_bytes(operation.matrices, positions, top_k),), mx.uint8)
-    out = View.allocate((*shape, width), mx.float32)
+    out = View.allocate((*slot_shape, width), mx.float32)
     conversion = _Conversion(operation.matrices)
     if conversion.formats:
-        start = grouped_matmul.routing_bytes(positions * top_k)
-        schedule.calls.append(Call(conversion, inputs[:1], [scratch.narrow(0, start, scratch.shape[0] - start)]))
+        routing_bytes = grouped_matmul.routing_bytes(positions * top_k)
+        after_routing = scratch.narrow(0, routing_bytes, scratch.shape[0] - routing_bytes)
+        schedule.calls.append(Call(conversion, inputs[:1], [after_routing]))
     schedule.calls.append(Call(operation, inputs, [out, scratch]))
     return out
 
 
 def project_constant(schedule: Schedule, x: Value, weights: Value) -> View | None:
-    """Schedule `x @ weights` if they are a transposed parameter that the kernels support, as in routers and LoRA."""
-    if isinstance(weights, Expression) and weights.name == "AsType":
+    """Schedule `x @ weights` on the matmul kernels, as MoE routers and LoRA need, and return the result.
+
+    Return None unless x is float32 and `weights` is the transpose of a constant float matrix that the kernels support.
+    """
+    if isinstance(weights, Expression) and weights.name == "AsType":  # The kernels convert weights themselves.
         weights = weights.operands[0]
     if not isinstance(weights, View) or weights.buffer.source is None or x.dtype != mx.float32:
         return None

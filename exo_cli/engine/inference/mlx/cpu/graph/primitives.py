@@ -57,6 +57,7 @@ def _concatenate(schedule: Schedule, node: Node, *parts: Value) -> Value:
 
 
 def _pad(schedule: Schedule, node: Node, x: Value, fill: Value) -> Value:
+    """Fill the padded shape with `fill`, then store x inside it."""
     axes, low_padding = node.arguments[:2]
     _, shape, _ = node.outputs[0]
     out = schedule.copy(schedule.broadcast(fill, shape))
@@ -66,6 +67,7 @@ def _pad(schedule: Schedule, node: Node, x: Value, fill: Value) -> Value:
 
 
 def _update_slice(schedule: Schedule, node: Node, x: Value, update: Value) -> Value:
+    """Return a copy of x in which a slice is replaced by `update`, or combined with it if the mode is a reduction."""
     mode, starts, _, steps = node.arguments
     if mode != _SLICE_ASSIGN:
         old = map_views(x, update.shape, lambda view: view.slice(starts, update.shape, steps))
@@ -116,9 +118,9 @@ def _gather(schedule: Schedule, node: Node, x: Value, *indices: Value) -> Value:
     axes, slice_shape = node.arguments
     _, shape, _ = node.outputs[0]
     source = schedule.evaluate(x)
-    parts = [schedule.displacement(source, axis, index) for axis, index in zip(axes, indices, strict=True)]
-    total = schedule.evaluate(reduce(lambda a, b: schedule.apply("Add", mx.int64, a, b), parts))
-    displacements = total.reshape(total.shape + (1,) * len(slice_shape)).broadcast(shape)
+    offsets_by_axis = [schedule.displacement(source, axis, index) for axis, index in zip(axes, indices, strict=True)]
+    byte_offsets = schedule.evaluate(reduce(lambda a, b: schedule.apply("Add", mx.int64, a, b), offsets_by_axis))
+    displacements = byte_offsets.reshape(byte_offsets.shape + (1,) * len(slice_shape)).broadcast(shape)
     first_slice = source.slice([0] * len(slice_shape), tuple(slice_shape))
     return schedule.take(first_slice.broadcast(shape), displacements)
 
@@ -140,7 +142,7 @@ def _scatter_axis(schedule: Schedule, node: Node, x: Value, indices: Value, upda
 
 
 def _matmul(schedule: Schedule, node: Node, a: Value, b: Value) -> Value:
-    """Use the matmul kernels for a matrix of weights, and otherwise sum the broadcast products."""
+    """Schedule `a @ b` on the matmul kernels if b is a weight, or else as products [..., M, K, N] summed over K."""
     if (product := project_constant(schedule, a, b)) is not None:
         return product
     shape = (*a.shape, b.shape[-1])
@@ -148,11 +150,11 @@ def _matmul(schedule: Schedule, node: Node, a: Value, b: Value) -> Value:
     b = schedule.broadcast(schedule.reshape(schedule.evaluate(b), (*b.shape[:-2], 1, *b.shape[-2:])), shape)
     is_transposed = isinstance(b, View) and b.strides[-2] == 1
     products = schedule.apply("Multiply", mx.float32, a, b)
-    axis = len(shape) - 2
-    if is_transposed:  # Sum along rows, in which b is contiguous.
-        total = schedule.reduce("Add", schedule.transpose(products, [*range(axis), axis + 1, axis]), axis + 1)
+    k_axis = len(shape) - 2
+    if is_transposed:  # b is contiguous along K, so make that the last axis.
+        total = schedule.reduce("Add", schedule.transpose(products, [*range(k_axis), k_axis + 1, k_axis]), k_axis + 1)
     else:
-        total = schedule.reduce("Add", products, axis)
+        total = schedule.reduce("Add", products, k_axis)
     total = _reshape(schedule, node, total)
     return total if a.dtype == mx.float32 else schedule.apply("AsType", a.dtype, total)
 
@@ -167,11 +169,11 @@ def _power(schedule: Schedule, _node: Node, x: Value, exponent: Value) -> Value:
     """Raise floats to a power. Literal squares and cubes become multiplications."""
     if not mx.issubdtype(x.dtype, mx.floating):
         raise CaptureError("only floats are raised to a power")
-    literal = getattr(exponent, "name", "")
-    count = {"2.0": 2, "3.0": 3}.get(literal)
-    if count is None:
+    literal = getattr(exponent, "name", "")  # A float literal is an `Expression` named after its value.
+    n_factors = {"2.0": 2, "3.0": 3}.get(literal)
+    if n_factors is None:
         return schedule.apply("Power", x.dtype, x, exponent)
-    return reduce(lambda a, b: schedule.apply("Multiply", x.dtype, a, b), [x] * count)
+    return reduce(lambda a, b: schedule.apply("Multiply", x.dtype, a, b), [x] * n_factors)
 
 
 def _bitwise(schedule: Schedule, node: Node, x: Value, y: Value) -> Value:

@@ -32,6 +32,7 @@ class Arena:
         self.memory: Array = np.empty(0, np.uint8)
 
     def reserve(self, size_bytes: int) -> Array:
+        """Return the shared memory, first replacing it with twice `size_bytes` if it is too small."""
         if size_bytes > self.memory.size:
             # Spare room avoids a replacement for each longer prompt, and uses no physical memory until it is written.
             n_floats = 2 * size_bytes // 4
@@ -45,7 +46,11 @@ class _Planned(NamedTuple):
 
 
 class _Link(NamedTuple):
-    """A runnable program. `planned` keeps alive what its tasks point to."""
+    """A program linked to one set of recurrent state buffers.
+
+    A run calls the `bindings`, which advance the KV caches, and then the `functions`. `planned` keeps alive what the
+    tasks point to.
+    """
 
     planned: list[_Planned]
     bindings: list[CacheBinding]
@@ -73,7 +78,8 @@ class GraphProgram:
         self._memories = {buffer: self.memory[offset:] for buffer, offset in self.offsets.items()}
         self._input_arrays = [self._resolve(view, ()) for view in self.inputs]
         self._output_array = self._resolve(self.output, ())
-        # Calls that touch a recurrent state are planned for each cache. Here they only show that they can be.
+        # Calls that touch a recurrent state are planned again for each cache. Planning them now, on placeholder
+        # memory, raises any CaptureError before the first run.
         placeholders = [
             spec and np.empty(View.allocate(*spec).buffer.size_bytes, np.uint8) for spec in self._state_specs
         ]
@@ -88,7 +94,11 @@ class GraphProgram:
     def run(
         self, inputs: Sequence[Any], leaves: Sequence[Any], recurrent: Sequence[Any], states: Any, n_fillers: int = 0
     ) -> mx.array:
-        """Advance the leaf caches and return the output. `states` are the buffers of the `recurrent` ones, if any."""
+        """Run the program on `inputs`, advance the caches in `leaves`, and return a copy of the output.
+
+        `recurrent` lists the caches with recurrent states, and `states` is their `StateBuffers` or None. The first
+        `n_fillers` positions of the input are padding.
+        """
         for target, source in zip(self._input_arrays, inputs, strict=True):
             target[...] = source
         link = self._link
@@ -119,7 +129,7 @@ class GraphProgram:
             steps: list[Any] = list(group)
             functions += steps if is_python else [partial(pool.run_program, Program(steps))]
         collectives = [plan.operation for plan in planned if plan.operation.is_collective]
-        if collectives:
+        if collectives:  # They share one all-reduce, so the last one reports the errors of all.
             functions.append(collectives[-1].finish)
         return _Link(planned, bindings + self._deferred, functions)
 
@@ -143,14 +153,14 @@ def _touches_state(call: Call) -> bool:
 
 
 def _assign_offsets(calls: Sequence[Call], inputs: Sequence[View], output: View) -> tuple[dict[Buffer, int], int]:
-    """Place each temporary in the first gap among those that are live with it. Return the offsets and the total."""
-    uses = [inputs, *([*call.inputs, *call.outputs] for call in calls), [output]]
-    last_use = {view.buffer: index for index, views in enumerate(uses) for view in views}
+    """Allocate the temporaries first-fit, reusing memory after its last use. Return their offsets and total size."""
+    views_by_step = [inputs, *([*call.inputs, *call.outputs] for call in calls), [output]]
+    last_use = {view.buffer: step for step, views in enumerate(views_by_step) for view in views}
     offsets: dict[Buffer, int] = {}
     live: list[tuple[int, int, int]] = []  # start, end, last use
-    total = 0
-    for index, views in enumerate(uses):
-        live = [(start, end, last) for start, end, last in live if last >= index]
+    total_bytes = 0
+    for step, views in enumerate(views_by_step):
+        live = [(start, end, last) for start, end, last in live if last >= step]
         for view in views:
             buffer = view.buffer
             if not buffer.is_temporary or buffer in offsets:
@@ -164,5 +174,5 @@ def _assign_offsets(calls: Sequence[Call], inputs: Sequence[View], output: View)
             offsets[buffer] = start
             end = start + size + -size % _ALIGNMENT_BYTES
             bisect.insort(live, (start, end, last_use[buffer]))
-            total = max(total, end)
-    return offsets, total
+            total_bytes = max(total_bytes, end)
+    return offsets, total_bytes

@@ -33,10 +33,14 @@ def set_states(leaf: Any, states: Sequence[mx.array | None]) -> None:
 
 
 class StateBuffers:
-    """The writable states of some caches. `links` holds what each program has planned for their addresses."""
+    """Writable copies of some caches' recurrent states.
+
+    `links` holds each program's plan for these addresses, and `memory` has a NumPy view of each state. `is_private`
+    turns False once other code may share the arrays, after which programs must not write them.
+    """
 
     def __init__(self, leaves: Sequence[Any], specs: Sequence[StateSpec]) -> None:
-        """Give the caches their own arrays of these `specs`. An absent state starts as zeros."""
+        """Replace the caches' states with private copies of these `specs`. An absent state starts as zeros."""
         self.specs = tuple(specs)
         self.is_private = True
         self.is_padded = False
@@ -44,19 +48,19 @@ class StateBuffers:
         self.memory: list[Any] = []
         self._arrays: list[mx.array | None] = []
         for leaf in leaves:  # One at a time, which bounds the memory in use.
-            old = get_states(leaf)
-            first = len(self._arrays)
-            mx.eval(old)
-            new = [_copy(state, spec) for state, spec in zip(old, specs[first:], strict=False)]
-            set_states(leaf, new)
+            old_states = get_states(leaf)
+            first_spec = len(self._arrays)
+            mx.eval(old_states)
+            copies = [_copy(state, spec) for state, spec in zip(old_states, specs[first_spec:], strict=False)]
+            set_states(leaf, copies)
             leaf.cache = _WatchedStates(leaf.cache, self)
             self.is_padded |= leaf.left_padding is not None or leaf.lengths is not None
-            self._arrays += new
-            self.memory += [None if array is None else numpy_view(array) for array in new]
+            self._arrays += copies
+            self.memory += [None if array is None else numpy_view(array) for array in copies]
 
     @classmethod
     def find(cls, leaves: Sequence[Any]) -> "StateBuffers | None":
-        """Return the buffers that the caches still have to themselves, if any."""
+        """Return the caches' writable buffers, or None if they have none, share them, or have had a state replaced."""
         owner: StateBuffers | None = getattr(leaves[0].cache, "owner", None) if leaves else None
         if owner is None or not owner.is_private:
             return None
@@ -66,7 +70,7 @@ class StateBuffers:
 
 
 class _WatchedStates(list[Any]):
-    """A cache's list of states, which can be copied and restored without giving up the buffers of their `owner`."""
+    """A cache's list of states that knows their `StateBuffers`, so that snapshots and restores keep those buffers."""
 
     def __init__(self, states: Sequence[mx.array | None], owner: StateBuffers) -> None:
         super().__init__(states)
@@ -82,7 +86,7 @@ class _WatchedStates(list[Any]):
         return [state if state is None else mx.array(state) for state in self]
 
     def overwrite(self, states: list[Any]) -> list[Any]:
-        """Return a list with the values of `states`: this one, if its buffers can take them."""
+        """Copy `states` into this list's buffers and return it. If that is not possible, return `states`."""
         if not self._is_writable() or describe(states) != describe(self):
             return states
         mx.eval(states)

@@ -1,8 +1,9 @@
 """Replace a model's forward passes with programs, each captured at the first call with its shapes.
 
-A call that cannot be captured takes the ordinary path. So does every call of a function that fails a first comparison
-with that path. A small model takes longer to capture than to prefill a short prompt, so its prompts share programs:
-filler positions in front round their lengths up. `README.md` describes the passes.
+A call that cannot be captured takes the *ordinary path*: the model's own Python code. So does every call of a method
+whose programs disagree with that path in a first comparison. A small model takes longer to capture than to prefill a
+short prompt, so its prompts share programs: *fillers*, which are padding positions in front, round their lengths up.
+`README.md` describes the passes.
 """
 
 import dataclasses
@@ -59,13 +60,13 @@ class ModelReplayer:
         self._model = model
         self._all_sum = partial(all_sum, all_reduce=all_reduce)
         self._arena = Arena()
-        self._is_busy = False
+        self._is_running_model = False
         self._is_sharded = False
         self._programs: dict[tuple[Any, ...], GraphProgram | None] = {}
-        self._is_trusted: dict[Forward, bool] = {}
+        self._passed_check: dict[Forward, bool] = {}
         self._method_names: dict[Forward, str] = {}
         self._decode_methods: dict[Forward, Forward] = {}
-        """The method that equals another on a single position, and that continues its caches."""
+        """Maps the prefill method to the decode method, which equals it on one position and continues its caches."""
         self._options = read_graph_options()
         matrices = [module.cpu_matmul.matrix for module in model.modules() if hasattr(module, "cpu_matmul")]
         self._n_weights = sum(matrix.experts * matrix.rows * matrix.columns for matrix in matrices)
@@ -73,7 +74,7 @@ class ModelReplayer:
         """Why calls take the ordinary path."""
 
     def install(self) -> None:
-        """Replace the adapter's methods, unless this CPU cannot convert to float16."""
+        """Wrap the adapter's forward methods and output head so that they replay programs, if this CPU has float16."""
         if not converts_float16():
             self._report(CaptureError("this CPU cannot convert to float16"))
             return
@@ -88,14 +89,16 @@ class ModelReplayer:
             vars(self._adapter)["compute_logits"] = self._wrap_head(self._adapter.compute_logits)
 
     def _wrap_head(self, method: Callable[[mx.array], mx.array]) -> Callable[[mx.array], mx.array]:
+        """Return a replacement for `compute_logits`, which passes on only the last position."""
+
         def forward(arrays: Sequence[Any], _caches: PromptCache) -> mx.array:
             return method(arrays[0])
 
         self._method_names[forward] = "compute_logits"
-        return lambda hidden: self._call(forward, [hidden if hidden.shape[1] == 1 else hidden[:, -1:]], [])
+        return lambda hidden: self._dispatch(forward, [hidden if hidden.shape[1] == 1 else hidden[:, -1:]], [])
 
     def _wrap_layers(self, name: str) -> Callable[..., mx.array]:
-        """Return a replacement for the adapter's method `name`, which passes any image inputs as arrays."""
+        """Return a replacement for the adapter's method `name`. Image inputs become arguments, so a trace sees them."""
         method: Callable[[mx.array, PromptCache], mx.array] = getattr(self._adapter, name)
 
         def forward(arrays: Sequence[Any], caches: PromptCache) -> mx.array:
@@ -104,33 +107,34 @@ class ModelReplayer:
             return method(x, caches)
 
         def call(x: mx.array, caches: PromptCache) -> mx.array:
-            if self._is_busy:  # One method calls the other.
+            if self._is_running_model:  # Another wrapped method is calling this one.
                 return method(x, caches)
             image = self._adapter.image_inputs
             image_arrays = [getattr(image, field) for field in _IMAGE_FIELDS] if image else []
             try:
-                return self._call(forward, [x, *image_arrays], caches)
+                return self._dispatch(forward, [x, *image_arrays], caches)
             finally:
                 self._adapter.image_inputs = None
 
         self._method_names[forward] = name
         return call
 
-    def _call(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache) -> mx.array:
-        """Replay a call if its method is trusted and it can be captured, or else take the ordinary path.
+    def _dispatch(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache) -> mx.array:
+        """Run a call as a program if possible, or else on the ordinary path.
 
-        A method's first call decides whether it is trusted, by comparing both paths.
+        A method's first call compares both paths, and only a method that passes that check is ever replayed.
         """
         decode = self._decode_methods.get(forward, forward)
         if arrays[0].shape[1] == 1:
             forward = decode
-        if self._options.captures and forward not in self._is_trusted:
-            self._is_trusted[forward] = self._check((forward, decode, decode), arrays[0], has_caches=bool(caches))
-            if self._is_trusted[forward]:
-                self._is_trusted.setdefault(decode, True)
-            if self._is_sharded:  # The check's programs have no all-reduces.
+        if self._options.captures and forward not in self._passed_check:
+            steps = forward, decode, decode
+            self._passed_check[forward] = self._check_against_model(steps, arrays[0], has_caches=bool(caches))
+            if self._passed_check[forward]:
+                self._passed_check.setdefault(decode, True)
+            if self._is_sharded:  # The check's programs skip all-reduces, so real calls must not use them.
                 self._programs.clear()
-        if self._is_trusted.get(forward):
+        if self._passed_check.get(forward):
             out = self._replay(forward, arrays, caches, self._all_sum)
             if out is not None:
                 rank_timer.mark_collectives_timed()
@@ -140,15 +144,19 @@ class ModelReplayer:
 
     @contextmanager
     def _running_model(self, sum_ranks: Callable[..., mx.array]) -> Iterator[None]:
-        self._is_busy = True
+        """Mark the model's own code as running, with `sum_ranks` in place of MLX's all-reduce."""
+        self._is_running_model = True
         try:
             with patches.replace_temporarily(mx.distributed, "all_sum", sum_ranks):
                 yield
         finally:
-            self._is_busy = False
+            self._is_running_model = False
 
     def _replay(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any) -> mx.array | None:
-        """Run a call's program, or return None without changing the caches if it has none."""
+        """Run a call's program and return its output, capturing the program first if these shapes are new.
+
+        Return None, without advancing the caches, if the capture failed or the layers' caches have different offsets.
+        """
         leaves = list(iter_leaf_caches(caches))
         recurrent = []
         offsets = []
@@ -158,13 +166,13 @@ class ModelReplayer:
             else:
                 offsets.append(getattr(leaf, "offset", None))
         # Only attention can ignore fillers, and images come with positions of their own.
-        can_fill = self._method_names[forward] == "forward_prompt" and not recurrent and len(arrays) == 1
-        n_fillers = self._count_fillers(arrays[0].shape, len(leaves)) if can_fill else 0
+        can_pad = self._method_names[forward] == "forward_prompt" and not recurrent and len(arrays) == 1
+        n_fillers = self._count_fillers(arrays[0].shape, len(leaves)) if can_pad else 0
         if n_fillers:
             arrays = [mx.pad(arrays[0], [(0, 0), (n_fillers, 0)])]
         states = StateBuffers.find(recurrent)
-        specs = states.specs if states else describe([state for leaf in recurrent for state in get_states(leaf)])
-        key = forward, describe(arrays), tuple(map(type, leaves)), specs
+        state_specs = states.specs if states else describe([state for leaf in recurrent for state in get_states(leaf)])
+        key = forward, describe(arrays), tuple(map(type, leaves)), state_specs
         if key in self._programs:
             program = self._programs.pop(key)
         else:
@@ -175,18 +183,22 @@ class ModelReplayer:
         has_unequal_offsets = isinstance(offset, int) and offsets.count(offset) != len(offsets)
         if program is None or has_unequal_offsets:
             if states is not None:
-                states.is_private = False
+                states.is_private = False  # The ordinary path will use these arrays, so programs must not write them.
             return None
         mx.eval(arrays, offset)  # An error during NumPy's implicit evaluation would abort the process.
         inputs = [numpy_view(array) for array in arrays if array is not None]
         return program.run([*inputs, np.asarray(offset) - n_fillers], leaves, recurrent, states, n_fillers)
 
     def _count_fillers(self, shape: Sequence[int], n_layers: int) -> int:
-        """Return how many fillers to add to prompts [B, L], or 0 if they could take longer than a capture."""
+        """Return how many fillers round the length of prompts [B, L] up to a multiple that similar lengths share.
+
+        Return 0 if computing the fillers could take longer than a capture, or if the prompts are short enough for the
+        decode kernels.
+        """
         batch_size, length = shape
-        step = max(_MIN_LENGTH_STEP, 2 ** (length.bit_length() - 1) // _STEPS_PER_DOUBLING)
-        is_cheaper = batch_size * step * self._n_weights <= n_layers * _CAPTURE_MULTIPLIES
-        return -length % step if is_cheaper and length > MAX_DECODE_POSITIONS else 0
+        length_step = max(_MIN_LENGTH_STEP, 2 ** (length.bit_length() - 1) // _STEPS_PER_DOUBLING)
+        is_cheaper_than_capture = batch_size * length_step * self._n_weights <= n_layers * _CAPTURE_MULTIPLIES
+        return -length % length_step if is_cheaper_than_capture and length > MAX_DECODE_POSITIONS else 0
 
     def _capture(
         self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any
@@ -199,7 +211,7 @@ class ModelReplayer:
                 graph = trace(forward, arrays, caches)
             program = GraphProgram(push_down_slice(graph), self._arena)
         except Exception as error:  # Models fail in any way on arrays without values.
-            self._report(error, is_fallback=len(arrays) == 1)  # Images concern only their own request.
+            self._report(error, is_fallback=len(arrays) == 1)  # A failure on images is not the model's fallback.
             program = None
         finally:
             if was_collecting:
@@ -210,7 +222,7 @@ class ModelReplayer:
         return program
 
     def _evict_programs(self) -> None:
-        """Make room for one program. Also drop those that keep a large arena alive after it has been replaced."""
+        """Drop the least recently used programs to make room for one, and any that pin a large, replaced arena."""
         kept = []
         for key, program in self._programs.items():
             if program is not None:
@@ -220,8 +232,14 @@ class ModelReplayer:
             kept.append((key, program))
         self._programs = dict(kept[1 - _MAX_PROGRAMS :])
 
-    def _check(self, steps: Sequence[Forward], example: mx.array, *, has_caches: bool, attempt: int = 0) -> bool:
-        """Return whether programs agree with the ordinary path on a few steps. Other ranks take no part."""
+    def _check_against_model(
+        self, steps: Sequence[Forward], example: mx.array, *, has_caches: bool, attempt: int = 0
+    ) -> bool:
+        """Return whether programs match the ordinary path when `steps` run in turn on random inputs.
+
+        One of the last two steps must be within the tolerance, and both must be finite. A finite mismatch is retried
+        with other inputs. A failure is reported. All-reduces are skipped, so other ranks take no part.
+        """
 
         def skip_sum(x: mx.array, **_options: Any) -> mx.array:
             self._is_sharded = True
@@ -230,8 +248,8 @@ class ModelReplayer:
         # Without quantization, because one value that rounds to another level could exceed the tolerance.
         caches = list(map(get_plain_cache, self._adapter.new_cache())) if has_caches else []
         ordinary_caches = list(map(get_plain_cache, self._adapter.new_cache())) if has_caches else []
-        outputs = []
-        attributes = []
+        output_pairs = []
+        attributes_by_step = []
         for forward, x in zip(steps, _create_inputs(example, attempt), strict=True):
             with self._running_model(skip_sum):
                 expected = forward([x], ordinary_caches).astype(mx.float32)
@@ -241,22 +259,26 @@ class ModelReplayer:
                 if not self.failures:
                     self._report(CaptureError("the caches of its layers have different lengths"))
                 return False
-            outputs.append((actual, expected))
-            attributes.append(_list_attributes(self._model))
-        comparisons = [compare_arrays(actual, expected, _CHECK_TOLERANCE) for actual, expected in outputs[-2:]]
+            output_pairs.append((actual, expected))
+            attributes_by_step.append(_list_attributes(self._model))
+        comparisons = [compare_arrays(actual, expected, _CHECK_TOLERANCE) for actual, expected in output_pairs[-2:]]
         best, worst = sorted(comparisons, key=lambda comparison: comparison.error)
-        if best.reason and not math.isinf(worst.error) and attempt + 1 < _CHECK_ATTEMPTS:
-            return self._check(steps, example, has_caches=has_caches, attempt=attempt + 1)
         # A near tie in an MoE router can spoil any one step, but state that a program misses spoils all later ones.
-        if best.reason or math.isinf(worst.error):
+        both_differ = bool(best.reason)
+        is_finite = not math.isinf(worst.error)
+        if both_differ and is_finite and attempt + 1 < _CHECK_ATTEMPTS:
+            return self._check_against_model(steps, example, has_caches=has_caches, attempt=attempt + 1)
+        if both_differ or not is_finite:
             self._report(CaptureError(f"a program differs from the model: {worst.reason}"))
             return False
-        if list(map(id, attributes[-1])) != list(map(id, attributes[-2])):  # The last step replaced an attribute.
+        has_replaced_attribute = list(map(id, attributes_by_step[-1])) != list(map(id, attributes_by_step[-2]))
+        if has_replaced_attribute:
             self._report(CaptureError("the model keeps state outside its caches"))
             return False
         return True
 
     def _report(self, error: Exception, *, is_fallback: bool = True) -> None:
+        """Log why a call is not captured, once per reason. With `is_fallback`, also put it in the runner's status."""
         reason = str(error) if isinstance(error, CaptureError) else describe_exception(error)
         if reason not in self.failures:
             self.failures.append(reason)
@@ -266,7 +288,7 @@ class ModelReplayer:
 
 
 def _create_inputs(example: mx.array, seed: int) -> Iterator[mx.array]:
-    """Yield tokens [1, L] or hidden states [1, L, D], whichever the example is."""
+    """Yield a random input for each of `_CHECK_LENGTHS`: tokens [1, L] or hidden states [1, L, D], like `example`."""
     random = np.random.default_rng(seed)
     for length in _CHECK_LENGTHS:
         shape = (1, length, *example.shape[2:])

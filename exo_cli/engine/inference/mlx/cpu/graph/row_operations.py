@@ -52,23 +52,23 @@ def compile_rms_norm(eps: float, *, has_weight: bool) -> CompiledKernel:
     def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, width: Value) -> None:
         x, *weights, out = (row.start.cast("float32") for row in rows)
         # One sum is for whole vectors, and one for the remaining elements.
-        squares = {count: emitter.accumulator(count) for count in (lanes, 1)}
+        squares = {n_lanes: emitter.accumulator(n_lanes) for n_lanes in (lanes, 1)}
 
-        def accumulate(index: Value, count: int) -> None:
-            values = (x + index).load(count)
-            squares[count].value = values.multiply_add(values, squares[count].value)
+        def accumulate(index: Value, n_lanes: int) -> None:
+            values = (x + index).load(n_lanes)
+            squares[n_lanes].value = values.multiply_add(values, squares[n_lanes].value)
 
         emit_columns(emitter, width, lanes, accumulate)
         total = squares[lanes].value.reduce(operator.add) + squares[1].value.reduce(operator.add)
         scale = total.like(1.0) / (total / width.convert("uitofp", FLOAT) + eps).math("sqrt")
 
-        def normalize(index: Value, count: int) -> None:
-            values = (x + index).load(count) * scale
-            (out + index).store(values * (weights[0] + index).load(count) if weights else values)
+        def normalize(index: Value, n_lanes: int) -> None:
+            values = (x + index).load(n_lanes) * scale
+            (out + index).store(values * (weights[0] + index).load(n_lanes) if weights else values)
 
         emit_columns(emitter, width, lanes, normalize)
 
-    return compile_rows(2 + has_weight, emit_row)
+    return compile_rows(3 if has_weight else 2, emit_row)
 
 
 @cache
@@ -95,11 +95,11 @@ def compile_rope(dims: int, *, interleaved: bool) -> CompiledKernel:
                 (out + index).store(first)
                 (out + index + dims // 2).store(second)
 
-        def copy(index: Value, count: int) -> None:
+        def copy_unrotated(index: Value, count: int) -> None:
             (out + dims + index).store((x + dims + index).load(count))
 
         emit_columns(emitter, width.like(dims // 2), lanes, rotate)
-        emit_columns(emitter, width - dims, lanes, copy)
+        emit_columns(emitter, width - dims, lanes, copy_unrotated)
 
     return compile_rows(4, emit_row)
 
@@ -116,27 +116,27 @@ def compile_argsort() -> CompiledKernel:
         keys, out = (row.start.cast("int32") for row in rows)
         scratch = emitter.scratch.cast("int32")
 
-        def place(first: Value, count: int) -> None:
+        def rank_and_store(first: Value, count: int) -> None:
             """Rank `count` keys from `first`, one in each lane, and store each key's index at its rank."""
-            own = (keys + first).load(count)
+            lane_keys = (keys + first).load(count)
             ranks = Variable(emitter.constant([0] * count, INT))
             positions = emitter.constant(range(count), INT) + first.convert("trunc", INT)
 
             def count_below(index: Value, bound: Value) -> None:
-                ranks.value += own.like((keys + index).load()).less_than(bound).convert("zext", INT)
+                ranks.value += lane_keys.like((keys + index).load()).less_than(bound).convert("zext", INT)
 
-            # An equal key counts only if it comes earlier, which makes the sort stable.
+            # An equal key counts only if it comes earlier, which makes the sort stable: hence the bound of key + 1.
             with emitter.loop_between(0, first) as index:
-                count_below(index, own + 1)
+                count_below(index, lane_keys + 1)
             with emitter.loop_between(first, first + count) as index:
-                is_earlier = own.like(index.convert("trunc", INT)).less_than(positions)
-                count_below(index, own + is_earlier.convert("zext", INT))
+                is_earlier = lane_keys.like(index.convert("trunc", INT)).less_than(positions)
+                count_below(index, lane_keys + is_earlier.convert("zext", INT))
             with emitter.loop_between(first + count, width) as index:
-                count_below(index, own)
+                count_below(index, lane_keys)
             scratch.store(ranks.value)
             with emitter.loop(count) as lane:
                 (out + (scratch + lane).load()).store((first + lane).convert("trunc", INT))
 
-        emit_columns(emitter, width, lanes, place)
+        emit_columns(emitter, width, lanes, rank_and_store)
 
     return compile_rows(2, emit_row)

@@ -1,4 +1,8 @@
-"""Kernels that process strided arrays row by row. Shapes are run-time arguments, so a new length compiles nothing."""
+"""Kernels that process strided arrays row by row. Shapes are run-time arguments, so a new length compiles nothing.
+
+A *layout* is a shape [..., depth, width], followed by each array's strides in bytes. Its outer axes enumerate the
+*rows*. A kernel loops over a row's width, and over its depth for a reduction along another axis.
+"""
 
 import math
 from collections.abc import Callable, Sequence
@@ -41,11 +45,11 @@ def vector_lanes() -> int:
 
 def emit_columns(emitter: Emitter, width: Value, lanes: int, body: Callable[[Value, int], None]) -> None:
     """Emit `body(index, lanes)` for each whole vector of a row, then with one lane for each remaining element."""
-    whole = width & -lanes if lanes > 1 else width.like(0)
+    vector_end = width & -lanes if lanes > 1 else width.like(0)
     if lanes > 1:
-        with emitter.loop_between(width.like(0), whole, lanes) as index:
+        with emitter.loop_between(width.like(0), vector_end, lanes) as index:
             body(index, lanes)
-    with emitter.loop_between(whole, width, 1) as index:
+    with emitter.loop_between(vector_end, width, 1) as index:
         body(index, 1)
 
 
@@ -56,15 +60,15 @@ def compile_rows(n_arrays: int, emit_row: Callable[[Emitter, Sequence[Row], Valu
     def kernel(emitter: Emitter) -> None:
         *arrays, layout = emitter.pointers
         first_row, n_rows = emitter.integers
-        words = [(layout.cast("int64") + index).load() for index in range(_AXES * (n_arrays + 1))]
-        shape, *strides = (words[start : start + _AXES] for start in range(0, len(words), _AXES))
+        fields = [(layout.cast("int64") + index).load() for index in range(_AXES * (n_arrays + 1))]
+        shape, *strides = (fields[start : start + _AXES] for start in range(0, len(fields), _AXES))
         with emitter.loop(n_rows) as row:
             starts = [array.cast("int8") for array in arrays]
-            rest = first_row + row
+            row_number = first_row + row
             for axis in reversed(range(_OUTER_AXES)):  # Unravel the row's number into an index per axis.
-                outer = rest // shape[axis] if axis else rest.like(0)
-                index = rest - outer * shape[axis]
-                rest = outer
+                outer_number = row_number // shape[axis] if axis else row_number.like(0)
+                index = row_number - outer_number * shape[axis]
+                row_number = outer_number
                 starts = [start + index * steps[axis] for start, steps in zip(starts, strides, strict=True)]
             rows = [Row(start, *steps[_OUTER_AXES:]) for start, steps in zip(starts, strides, strict=True)]
             emit_row(emitter, rows, *shape[_OUTER_AXES:])
@@ -73,20 +77,20 @@ def compile_rows(n_arrays: int, emit_row: Callable[[Emitter, Sequence[Row], Valu
 
 
 def plan_rows(kernel: Any, arrays: Sequence[Array], layout: Sequence[Shape], split: Split | None = None) -> Array:
-    """Return a round of tasks. `layout` is a shape [..., depth, width], then each array's strides in bytes.
+    """Return a round of tasks that run a `compile_rows` kernel on `arrays`, which have this `layout`.
 
     A `split` sets the tasks' ranges. Where it divides rows, the kernel must treat each column alike.
     """
-    block, n_tasks = _plan_template(kernel, tuple(layout), pool.thread_count, split)
-    block = block.copy()
-    tasks = block[: n_tasks * (1 + MAX_TASK_ARGS)].reshape(n_tasks, -1)
-    stored_layout = block[tasks.size :]
-    tasks[:, 1 : len(arrays) + 2] = [array.ctypes.data for array in (*arrays, stored_layout)]
+    template, n_tasks = _plan_template(kernel, tuple(layout), pool.thread_count, split)
+    template = template.copy()  # The tasks are a view of it, and so keep the layout after them alive.
+    tasks = template[: n_tasks * (1 + MAX_TASK_ARGS)].reshape(n_tasks, -1)
+    stored_layout = template[tasks.size :]
+    tasks[:, 1 : len(arrays) + 2] = [array.ctypes.data for array in (*arrays, stored_layout)]  # 0 is the kernel.
     return tasks
 
 
 def find_row_domain(out: View, unit: int) -> Domain | None:
-    """Return the domain of a kernel that fills a whole temporary, if its layout has room for dividing the rows."""
+    """Return the domain of a kernel's output, or None if that is not a whole temporary or has too many axes."""
     if out.buffer.is_temporary and out.fills_buffer and sum(size > 1 for size in out.shape) <= _OUTER_AXES:
         return Domain(math.prod(out.shape), out.shape[-1], unit)
     return None
@@ -112,7 +116,9 @@ def join_short_rows(layout: Sequence[Shape]) -> list[Shape]:
     """Merge outer axes into rows that are short, for a kernel that treats each column alike."""
     *outer, depth, width = zip(*layout, strict=True)  # Each axis is its size, then every array's stride.
     while outer:
-        is_worth_joining = width[0] < _MIN_ROW_ELEMENTS or outer[-1][0] == 1
+        row_size, *_ = width
+        outer_size, *_ = outer[-1]
+        is_worth_joining = row_size < _MIN_ROW_ELEMENTS or outer_size == 1
         joined = _join_axes(outer[-1], width) if is_worth_joining else None
         if not joined:
             break
@@ -122,7 +128,7 @@ def join_short_rows(layout: Sequence[Shape]) -> list[Shape]:
 
 
 def _join_axes(outer: Shape, inner: Shape) -> Shape | None:
-    """Join two axes, each a size followed by every array's stride, if they are adjacent in all arrays."""
+    """Join two axes, each a size followed by every array's stride, or return None if not adjacent in all arrays."""
     outer_size, *outer_strides = outer
     inner_size, *inner_strides = inner
     if inner_size == 1:
@@ -135,14 +141,18 @@ def _join_axes(outer: Shape, inner: Shape) -> Shape | None:
 def _plan_template(
     kernel: CompiledKernel, layout: tuple[Shape, ...], threads: int, split: Split | None
 ) -> tuple[Array, int]:
-    """Return one array that holds tasks without addresses and then the layout that they read, and the task count."""
+    """Plan a row kernel's tasks, leaving their addresses 0.
+
+    Return one flat array, which holds the tasks and then the layout that they read, and the number of tasks.
+    """
     *axes, depth, width = zip(*layout, strict=True)  # Each axis is its size, then every array's stride.
     if split is not None:
         n_columns, *strides = width
-        piece = math.gcd(n_columns, split.unit)
-        if piece < n_columns:  # The split divides rows, so their pieces become rows along a new axis.
-            axes.append((n_columns // piece, *(stride * piece for stride in strides)))
-            width = piece, *strides
+        piece_width = math.gcd(n_columns, split.unit)
+        if piece_width < n_columns:  # The split divides rows, so their pieces become rows along a new axis.
+            axes.append((n_columns // piece_width, *(stride * piece_width for stride in strides)))
+            width = piece_width, *strides
+    # Merge adjacent outer axes, since a kernel has only `_OUTER_AXES` of them.
     unit_axis = (1,) + (0,) * (len(layout) - 1)
     outer = [unit_axis]
     for axis in axes:
@@ -152,12 +162,13 @@ def _plan_template(
             outer.append(axis)
     if len(outer) > _OUTER_AXES:
         raise CaptureError(f"an array has more than {_OUTER_AXES + 1} separate axes")
+    # Divide the rows among the tasks.
     n_rows = math.prod(axis[0] for axis in outer)
     if split is None:
         most_tasks = min(n_rows, math.prod(layout[0]) // _MIN_TASK_ELEMENTS, _TASKS_PER_THREAD * threads)
-        bounds = Split(n_rows, 1, max(1, most_tasks) if threads > 1 else 1).list_bounds()
+        row_bounds = Split(n_rows, 1, max(1, most_tasks) if threads > 1 else 1).list_bounds()
     else:
-        bounds = split.list_bounds() // width[0]
-    tasks = build_tasks(kernel, *[0] * len(layout), bounds[:-1], np.diff(bounds))
-    words = np.transpose([unit_axis] * (_OUTER_AXES - len(outer)) + [*outer, depth, width])
-    return np.concatenate([tasks.reshape(-1), words.reshape(-1)]), len(tasks)
+        row_bounds = split.list_bounds() // width[0]
+    tasks = build_tasks(kernel, *[0] * len(layout), row_bounds[:-1], np.diff(row_bounds))
+    stored_layout = np.transpose([unit_axis] * (_OUTER_AXES - len(outer)) + [*outer, depth, width])
+    return np.concatenate([tasks.reshape(-1), stored_layout.reshape(-1)]), len(tasks)

@@ -32,9 +32,9 @@ def store(pointer: Pointer, dtype: mx.Dtype, value: Value) -> None:
 
 
 def round_to(value: Value, dtype: mx.Dtype) -> Value:
-    """Convert a value to what an array of `dtype` would hold."""
+    """Round a value to what an array of `dtype` would hold, and return it as float32 or int64 again."""
     if dtype == mx.bool_:
-        return _compare("!=")(value, value.like(0))
+        return _comparison("!=")(value, value.like(0))
     if _is_float(value) != (dtype in FLOAT_TYPES):
         value = value.convert("fptosi", LONG) if _is_float(value) else value.convert("sitofp", FLOAT)
     return _extend(_narrow(value, dtype), dtype)
@@ -60,18 +60,18 @@ def _extend(value: Value, dtype: mx.Dtype) -> Value:
     return value.convert("sext" if dtype in _SIGNED_TYPES else "zext", LONG)
 
 
-def _test(comparison: str, x: Value, y: Value) -> Value:
+def _compare_lanes(comparison: str, x: Value, y: Value) -> Value:
     builder = x.builder
     compare_floats = builder.fcmp_unordered if comparison == "!=" else builder.fcmp_ordered
     return Value(builder, (compare_floats if _is_float(x) else builder.icmp_signed)(comparison, x.ir, y.ir))
 
 
-def _compare(comparison: str) -> Callable[[Value, Value], Value]:
-    return lambda x, y: _test(comparison, x, y).convert("zext", LONG)
+def _comparison(comparison: str) -> Callable[[Value, Value], Value]:
+    return lambda x, y: _compare_lanes(comparison, x, y).convert("zext", LONG)
 
 
 def _keep_nan(result: Value, x: Value) -> Value:
-    return result.replace(_test("!=", x, x), x)
+    return result.replace(_compare_lanes("!=", x, x), x)
 
 
 def _maximum(x: Value, y: Value) -> Value:
@@ -117,14 +117,17 @@ def _erf(x: Value) -> Value:
 
 
 def _log1p(x: Value) -> Value:
-    """Correct for the rounding of 1 + x (Goldberg, "What every computer scientist should know...", theorem 4)."""
+    """Emit log(1 + x), correcting for the rounding of 1 + x.
+
+    The method is theorem 4 of Goldberg, "What every computer scientist should know...".
+    """
     total = x + 1.0
-    correction = (x / (total - 1.0)).replace(_test("==", total, x), 1.0)
-    return (total.math("log") * correction).replace(_test("==", total, x.like(1.0)), x)
+    correction = (x / (total - 1.0)).replace(_compare_lanes("==", total, x), 1.0)
+    return (total.math("log") * correction).replace(_compare_lanes("==", total, x.like(1.0)), x)
 
 
 def _log_add_exp(x: Value, y: Value) -> Value:
-    distance = _abs(x - y).replace(_test("==", x, y), 0.0)  # Equal infinities would give NaN.
+    distance = _abs(x - y).replace(_compare_lanes("==", x, y), 0.0)  # Equal infinities would give NaN.
     return _maximum(x, y) + _log1p(_exp(distance * -1.0))
 
 
@@ -132,10 +135,10 @@ def _floor_divide(x: Value, y: Value) -> Value:
     """Divide and round down. An integer divisor of 0 counts as 1."""
     if _is_float(x):
         return (x / y).math("floor")
-    divisor = y.replace(_test("==", y, y.like(0)), 1)  # The CPU would trap.
+    divisor = y.replace(_compare_lanes("==", y, y.like(0)), 1)  # The CPU would trap.
     quotient = Value(x.builder, x.builder.sdiv(x.ir, divisor.ir))
     remainder = x - quotient * divisor
-    was_rounded_up = _compare("<")(remainder * divisor, x.like(0))  # `sdiv` rounds toward zero.
+    was_rounded_up = _comparison("<")(remainder * divisor, x.like(0))  # `sdiv` rounds toward zero.
     return quotient - was_rounded_up
 
 
@@ -171,7 +174,7 @@ FUNCTIONS: dict[str, Callable[..., Any]] = {
     "Rsqrt": lambda x: x.like(1.0) / x.math("sqrt"),
     "Select": lambda condition, x, y: x.replace(condition.less_than(1), y),
     "Sigmoid": _sigmoid,
-    "Sign": lambda x: _compare(">")(x, x.like(0)) - _compare("<")(x, x.like(0)),
+    "Sign": lambda x: _comparison(">")(x, x.like(0)) - _comparison("<")(x, x.like(0)),
     "SortKey": _sort_key,
     "Square": lambda x: x * x,
     "Subtract": operator.sub,
@@ -179,11 +182,11 @@ FUNCTIONS: dict[str, Callable[..., Any]] = {
     "Power": _intrinsic("pow"),
     "Round": _intrinsic("rint"),
     **{name: _intrinsic(name.lower()) for name in ("Ceil", "Cos", "Floor", "Log", "Log2", "Log10", "Sin", "Sqrt")},
-    "Equal": _compare("=="),
-    "Greater": _compare(">"),
-    "GreaterEqual": _compare(">="),
-    "NotEqual": _compare("!="),
-    "Less": _compare("<"),
-    "LessEqual": _compare("<="),
+    "Equal": _comparison("=="),
+    "Greater": _comparison(">"),
+    "GreaterEqual": _comparison(">="),
+    "NotEqual": _comparison("!="),
+    "Less": _comparison("<"),
+    "LessEqual": _comparison("<="),
 }
 """By primitive name. `round_to` gives each result its type."""

@@ -42,10 +42,11 @@ class Schedule:
         self._evaluated: dict[int, tuple[Value, View]] = {}
 
     def latest(self, value: Value) -> Value:
-        """Return the view that an expression has been evaluated to, if there is one."""
+        """Return the view that holds an expression's result if it has been evaluated, or else the value itself."""
         return self._evaluated.get(id(value), (value, value))[1]
 
     def store(self, value: Value, target: View, reduction: str | None = None, axis: int | None = None) -> View:
+        """Schedule the evaluation of a value into `target`, with an optional reduction, and return `target`."""
         if math.prod(value.shape):
             operation = Elementwise(value, reduction, axis)
             self.calls.append(Call(operation, operation.inputs, [target]))
@@ -55,6 +56,7 @@ class Schedule:
         return self.store(value, View.allocate(value.shape, value.dtype))
 
     def evaluate(self, value: Value) -> View:
+        """Return a view of a value. An expression is computed into a new temporary, only the first time."""
         if isinstance(value, View):
             return value
         if id(value) not in self._evaluated:
@@ -62,11 +64,15 @@ class Schedule:
         return self._evaluated[id(value)][1]
 
     def contiguous(self, value: Value, *, only_rows: bool = False) -> View:
+        """Return a contiguous view, copying if necessary. With `only_rows`, just the last axis must be contiguous."""
         view = self.evaluate(value)
         return view if (only_rows and view.strides[-1:] == (1,)) or view.is_contiguous else self.copy(view)
 
     def apply(self, name: str, dtype: mx.Dtype, *operands: Value) -> Expression:
-        """Apply an elementwise function to values of one shape."""
+        """Return the unevaluated result of an elementwise function on values of one shape.
+
+        If the expression would have too many functions or inputs for one kernel, its operands are evaluated first.
+        """
         size = 1 + sum(operand.size for operand in operands if isinstance(operand, Expression))
         is_too_large = size > _MAX_EXPRESSION_SIZE
         may_have_too_many_inputs = 2 * size >= MAX_ARRAYS - 1  # This spares small expressions the count.
@@ -76,6 +82,7 @@ class Schedule:
         return Expression(name, dtype, operands[0].shape, operands, size)
 
     def rearrange(self, value: Value, shape: Shape, function: Callable[[View], View]) -> Value:
+        """Apply a layout change to each view that a value reads, or if that fails, to a contiguous copy."""
         try:
             return map_views(value, shape, function)
         except ValueError:  # Only a reshape can fail.
@@ -87,7 +94,7 @@ class Schedule:
         return self.rearrange(value, shape, lambda view: view.reshape(shape))
 
     def broadcast(self, value: Value, shape: Shape) -> Value:
-        """Broadcast a value, first evaluating it if that saves repeated work."""
+        """Broadcast a value. If it grows, any expression but a literal or cast is evaluated first, to run only once."""
         is_cast = isinstance(value, Expression) and value.name == "AsType" and value.size == 1
         is_costly = isinstance(value, Expression) and value.size > 0 and not is_cast
         if is_costly and math.prod(shape) > math.prod(value.shape):
@@ -101,7 +108,7 @@ class Schedule:
         return map_views(value, replace_axis(value.shape, axis, size), lambda view: view.narrow(axis, start, size))
 
     def constant(self, number: float, dtype: mx.Dtype, shape: Shape) -> Value:
-        """Return a float as a literal, but an integer as an input, since integers often follow the length."""
+        """Return a filled array. A float is compiled in. An integer is an input, since it often varies with length."""
         if dtype in FLOAT_TYPES:
             return Expression(repr(float(number)), dtype, shape)
         return View.of_constant(mx.array(number, dtype)).broadcast(shape)
@@ -128,18 +135,18 @@ class Schedule:
         return order.transpose(axes)
 
     def displacement(self, source: View, axis: int, indices: Value) -> Value:
-        """Convert indices along an axis to bytes. Negative ones count from the end, and invalid ones are clamped."""
+        """Convert indices along an axis of `source` to byte offsets. Negative ones wrap, and others are clamped."""
 
-        def combine(name: str, value: Value, number: int) -> Value:
+        def apply_with_constant(name: str, value: Value, number: int) -> Value:
             return self.apply(name, mx.int64, value, self.constant(number, mx.int64, value.shape))
 
         size = source.shape[axis]
         if indices.dtype != mx.uint32:
-            is_negative = combine("Less", indices, 0)
-            from_end = combine("Add", indices, size)
+            is_negative = apply_with_constant("Less", indices, 0)
+            from_end = apply_with_constant("Add", indices, size)
             indices = self.apply("Select", mx.int64, is_negative, from_end, indices)
-        indices = combine("Minimum", combine("Maximum", indices, 0), size - 1)
-        return combine("Multiply", indices, source.strides[axis] * source.dtype.size)
+        indices = apply_with_constant("Minimum", apply_with_constant("Maximum", indices, 0), size - 1)
+        return apply_with_constant("Multiply", indices, source.strides[axis] * source.dtype.size)
 
     def take(self, first: View, displacements: View) -> Expression:
         """Read each element of a view from a displaced address."""

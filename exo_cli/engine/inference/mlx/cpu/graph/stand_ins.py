@@ -54,7 +54,11 @@ class CacheBinding(NamedTuple):
 
 
 class TracedKVCache:
-    """Stands in for the KV cache at `index`. `offset` is an input of the trace."""
+    """Stands in for the KV cache at `index`. `offset` is an input of the trace.
+
+    `fetched` is what `update_and_fetch` returned, if it was called. `is_bound` tells whether a recorded operation
+    advances this cache. `deferred` holds the functions to call on the real cache before each replay.
+    """
 
     is_trimmable = None  # Marks a cache among a layer's arguments.
 
@@ -99,7 +103,7 @@ def _report_and_store(self: Any, inner: patches.Method, index: int, state: Any) 
 
 
 def replace_leaves(caches: PromptCache, leaves: Iterator[Any]) -> PromptCache:
-    """Return caches with the same nesting, whose members are `leaves`."""
+    """Return a copy of nested caches in which each innermost cache is replaced by the next of `leaves`."""
     result = []
     for layer_cache in caches:
         if hasattr(layer_cache, "caches"):

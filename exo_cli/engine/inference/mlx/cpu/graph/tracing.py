@@ -63,7 +63,11 @@ class Graph(NamedTuple):
 
 
 def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCache) -> Graph:
-    """Trace a call without changing the caches. Raises whatever the model raises on arrays without values."""
+    """Trace `forward` on stand-in caches and return its graph. The real caches do not change.
+
+    The traced inputs are the arrays, the KV offset and the recurrent states, without those that are None. Raises
+    whatever the model raises on arrays without values.
+    """
     leaves = list(iter_leaf_caches(caches))
     states = [state for leaf in leaves if is_recurrent(leaf) for state in get_states(leaf)]
     offset = next((leaf.offset for leaf in leaves if not is_recurrent(leaf)), 0)
@@ -72,7 +76,7 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
     events = list[dict[str, Any]]()
 
     def run(*inputs: mx.array) -> list[mx.array]:
-        traced = _fill(specs, inputs)
+        traced = _restore_nones(specs, inputs)
         traced_arrays = traced[: len(arrays)]
         traced_offset, *traced_states = traced[len(arrays) :]
         return recorder.run(forward, traced_arrays, caches, traced_offset, traced_states)
@@ -84,22 +88,22 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
         capture.record = recorder.record
         mx.export_function(events.append, run, *(mx.zeros(*spec) for spec in specs if spec))
     # Besides an event per primitive, the export has one each for the constants, the inputs and the outputs.
-    header = {event["type"]: event.get(event["type"], ()) for event in events if event["type"] != "primitive"}
-    constants = dict(header["constants"])
-    inputs = header["inputs"]
-    output, *state_outputs = header["outputs"]
+    non_primitives = {event["type"]: event.get(event["type"], ()) for event in events if event["type"] != "primitive"}
+    constants = dict(non_primitives["constants"])
+    inputs = non_primitives["inputs"]
+    output, *state_outputs = non_primitives["outputs"]
     nodes = [recorder.parse(event, constants) for event in events if event["type"] == "primitive"]
-    n_inputs = len(inputs) - sum(state is not None for state in states)
+    n_non_state_inputs = len(inputs) - sum(state is not None for state in states)
     old_specs = describe(states)
     if any(old not in (None, new) for old, new in zip(old_specs, recorder.state_specs, strict=True)):
         raise CaptureError("a recurrent state changes its shape or type")
-    old_states = _fill(old_specs, inputs[n_inputs:])
-    new_states = _fill(recorder.state_specs, state_outputs)
-    return Graph(nodes, constants, inputs[:n_inputs], output, old_states, new_states, recorder.deferred)
+    old_states = _restore_nones(old_specs, inputs[n_non_state_inputs:])
+    new_states = _restore_nones(recorder.state_specs, state_outputs)
+    return Graph(nodes, constants, inputs[:n_non_state_inputs], output, old_states, new_states, recorder.deferred)
 
 
-def _fill(specs: Sequence[StateSpec], items: Sequence[Any]) -> list[Any]:
-    """Return the items in the places of the specs that are not None."""
+def _restore_nones(specs: Sequence[StateSpec], items: Sequence[Any]) -> list[Any]:
+    """Align `items`, one for each spec that is not None, with `specs`, by putting None in the other places."""
     remaining = iter(items)
     return [None if spec is None else next(remaining) for spec in specs]
 
@@ -121,20 +125,20 @@ class _Recorder:
 
         Return the output, the new recurrent states, and the last operation that must run even if it is unused.
         """
-        remaining = iter(states)
-        leaves: list[Any] = []
+        unassigned_states = iter(states)
+        stand_ins: list[Any] = []
         for index, leaf in enumerate(iter_leaf_caches(caches)):
             if is_recurrent(leaf):
-                leaf_states = [next(remaining) for _ in get_states(leaf)]
-                leaves.append(create_recurrent_stand_in(leaf, leaf_states, self._stored_states.append))
+                leaf_states = [next(unassigned_states) for _ in get_states(leaf)]
+                stand_ins.append(create_recurrent_stand_in(leaf, leaf_states, self._stored_states.append))
             else:
-                leaves.append(TracedKVCache(leaf, index, offset))
-        output = forward(arrays, replace_leaves(caches, iter(leaves)))
-        for leaf in itertools.filterfalse(is_recurrent, leaves):
-            if leaf.fetched is not None and not leaf.is_bound:
+                stand_ins.append(TracedKVCache(leaf, index, offset))
+        output = forward(arrays, replace_leaves(caches, iter(stand_ins)))
+        for leaf in itertools.filterfalse(is_recurrent, stand_ins):
+            if leaf.fetched is not None and not leaf.is_bound:  # No recorded operation would store the new keys.
                 raise CaptureError("a cache is updated outside attention")
             self.deferred += leaf.deferred
-        new_states = [state for leaf in leaves if is_recurrent(leaf) for state in get_states(leaf)]
+        new_states = [state for leaf in stand_ins if is_recurrent(leaf) for state in get_states(leaf)]
         self.state_specs = describe(new_states)
         return [output, *(state for state in new_states if state is not None), *self._last_effect]
 
@@ -143,10 +147,12 @@ class _Recorder:
     ) -> list[mx.array]:
         """Add a native operation to the graph as a `Depends` primitive, and return placeholders for its outputs."""
         has_effects = cache is not None or operation.is_collective
-        # Effects keep their order. A state is computed early, because it may be a slice of a large array.
-        earlier = [*self._last_effect, *self._stored_states] if has_effects else [*self._stored_states]
+        # An operation with side effects depends on the previous one, which keeps their order. Any operation depends on
+        # the recurrent states stored since the last, so they are computed early: each may be a slice of a large array.
+        dependencies = [*self._last_effect, *self._stored_states] if has_effects else [*self._stored_states]
         placeholders = [mx.broadcast_to(_zero(dtype), shape) for shape, dtype in outputs]
-        results: list[mx.array] = mx.depends(placeholders, [_number(len(self._operations)), *inputs, *earlier])
+        number = _encode_index(len(self._operations))
+        results: list[mx.array] = mx.depends(placeholders, [number, *inputs, *dependencies])
         self._operations.append((operation, len(inputs), None if cache is None else cache.index))
         self._stored_states.clear()
         if has_effects:
@@ -159,8 +165,9 @@ class _Recorder:
         """Convert an exported primitive to a node. A `Depends` that `record` added becomes its native operation."""
         inputs = event["inputs"]
         outputs = event["outputs"]
-        # A model's own `Depends` lacks the uint64 number that follows the placeholders.
-        if event["name"] != "Depends" or inputs[len(outputs)][2] != mx.uint64:
+        # Inputs are (name, shape, dtype). A model's own `Depends` lacks the uint64 number after the placeholders.
+        is_native = event["name"] == "Depends" and inputs[len(outputs)][2] == mx.uint64
+        if not is_native:
             return Node(event["name"], event["arguments"], inputs, outputs)
         (number_name, _, _), *inputs = inputs[len(outputs) :]
         operation, n_inputs, cache_index = self._operations[int(constants[number_name])]
@@ -172,7 +179,7 @@ def _zero(dtype: mx.Dtype) -> mx.array:
     return mx.array(0, dtype)
 
 
-def _number(index: int) -> mx.array:
+def _encode_index(index: int) -> mx.array:
     return mx.array(index, mx.uint64)
 
 
@@ -197,6 +204,7 @@ def _list_hooks() -> list[tuple[object, str, Callable[..., Any]]]:
 
 
 def _rms_norm(x: mx.array, weight: mx.array | None, eps: float) -> Any:
+    """Record `mx.fast.rms_norm` as one native operation for float32 input. Leave other types to MLX."""
     if x.dtype != mx.float32:
         return patches.get_original(mx.fast, "rms_norm")(x, weight, eps)
     inputs = [x] if weight is None else [x, weight.astype(mx.float32)]
@@ -215,12 +223,13 @@ def _rope(
     offset: Any,
     freqs: Any = None,
 ) -> mx.array:
-    """Apply RoPE to x [B, ..., L, D]. Layers share their cosines and sines through `rotations`."""
-    mx.eval(freqs)  # If they depend on the position, NumPy's implicit evaluation would abort the process.
+    """Record RoPE on x [B, ..., L, D]. `rotations` caches the cosines and sines, which the layers share."""
+    mx.eval(freqs)  # Raises if they depend on the position. NumPy's implicit evaluation would abort instead.
     base_or_freqs = base if freqs is None else np.asarray(freqs.astype(mx.float32)).tobytes()
-    key = id(offset), x.ndim, x.shape[-2], dims, scale, base_or_freqs
+    settings = x.ndim, x.shape[-2], dims, scale, base_or_freqs
+    key = id(offset), *settings
     if key not in rotations:
-        rotations[key] = offset, _compute_rotations(offset, *key[1:])  # Holding the offset keeps its ID unique.
+        rotations[key] = offset, _compute_rotations(offset, *settings)  # Holding the offset keeps its ID unique.
     _, (cosines, sines) = rotations[key]
     inputs = [x.astype(mx.float32), cosines, sines]
     operation = RowOperation(f"RoPE dims={dims} interleaved={traditional}", compile_rope(dims, interleaved=traditional))
@@ -231,6 +240,7 @@ def _rope(
 def _compute_rotations(
     offset: Any, ndim: int, length: int, dims: int, scale: float, base_or_freqs: Any
 ) -> tuple[mx.array, mx.array]:
+    """Return RoPE's cosines and sines for `length` positions from `offset`, shaped to broadcast over `ndim` axes."""
     starts = mx.array(offset).astype(mx.float32).reshape(-1, *[1] * (ndim - 1))
     positions = starts + mx.arange(length, dtype=mx.float32)[:, None]
     angles = positions * scale * mx.array(inverse_frequencies(dims, base_or_freqs))

@@ -129,7 +129,10 @@ def contiguous_strides(shape: Shape) -> Shape:
 
 @lru_cache(maxsize=1024)
 def _reshape_strides(shape: Shape, strides: Shape, new_shape: Shape) -> Shape:
-    """Cut the new axes out of the old ones, from the last, joining old axes that are adjacent in memory."""
+    """Return the strides that view the same memory as `new_shape`. Raises ValueError if that needs a copy.
+
+    From the last axis, it cuts the new axes out of the old ones, joining old axes that are adjacent in memory.
+    """
     axes = [(size, stride) for size, stride in zip(shape, strides, strict=True) if size != 1]
     new_strides = []
     remaining = 1  # The elements of the old axes taken so far that no new axis covers yet.

@@ -23,7 +23,10 @@ def attend(
     softcap: float = 0.0,
     is_latent: bool = False,
 ) -> mx.array:
-    """Append new keys and values to a layer's cache, if it has one, and attend. See `cached_attention`."""
+    """Append new keys and values to a layer's cache, if it has one, and return the attention output.
+
+    During a graph capture, both steps are recorded as one `cached_attention`, which needs the cache's symbolic mask.
+    """
     if capture.record is not None:
         if not hasattr(mask, "window"):
             raise CaptureError("attention with a mask that is not the cache's own")
@@ -38,14 +41,15 @@ def attend(
 
 
 def install_capped_attention(model: Any) -> None:
-    """Switch attention modules with a soft cap to the kernels. MLX has no such operation, so they store all scores."""
+    """Switch attention modules with logit soft-capping to the kernels. In MLX, they would store all scores."""
     for module in model.modules():
         if set(module) == _CAPPED_MEMBERS and getattr(module, "attn_logit_softcapping", None):
-            # A correction that adds a sliding window must still run first.
+            # Innermost, so that any other override, such as one that adds a sliding window, still runs first.
             patches.override_method(module, "__call__", _forward_capped, innermost=True)
 
 
 def _forward_capped(self: Any, _inner: patches.Method, x: mx.array, mask: Any = None, cache: Any = None) -> Any:
+    """Replace a soft-capped attention module's `__call__`: project, apply RoPE, attend and project back."""
     queries, keys, values = (
         projection(x).reshape(*x.shape[:2], -1, self.head_dim).swapaxes(1, 2)
         for projection in (self.q_proj, self.k_proj, self.v_proj)

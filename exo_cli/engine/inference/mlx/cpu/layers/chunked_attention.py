@@ -14,7 +14,7 @@ _GLOBAL_INTERVAL = 4
 
 
 def install_chunked_attention(model: Any) -> None:
-    """Let a Llama 4 model be captured. Its ordinary path is unchanged."""
+    """Override Llama 4's layer loop and its attention without RoPE. The overrides act only during a graph capture."""
     for module in model.modules():
         if not type(module).__module__.endswith("mlx_lm.models.llama4"):
             continue
@@ -37,14 +37,14 @@ def _forward_layers(self: Any, inner: patches.Method, inputs: mx.array, cache: A
 
 
 def _attend_with_temperature(self: Any, inner: patches.Method, x: mx.array, mask: Any = None, cache: Any = None) -> Any:
-    """Attend in a layer without RoPE, which scales its queries by the log of their position (arXiv:2501.19399)."""
+    """During a capture, attend without RoPE, scaling the queries by the log of their position (arXiv:2501.19399)."""
     if capture.record is None:
         return inner(x, mask, cache)
     queries, keys, values = (
         projection(x).reshape(*x.shape[:2], -1, self.head_dim).swapaxes(1, 2)
         for projection in (self.q_proj, self.k_proj, self.v_proj)
     )
-    # Fillers have negative positions.
+    # Padding in front of a prompt has negative positions, so clamp them.
     positions = mx.maximum(cache.offset + mx.arange(1, x.shape[1] + 1), 0)
     scales = mx.log(mx.floor(positions / self.floor_scale) + 1.0) * self.attn_scale + 1.0
     out = attend(queries * scales[:, None], keys, values, cache, mask, scale=self.scale)

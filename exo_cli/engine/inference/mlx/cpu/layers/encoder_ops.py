@@ -39,14 +39,12 @@ def install_encoder_attention() -> None:
 def install_encoder_kernels(model: Any) -> None:
     """Switch the model's modules to these kernels, before `install_matmul_kernels`."""
     for module in model.modules():
-        has_float32_weight = (
-            "weight" in module and module.weight.dtype == mx.float32 and len(module.weight) % _LANES == 0
-        )
+        weight_fits = "weight" in module and module.weight.dtype == mx.float32 and len(module.weight) % _LANES == 0
         if type(module) is nn.GELU and module._approx != "fast":
             patches.replace_class(module, _GELU)
-        elif type(module) is nn.LayerNorm and has_float32_weight:
+        elif type(module) is nn.LayerNorm and weight_fits:
             patches.replace_class(module, _LayerNorm)
-        elif type(module) is nn.Linear and has_float32_weight:
+        elif type(module) is nn.Linear and weight_fits:
             patches.replace_class(module, _Linear)
 
 
@@ -81,9 +79,10 @@ class _Linear(nn.Linear):  # type: ignore[misc]
         if x.shape[-1] != columns:
             raise ValueError(f"a linear layer with {columns} inputs got {x.shape[-1]}")
         out = np.empty((*x.shape[:-1], rows), np.float32)
-        starts, sizes = _partition(rows, _LANES)
-        pointers = _address(source), _address(weight, starts * columns), _address(bias, starts), _address(out, starts)
-        pool.run(build_tasks(_compile_linear(), *pointers, x.size // columns, sizes, columns, rows))
+        first_rows, row_counts = _partition(rows, _LANES)
+        weight_slices = _address(weight, first_rows * columns)
+        pointers = _address(source), weight_slices, _address(bias, first_rows), _address(out, first_rows)
+        pool.run(build_tasks(_compile_linear(), *pointers, x.size // columns, row_counts, columns, rows))
         return mx.array(out)
 
 
@@ -94,12 +93,13 @@ def attention(
     batch_size, n_heads, length, head_dim = queries.shape
     n_kv_heads, kv_len = keys.shape[1:3]
     width = kv_len + -kv_len % _LANES  # Rows of scores are padded to whole vectors.
-    if options.get("sinks") is not None or values.shape != keys.shape or width * _QUERY_BLOCK > SCRATCH_FLOATS:
+    fits_in_scratch = width * _QUERY_BLOCK <= SCRATCH_FLOATS
+    if options.get("sinks") is not None or values.shape != keys.shape or not fits_in_scratch:
         return ops.attention(queries, keys, values, scale=scale, mask=mask, **options)
-    additive = np.zeros(1) if mask is None else _as_float32(ops.to_additive_mask(mask, length, kv_len))
-    padded = np.full((*additive.shape[:-1], width), -np.inf, np.float32)
-    padded[..., :kv_len] = additive
-    mask_strides = np.array(np.broadcast_to(padded, (batch_size, n_heads, length, width)).strides[:3]) // 4
+    additive_mask = np.zeros(1) if mask is None else _as_float32(ops.to_additive_mask(mask, length, kv_len))
+    padded_mask = np.full((*additive_mask.shape[:-1], width), -np.inf, np.float32)
+    padded_mask[..., :kv_len] = additive_mask
+    mask_strides = np.array(np.broadcast_to(padded_mask, (batch_size, n_heads, length, width)).strides[:3]) // 4
     # [B, L, n_heads, D] is the layout that the projections produce and consume.
     mx.eval(queries, keys, values)
     q, k, v = (np.ascontiguousarray(np.asarray(x.astype(mx.float32)).swapaxes(1, 2)) for x in (queries, keys, values))
@@ -114,7 +114,7 @@ def attention(
         _address(q, q_offset),
         _address(k, kv_offset),
         _address(v, kv_offset),
-        _address(padded, mask_strides @ grid),
+        _address(padded_mask, mask_strides @ grid),
         _address(out, q_offset),
     )
     kernel = _compile_attention(n_heads, n_kv_heads, head_dim, scale)
@@ -152,7 +152,7 @@ def _emit_gemm(
         size.convert("trunc", INT).ir if isinstance(size, Value) else INT(size) for size in (*shape, *strides)
     )
     layout = map(INT, (CBLAS_ROW_MAJOR, CBLAS_NO_TRANS, CBLAS_TRANS if transpose else CBLAS_NO_TRANS))
-    alpha, beta = FLOAT(1.0), FLOAT(float(add))
+    alpha, beta = FLOAT(1.0), FLOAT(1.0 if add else 0.0)
     operands = alpha, a_data.ir, a_stride, b_data.ir, b_stride, beta, out_data.ir, out_stride
     call_external(a_data.builder, "cblas_sgemm", ir.VoidType(), *layout, m, n, k, *operands)
 
@@ -221,7 +221,10 @@ def _compile_layer_norm(width: int, eps: float) -> CompiledKernel:
 
 @cache
 def _compile_attention(n_heads: int, n_kv_heads: int, head_dim: int, scale: float) -> CompiledKernel:
-    """Compile attention for a block of queries of one head. Mask rows are padded with -inf to `width`."""
+    """Compile attention for a block of queries of one head: a matmul, a softmax per row, and another matmul.
+
+    Rows of scores are padded to `width`, where the mask must be -inf.
+    """
     q_stride, kv_stride = n_heads * head_dim, n_kv_heads * head_dim
 
     @jit(5, 4)

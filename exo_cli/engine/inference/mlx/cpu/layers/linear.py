@@ -38,14 +38,14 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     use_huge_pages(extent for matrix in matrices for extent in matrix.extents)
     n_modules_by_address = Counter(matrix.bases[0] for matrix in matrices)
     for module, matrix in zip(supported, matrices, strict=True):
-        matrix.uses_blas = not int8
+        matrix.uses_blas = not int8  # The rounding of BLAS depends on the number of positions.
         if int8 and n_modules_by_address[matrix.bases[0]] == 1:  # Shared weights cannot be rearranged in place.
             matrix.interleave(module)
         module.cpu_matmul = ModuleMatmul(matrix, fuser)
         for name, override in _method_overrides()[type(module)].items():
             patches.override_method(module, name, override)
         if hasattr(module, "swapped_columns"):
-            patches.override_method(module, "__call__", _swap_inputs)
+            patches.override_method(module, "__call__", _permute_input_features)
     if precompile and cores > 1:  # Compile in the background, ahead of the first request.
         threading.Thread(target=precompile_kernels, args=[matrices], daemon=True).start()
     return bool(supported)
@@ -67,10 +67,14 @@ class _MatmulFuser:
         self._precomputed: dict[WeightMatrix, Array] = {}
 
     def matmul(self, matrix: WeightMatrix, x: mx.array) -> Array:
-        """Multiply x [..., I] by the matrix and return [P, O], using a precomputed result if there is one."""
+        """Multiply x [..., I] by the matrix and return [P, O].
+
+        On a new input, the matrix's successors (those that last shared its input) are multiplied too, and their results
+        kept. On the same input, a kept result is returned if there is one.
+        """
         if x is not self._x or self._x_array is None:
             self._x, self._x_array = x, np.asarray(x.astype(mx.float32)).reshape(-1, matrix.columns)
-            # Stop precomputing results that went unused.
+            # A result for the previous input that is still here went unused, so stop precomputing it.
             self._successors[:] = [successor for successor in self._successors if successor not in self._precomputed]
             self._successors = self._successors_by_matrix.setdefault(matrix, [])
             fused = (matrix, *self._successors)
@@ -120,8 +124,8 @@ def _linear_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.array:
     return out + self.bias if "bias" in self else out
 
 
-def _swap_inputs(self: Any, inner: patches.Method, x: mx.array) -> mx.array:
-    """Put the inputs in the order of a GGUF file's columns, which cannot move between its blocks."""
+def _permute_input_features(self: Any, inner: patches.Method, x: mx.array) -> mx.array:
+    """Reorder x's features to match a GGUF weight's columns, which cannot be moved between quantized blocks."""
     out: mx.array = inner(mx.unflatten(x, -1, (*self.swapped_columns[::-1], -1)).swapaxes(-3, -2).flatten(-3))
     return out
 
@@ -141,7 +145,7 @@ def _experts_forward(
 
 def _heads_forward(self: Any, inner: patches.Method, x: mx.array, transpose: bool = True) -> mx.array:
     """Apply latent attention's matrix per head to x [B, H or 1, L, I], treating each head as an expert."""
-    if not transpose:
+    if not transpose:  # The kernels compute only `x @ W.T`.
         out: mx.array = inner(x, transpose)
         return out
     batch_size, _, length, _ = x.shape

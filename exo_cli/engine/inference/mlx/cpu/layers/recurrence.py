@@ -93,12 +93,13 @@ class _Scan(Operation):
     """
 
     accepts_strides = True
-    in_place = MappingProxyType({1: 5})
+    in_place = MappingProxyType({1: 5})  # The new state may overwrite the old one.
 
     def __init__(self, is_delta: bool) -> None:
         self._is_delta = is_delta
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        """Plan one task for each batch row and head."""
         _, k, v, decay, *_ = inputs
         batch_size, length, n_heads, value_width = v.shape
         n_key_heads, key_width = k.shape[2:]
@@ -121,14 +122,14 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
     def kernel(emitter: Emitter) -> None:
         row, head, key_head, length = emitter.integers
         q, k, v, decay, beta, state, out, new_state = (StridedArray(emitter, index) for index in range(8))
-        # The rows of a state are independent. Those that one vector of v updates stay in the L1 cache for all steps.
-        block = emitter.scratch
+        # The state's rows are independent. Take `lanes` of them at a time, so that they stay in L1 for all steps.
+        state_block = emitter.scratch
         updates = emitter.scratch + lanes * key_width
         with emitter.loop(value_width, lanes) as first:
             with emitter.loop(lanes) as feature, emitter.loop(key_width, lanes) as column:
                 source = state.at(row, head, first + feature) + column
                 (source + lanes * key_width).prefetch()
-                (block + feature * key_width + column).store(source.load(lanes))
+                (state_block + feature * key_width + column).store(source.load(lanes))
             with emitter.loop(length) as step:
                 query = q.at(row, step, key_head)
                 key = k.at(row, step, key_head)
@@ -137,32 +138,32 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
                 for upcoming in (v.at(row, step + 4, head) + first, out.at(row, step + 4, head) + first):
                     upcoming.prefetch()
                 if is_delta:  # Subtract from v what the decayed state holds for this key.
-                    totals = [emitter.accumulator(lanes) for _ in range(lanes)]
+                    dots = [emitter.accumulator(lanes) for _ in range(lanes)]
                     with emitter.loop(key_width, lanes) as column:
                         factor = (gate + column).load(lanes) if has_vector_decay else gate.load()
                         decayed_key = (key + column).load(lanes) * factor
-                        for index, total in enumerate(totals):
-                            old = (block + index * key_width + column).load(lanes)
-                            total.value = old.multiply_add(decayed_key, total.value)
-                    update -= sum_each([total.value for total in totals])
+                        for index, dot in enumerate(dots):
+                            old = (state_block + index * key_width + column).load(lanes)
+                            dot.value = old.multiply_add(decayed_key, dot.value)
+                    update -= sum_each([dot.value for dot in dots])
                 updates.store(update * beta.at(row, step, head).load())
                 # Decay the state, add the outer product of the update and the key, and multiply by the query.
-                totals = [emitter.accumulator(lanes) for _ in range(lanes)]
+                dots = [emitter.accumulator(lanes) for _ in range(lanes)]
                 with emitter.loop(key_width, lanes) as column:
                     for array in (q, k):
                         (array.at(row, step + 2, key_head) + column).prefetch()
                     factor = (gate + column).load(lanes) if has_vector_decay else gate.load()
                     key_part = (key + column).load(lanes)
                     query_part = (query + column).load(lanes)
-                    for index, total in enumerate(totals):
-                        target = block + index * key_width + column
+                    for index, dot in enumerate(dots):
+                        target = state_block + index * key_width + column
                         new = key_part.multiply_add((updates + index).load(), target.load(lanes) * factor)
                         target.store(new)
-                        total.value = new.multiply_add(query_part, total.value)
-                (out.at(row, step, head) + first).store(sum_each([total.value for total in totals]))
+                        dot.value = new.multiply_add(query_part, dot.value)
+                (out.at(row, step, head) + first).store(sum_each([dot.value for dot in dots]))
             with emitter.loop(lanes) as feature, emitter.loop(key_width, lanes) as column:
                 target = new_state.at(row, head, first + feature) + column
-                target.store((block + feature * key_width + column).load(lanes))
+                target.store((state_block + feature * key_width + column).load(lanes))
 
     return kernel
 
@@ -180,8 +181,8 @@ def conv1d(
     is_depthwise = x.ndim == 3 and x.shape[2] == groups == weight.shape[0] and x.shape[1] >= weight.shape[1]
     if x.dtype != mx.float32 or not is_depthwise or (stride, padding, dilation) != (1, 0, 1):
         return _mlx_conv1d(x, weight, stride, padding, dilation, groups, **options)
-    shape = x.shape[0], x.shape[1] - weight.shape[1] + 1, groups
-    return apply(_DepthwiseConv(), [x, weight.astype(mx.float32).reshape(-1)], [(shape, mx.float32)])[0]
+    out_shape = x.shape[0], x.shape[1] - weight.shape[1] + 1, groups
+    return apply(_DepthwiseConv(), [x, weight.astype(mx.float32).reshape(-1)], [(out_shape, mx.float32)])[0]
 
 
 class _DepthwiseConv(Operation):
@@ -192,11 +193,11 @@ class _DepthwiseConv(Operation):
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         batch_size, length, channels = outputs[0].shape
         self._table = describe_arrays(*inputs, *outputs)
-        step = max(1, _CONV_TASK_OUTPUTS // channels)
-        row, first = index_grid(range(batch_size), range(0, length, step))
+        positions_per_task = max(1, _CONV_TASK_OUTPUTS // channels)
+        row, first = index_grid(range(batch_size), range(0, length, positions_per_task))
         kernel_size = inputs[1].size // channels
         kernel = _compile_conv(kernel_size, vector_lanes(channels))
-        count = np.minimum(step, length - first)
+        count = np.minimum(positions_per_task, length - first)
         return [build_tasks(kernel, buffer_address(self._table), row, first, count, channels)]
 
 

@@ -33,8 +33,10 @@ _MIN_EXPONENT = -60.0
 def install_selective_scan(model: Any) -> None:
     """Switch the model's Mamba-1 layers to the kernel."""
     for module in model.modules():
-        if _MEMBERS <= set(module) <= {*_MEMBERS, *_NORMS} and hasattr(module, "_process_sequence"):
-            module._rates = -mx.exp(module.A_log.astype(mx.float32)) * LOG2_E  # The underscore hides a parameter.
+        has_mamba_members = _MEMBERS <= set(module) <= {*_MEMBERS, *_NORMS}
+        if has_mamba_members and hasattr(module, "_process_sequence"):
+            # Mamba's A, for base-2 exponentials. With the underscore, MLX does not count it as a parameter.
+            module._rates = -mx.exp(module.A_log.astype(mx.float32)) * LOG2_E
             mx.eval(module._rates)
             patches.override_method(module, "_process_sequence", _process_sequence)
 
@@ -42,20 +44,20 @@ def install_selective_scan(model: Any) -> None:
 def _process_sequence(
     self: Any, _inner: patches.Method, x: mx.array, history: mx.array | None, state: mx.array | None
 ) -> tuple[mx.array, tuple[mx.array, mx.array]]:
-    """Return the layer's output, and its new convolution history and state."""
+    """Run a Mamba-1 layer with the scan kernel. Return its output, and its new convolution history and state."""
     x, gate = mx.split(self.in_proj(x), 2, axis=-1)
     n_past = self.conv_kernel_size - 1
-    rank = self.time_step_rank
-    size = self.ssm_state_size
+    dt_rank = self.time_step_rank
+    state_size = self.ssm_state_size
     x = mx.pad(x, [(0, 0), (n_past, 0), (0, 0)]) if history is None else mx.concatenate([history, x], axis=1)
     history = x[:, -n_past:]
     x = nn.silu(self.conv1d(x))
-    parts: Any = mx.split(self.x_proj(x), [rank, rank + size], axis=-1)
+    dt_b_c: Any = mx.split(self.x_proj(x), [dt_rank, dt_rank + state_size], axis=-1)
     if _NORMS[0] in self:  # The layer has learned norms for dt, B and C.
-        parts = [self[name](part) for name, part in zip(_NORMS, parts, strict=True)]
+        dt_b_c = [self[name](part) for name, part in zip(_NORMS, dt_b_c, strict=True)]
     elif self.use_bcdt_rms:
-        parts = [mx.fast.rms_norm(part, None, self.args.mixer_rms_eps) for part in parts]
-    dt, keys, queries = parts
+        dt_b_c = [mx.fast.rms_norm(part, None, self.args.mixer_rms_eps) for part in dt_b_c]
+    dt, keys, queries = dt_b_c
     state = mx.zeros((x.shape[0], *self._rates.shape)) if state is None else state
     inputs = [x, nn.softplus(self.dt_proj(dt)), keys, queries, self._rates, state]
     outputs = [(x.shape, mx.float32), (state.shape, mx.float32)]
@@ -72,7 +74,7 @@ class _SelectiveScan(Operation):
     """
 
     accepts_strides = True
-    in_place = MappingProxyType({1: 5})
+    in_place = MappingProxyType({1: 5})  # The new state may overwrite the old one.
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         batch_size, length, channels = inputs[0].shape
@@ -85,7 +87,7 @@ class _SelectiveScan(Operation):
 
 
 @cache
-def _compile_scan(size: int, lanes: int) -> CompiledKernel:
+def _compile_scan(state_size: int, lanes: int) -> CompiledKernel:
     """Compile `state = state * 2**(rate * dt) + key * x * dt` and `out = state . query`, for each of L steps.
 
     The kernel takes the table, a batch row, a first channel, the number of channels and L.
@@ -95,12 +97,13 @@ def _compile_scan(size: int, lanes: int) -> CompiledKernel:
     def kernel(emitter: Emitter) -> None:
         row, first, count, length = emitter.integers
         x, dt, keys, queries, rates, state, out, new_state = (StridedArray(emitter, index) for index in range(8))
-        with emitter.loop(count) as index, emitter.loop(size, lanes) as column:
+        # Copy the state, and then update the copy in place.
+        with emitter.loop(count) as index, emitter.loop(state_size, lanes) as column:
             source, target = (array.at(row, first + index) + column for array in (state, new_state))
             target.store(source.load(lanes))
         with emitter.loop(length) as step, emitter.loop(count, lanes) as offset:
             totals = [emitter.accumulator(lanes) for _ in range(lanes)]
-            with emitter.loop(size, lanes) as column:
+            with emitter.loop(state_size, lanes) as column:
                 key, query = ((array.at(row, step) + column).load(lanes) for array in (keys, queries))
                 for lane, total in enumerate(totals):
                     channel = first + offset + lane

@@ -34,10 +34,14 @@ _SELECTING_QUERIES, _ATTENDING_QUERIES = 32, 4
 """The queries of one round, which bounds the memory for their scores, and for their copies and partial results."""
 _TILE_KEYS, _TASK_COPIES, _TASKS_PER_THREAD = 4, 128, 4
 _MAX_LANES, _MIN_INT32 = 16, -(1 << 31)
+_QUERIES, _HEAD_WEIGHTS, _SELECTED_OUT, _BOUNDS, _SCORES, _INDEXER_KEYS = 0, 1, 2, 4, 5, 6
+"""Rows of `_Selection.table`, through which its kernels find their arrays. Bounds are each query's range of keys."""
+_SELECTED_IN, _COPIES, _COPY_BOUNDS, _LATENTS, _ROPE_KEYS = 1, 5, 6, 8, 11
+"""Rows of `_SparseAttention.table`, which has its `_BOUNDS` in the same row."""
 
 
 def has_sparse_kernels(leaf: Any) -> bool:
-    """Return whether a leaf cache can use these kernels, which store float16."""
+    """Return whether these kernels can use a cache: during a graph capture, or if cache and CPU support float16."""
     if capture.record is not None:
         return True
     keys = getattr(leaf, "keys", None)
@@ -59,7 +63,8 @@ def _select_keys(self: Any, inner: patches.Method, x: mx.array, latents: mx.arra
     keys = self.k_norm(self.wk(x))[:, None]
     queries = self.rope(queries, offset=cache.offset)
     keys = self.rope(keys, offset=cache.offset)
-    # mlx-lm's cache has values too. A positive factor of the weights would not change the order.
+    # The keys also stand in for the values that mlx-lm's cache needs. The head weights are left unscaled, because a
+    # positive factor does not change which keys score highest.
     inputs = [queries.transpose(0, 2, 3, 1), keys, keys, self.weights_proj(x)]
     outputs = [((batch_size, length, self.index_topk), mx.int32), ((1,), mx.int32)]
     selection = _Selection(AttentionKind(1, self.head_dim, 0, self.head_dim, "float16", 1.0))
@@ -73,7 +78,9 @@ def attend_to_selected(
 
     `caches` holds the latent cache, then the indexer's. The queries are [B, H, L, D].
     """
-    if capture.record is not None and not caches[1].is_bound:  # A layer that reuses a selection stores only fillers.
+    # A layer that reuses another's selection stores only dummy keys in its indexer's cache. No operation of a captured
+    # program has appended those yet.
+    if capture.record is not None and not caches[1].is_bound:
         keys, values = (array.new for array in caches[1].fetched)
         append = _CacheReader(AttentionKind(1, 1, 0, 1, "float16", 1.0))
         append.run([keys, keys, values], [((1,), mx.int32)] * 2, caches[1])
@@ -81,10 +88,10 @@ def attend_to_selected(
     width = latents.shape[3]
     top_k = selected.shape[2]
     kind = AttentionKind(n_heads, width, rope_keys.shape[3], width, "float16", scale)
-    n_rows = min(_ATTENDING_QUERIES, batch_size * length)
-    _, partials_spec = _CopyAttention(kind, top_k).output_specs(mx.zeros((n_rows, n_heads, 1, 1)))
+    queries_per_round = min(_ATTENDING_QUERIES, batch_size * length)
+    _, partials_spec = _CopyAttention(kind, top_k).output_specs(mx.zeros((queries_per_round, n_heads, 1, 1)))
     outputs = [((batch_size, length, n_heads, width), mx.float32), partials_spec]
-    scratch = [((n_rows, 1, top_k, kind.query_width), mx.float16), ((n_rows, 1, 4), mx.int32)]
+    scratch = [((queries_per_round, 1, top_k, kind.query_width), mx.float16), ((queries_per_round, 1, 4), mx.int32)]
     inputs = [queries.swapaxes(1, 2), latents, rope_keys, selected]
     return _SparseAttention(kind).run(inputs, outputs, caches[0], scratch).swapaxes(1, 2)
 
@@ -106,7 +113,10 @@ class _CacheReader(CachedAttention):
     def run(
         self, inputs: Sequence[mx.array], outputs: Sequence[ArraySpec], leaf: Any, scratch: Sequence[ArraySpec] = ()
     ) -> mx.array:
-        """Return the first of two `outputs`. The bounds [B, L, 4] come between those and `scratch`."""
+        """Apply this operation to a cache, and return the first of its two `outputs`.
+
+        The operation also gets a third output for each query's range of keys [B, L, 4], and then the `scratch` buffers.
+        """
         batch_size, _, length, _ = inputs[1].shape
         arrays = [array if array.dtype == mx.int32 else array.astype(mx.float32) for array in inputs]
         return apply(self, arrays, [*outputs, ((batch_size, length, 4), mx.int32), *scratch], leaf)[0]
@@ -134,13 +144,13 @@ class _Selection(_CacheReader):
         table = buffer_address(self.table)
         n_queries = batch_size * length
         for first in range(0, n_queries, _SELECTING_QUERIES):
-            slots = np.arange(min(_SELECTING_QUERIES, n_queries - first))
-            n_splits = -(-_TASKS_PER_THREAD * pool.thread_count // len(slots))
-            slot, split = index_grid(range(len(slots)), range(n_splits))
-            positions = divmod(first + slot, length)
+            score_rows = np.arange(min(_SELECTING_QUERIES, n_queries - first))
+            n_splits = -(-_TASKS_PER_THREAD * pool.thread_count // len(score_rows))
+            score_row, split = index_grid(range(len(score_rows)), range(n_splits))
+            positions = divmod(first + score_row, length)  # The batch row and position of each query.
             rounds += [
-                build_tasks(_compile_scores(width, n_heads), table, *positions, slot, top_k, split, n_splits),
-                build_tasks(_compile_top_k(), table, *divmod(first + slots, length), slots, top_k),
+                build_tasks(_compile_scores(width, n_heads), table, *positions, score_row, top_k, split, n_splits),
+                build_tasks(_compile_top_k(), table, *divmod(first + score_rows, length), score_rows, top_k),
             ]
         return rounds
 
@@ -148,7 +158,7 @@ class _Selection(_CacheReader):
         super().bind(cache, n_fillers)
         capacity = 1 << (cache.buffers.capacity - 1).bit_length()  # Rounded up to a power of two.
         _, scores_row = _allocate_scores(capacity)
-        self.table[5] = scores_row
+        self.table[_SCORES] = scores_row
 
 
 @cache
@@ -169,7 +179,7 @@ def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
     """Compile a kernel that scores one split of a query's keys, unless the query has at most K.
 
     It takes the table, a batch row, a position, its row of scores, K, a split and the number of splits.
-    It stores each score as an int32 that has the same order.
+    It stores each score as an int32 that sorts like the float, by flipping the magnitude bits of negative ones.
     """
     lanes = vector_lanes(n_heads)
     key_lanes = vector_lanes(width)
@@ -177,26 +187,26 @@ def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
 
     @jit(1, 6)
     def kernel(emitter: Emitter) -> None:
-        row, position, slot, top_k, split, n_splits = emitter.integers
-        query, weights = (StridedArray(emitter, index).at(row, position) for index in (0, 1))
-        scores = StridedArray(emitter, 5, "int32").at(slot)
-        keys = StridedArray(emitter, 6, "float16")
-        first, count = _load_key_range(StridedArray(emitter, 4, "int32"), row, position)
-        start = count * split // n_splits
-        end = count * (split + 1) // n_splits
-        with emitter.when(top_k.less_than(count)), emitter.loop_between(start, end, _TILE_KEYS) as tile:
+        row, position, score_row, top_k, split, n_splits = emitter.integers
+        query, weights = (StridedArray(emitter, index).at(row, position) for index in (_QUERIES, _HEAD_WEIGHTS))
+        scores = StridedArray(emitter, _SCORES, "int32").at(score_row)
+        keys = StridedArray(emitter, _INDEXER_KEYS, "float16")
+        first, n_keys = _load_key_range(StridedArray(emitter, _BOUNDS, "int32"), row, position)
+        start = n_keys * split // n_splits
+        end = n_keys * (split + 1) // n_splits
+        with emitter.when(top_k.less_than(n_keys)), emitter.loop_between(start, end, _TILE_KEYS) as tile:
             indices = [(tile + offset).at_most(end - 1) for offset in range(_TILE_KEYS)]
-            rows = [emitter.scratch + offset * width for offset in range(_TILE_KEYS)]  # The tile's keys as float32.
+            tile_keys = [emitter.scratch + offset * width for offset in range(_TILE_KEYS)]  # As float32.
             with emitter.loop(width, key_lanes) as column:
-                for index, key in zip(indices, rows, strict=True):
+                for index, key in zip(indices, tile_keys, strict=True):
                     (key + column).store((keys.at(row, 0, first + index) + column).load(key_lanes))
-            totals = [emitter.accumulator(lanes) for _ in rows]
+            totals = [emitter.accumulator(lanes) for _ in tile_keys]
             with emitter.loop(n_heads, n_vectors * lanes) as first_head:
                 heads = [first_head + vector * lanes for vector in range(n_vectors)]
-                products = [[emitter.accumulator(lanes) for _ in heads] for _ in rows]
+                products = [[emitter.accumulator(lanes) for _ in heads] for _ in tile_keys]
                 with emitter.loop(width) as column:
                     features = [(query + column * n_heads + head).load(lanes) for head in heads]
-                    for key, sums in zip(rows, products, strict=True):
+                    for key, sums in zip(tile_keys, products, strict=True):
                         for feature, dot in zip(features, sums, strict=True):
                             dot.value = feature.multiply_add((key + column).load(), dot.value)
                 for total, sums in zip(totals, products, strict=True):
@@ -218,23 +228,24 @@ def _compile_top_k() -> CompiledKernel:
 
     @jit(1, 4)
     def kernel(emitter: Emitter) -> None:
-        row, position, slot, top_k = emitter.integers
-        selected = StridedArray(emitter, 2, "int32").at(row, position)
-        scores = StridedArray(emitter, 5, "int32").at(slot)
-        _, count = _load_key_range(StridedArray(emitter, 4, "int32"), row, position)
+        row, position, score_row, top_k = emitter.integers
+        selected = StridedArray(emitter, _SELECTED_OUT, "int32").at(row, position)
+        scores = StridedArray(emitter, _SCORES, "int32").at(score_row)
+        _, n_keys = _load_key_range(StridedArray(emitter, _BOUNDS, "int32"), row, position)
         zeros = emitter.constant([0] * _MAX_LANES, INT)
 
         def count_above(threshold: Value) -> Value:
             total = Variable(zeros)
-            with emitter.loop(count, _MAX_LANES) as index:
+            with emitter.loop(n_keys, _MAX_LANES) as index:
                 total.value += zeros.like(threshold).less_than((scores + index).load(_MAX_LANES)).convert("zext", INT)
             return total.value.reduce(operator.add).convert("zext", LONG)
 
-        with emitter.when(count.less_than(top_k + 1)), emitter.loop_between(0, count) as index:
+        with emitter.when(n_keys.less_than(top_k + 1)), emitter.loop_between(0, n_keys) as index:
             (selected + index).store(index.convert("trunc", INT))
-        with emitter.when(top_k.less_than(count)):
-            (scores + count).store(zeros.like(_MIN_INT32))  # Pads the last vector for `count_above`.
-            # Bisect for the K-th highest score. The first sum wraps around to 0.
+        with emitter.when(top_k.less_than(n_keys)):
+            (scores + n_keys).store(zeros.like(_MIN_INT32))  # Pads the last vector for `count_above`.
+            # Find the K-th highest score bit by bit: keep each step that leaves at least K scores at or above the
+            # threshold. The first step, -2**31 + -2**31, wraps around to 0.
             lowest = Value(emitter.builder, INT(_MIN_INT32))
             threshold, step = Variable(lowest), Variable(lowest)
             with emitter.loop(32):
@@ -242,22 +253,22 @@ def _compile_top_k() -> CompiledKernel:
                 threshold.value = candidate.replace(count_above(candidate - 1).less_than(top_k), threshold.value)
                 step.value >>= 1
             # Select the scores above the threshold, and as many of the earliest ties as K still allows.
-            n_ties = Variable(top_k - count_above(threshold.value))
+            n_ties_left = Variable(top_k - count_above(threshold.value))
             n_selected = Variable(emitter.integer(0))
-            with emitter.loop(count) as index:
+            with emitter.loop(n_keys) as index:
                 score = (scores + index).load()
                 is_above = threshold.value.less_than(score)
                 is_tie = (score.less_than(threshold.value) | is_above) ^ 1
-                with emitter.when(is_above | (is_tie & emitter.integer(0).less_than(n_ties.value))):
+                with emitter.when(is_above | (is_tie & emitter.integer(0).less_than(n_ties_left.value))):
                     (selected + n_selected.value).store(index.convert("trunc", INT))
                     n_selected.value += 1
-                    n_ties.value -= is_tie.convert("zext", LONG)
+                    n_ties_left.value -= is_tie.convert("zext", LONG)
 
     return kernel
 
 
 class _CopyAttention(AttentionOperation):
-    """Attention to at most K copies. More parts than blocks of them would only enlarge the partial results."""
+    """Attention to a query's K copied latents. Its key splits are capped, since empty ones only take scratch space."""
 
     def __init__(self, kind: AttentionKind, top_k: int) -> None:
         super().__init__(kind, 1)
@@ -272,7 +283,7 @@ class _SparseAttention(_CacheReader):
     ) -> list[Step]:
         """Plan rounds that copy the selected latents of a few queries at a time, and attend to those copies."""
         rounds = super().plan_attention(queries, extra, outputs, visible, *kv)
-        out, partials, _, copies, bounds = outputs
+        out, partials, _, copies, copy_bounds = outputs
         kind = self.kind
         length = queries.shape[1]
         queries = queries.reshape(-1, kind.group_size, 1, kind.query_width)
@@ -282,16 +293,16 @@ class _SparseAttention(_CacheReader):
         rope_keys = copies[..., kind.key_width :]
         kernel = _compile_copy(kind.key_width, kind.rope_width)
         table = buffer_address(self.table)
-        self._attentions: list[AttentionOperation] = []  # Their tasks point to their tables.
+        self._attentions: list[AttentionOperation] = []  # Kept alive, because tasks point to their tables.
         for first in range(0, len(queries), len(copies)):
-            rows = slice(first, first + len(copies))
-            slot, start = index_grid(range(len(queries[rows])), range(0, top_k, _TASK_COPIES))
-            rounds.append(build_tasks(kernel, table, *divmod(first + slot, length), slot, top_k, start))
+            chunk = slice(first, first + len(copies))
+            copy_row, first_copy = index_grid(range(len(queries[chunk])), range(0, top_k, _TASK_COPIES))
+            rounds.append(build_tasks(kernel, table, *divmod(first + copy_row, length), copy_row, top_k, first_copy))
             attention = _CopyAttention(kind, top_k)
             self._attentions.append(attention)
-            results = out[rows], partials
+            results = out[chunk], partials
             rounds += attention.plan_attention(
-                queries[rows], None, results, (bounds, None), latents, latents, rope_keys
+                queries[chunk], None, results, (copy_bounds, None), latents, latents, rope_keys
             )
         return rounds
 
@@ -305,17 +316,20 @@ def _compile_copy(latent_width: int, rope_width: int) -> CompiledKernel:
 
     @jit(1, 5)
     def kernel(emitter: Emitter) -> None:
-        row, position, slot, top_k, start = emitter.integers
-        selected, bounds, copy_bounds = (StridedArray(emitter, index, "int32") for index in (1, 4, 6))
-        copies, latents, rope_keys = (StridedArray(emitter, index, "int16") for index in (5, 8, 11))
+        row, position, copy_row, top_k, first_copy = emitter.integers
+        selected, bounds, copy_bounds = (
+            StridedArray(emitter, i, "int32") for i in (_SELECTED_IN, _BOUNDS, _COPY_BOUNDS)
+        )
+        copies, latents, rope_keys = (StridedArray(emitter, i, "int16") for i in (_COPIES, _LATENTS, _ROPE_KEYS))
         first, count = _load_key_range(bounds, row, position)
         count = count.at_most(top_k)
-        with emitter.when(start.less_than(1)):
+        with emitter.when(first_copy.less_than(1)):
             for field, value in enumerate((emitter.integer(0), count, top_k, emitter.integer(0))):
-                (copy_bounds.at(slot) + field).store(value.convert("trunc", INT))
-        with emitter.loop_between(start, count.at_most(start + _TASK_COPIES)) as index:
-            source = first + (selected.at(row, position) + index).load().convert("zext", LONG)
+                (copy_bounds.at(copy_row) + field).store(value.convert("trunc", INT))
+        with emitter.loop_between(first_copy, count.at_most(first_copy + _TASK_COPIES)) as index:
+            cache_index = first + (selected.at(row, position) + index).load().convert("zext", LONG)
             for array, offset, width in ((latents, 0, latent_width), (rope_keys, latent_width, rope_width)):
-                (copies.at(slot, 0, index) + offset).copy_from(array.at(row, 0, source), emitter.integer(2 * width))
+                target = copies.at(copy_row, 0, index) + offset
+                target.copy_from(array.at(row, 0, cache_index), emitter.integer(2 * width))
 
     return kernel

@@ -168,11 +168,15 @@ class SocketAllReduce:
     def connect(
         cls, addresses: Sequence[str], rank: int, key: Secret | None, all_agree: Callable[[bool], bool]
     ) -> Self | None:
-        """Connect on the ring's ports, which MLX no longer listens on. Return None if a rank cannot bind its port."""
+        """Connect to both neighbors on the ring's ports, which MLX no longer listens on.
+
+        Return None if any rank cannot bind its port. `all_agree` is a collective that returns whether every rank passed
+        True, so a rank that fails must call it too.
+        """
         size = len(addresses)
-        own, following = (split_ring_address(addresses[index % size]) for index in (rank, rank + 1))
+        own_address, next_address = (split_ring_address(addresses[index % size]) for index in (rank, rank + 1))
         try:
-            listener = ring_sockets.listen(own)
+            listener = ring_sockets.listen(own_address)
         except OSError as error:
             report_fallback(FallbackKind.ALL_REDUCE, f"cannot listen on {addresses[rank]}: {error.strerror or error}")
             all_agree(False)
@@ -181,7 +185,7 @@ class SocketAllReduce:
             if not all_agree(True):
                 return None
             keys = derive_hop_keys(key, addresses, rank) if key else None
-            incoming, outgoing = ring_sockets.connect_neighbors(listener, following, rank, size, keys)
+            incoming, outgoing = ring_sockets.connect_neighbors(listener, next_address, rank, size, keys)
             return cls(rank, size, incoming.socket, outgoing.socket)
 
     def is_efficient(self, size_bytes: int) -> bool:
@@ -194,25 +198,26 @@ class SocketAllReduce:
         The first rounds pass every rank's vector around the ring. The others add the vectors in rank order.
         """
         rank = self._rank
-        scratch = self._scratch(self._size << (buffer.size - 1).bit_length())  # Similar sizes share a cached buffer.
-        parts = list(scratch[: self._size * buffer.size].reshape(self._size, -1))
-        parts[rank] = buffer
+        rounded_size = 1 << (buffer.size - 1).bit_length()  # A power of two, so that similar sizes share a buffer.
+        scratch = self._scratch(self._size * rounded_size)
+        vectors = list(scratch[: self._size * buffer.size].reshape(self._size, -1))
+        vectors[rank] = buffer
         rounds = []
         for hop in range(self._size - 1):
-            source = rank - hop  # A negative index wraps around the ring.
-            rounds += self._plan_hop(parts[source], parts[source - 1])
-        # The running sum starts in part 0 and moves to this rank's part, which is exact because addition commutes.
+            source_rank = rank - hop  # A negative index wraps around the ring.
+            rounds += self._plan_hop(vectors[source_rank], vectors[source_rank - 1])
+        # The running sum starts in vector 0 and moves to this rank's own, which is exact because addition commutes.
         for other in range(1, self._size):
-            total = parts[0] if other < rank else parts[rank]
-            addend = parts[0] if other == rank else parts[other]
+            total = vectors[0] if other < rank else vectors[rank]
+            addend = vectors[0] if other == rank else vectors[other]
             rounds.append(plan_function("Add", [total, addend], total))
         return rounds
 
     def _plan_hop(self, source: Array, target: Array) -> list[Array]:
         """Return the rounds that send `source` to the next rank, and fill `target` from the previous one."""
         sockets = self._outgoing.fileno(), self._incoming.fileno()
-        ends = (buffer_address(part) + source.nbytes for part in (source, target))
-        arguments = buffer_address(self._status), *sockets, *ends, source.nbytes, self._spin_nanoseconds
+        end_addresses = (buffer_address(part) + source.nbytes for part in (source, target))
+        arguments = buffer_address(self._status), *sockets, *end_addresses, source.nbytes, self._spin_nanoseconds
         return [build_tasks(_compile_exchange(), *arguments)]
 
     def finish(self) -> float:
@@ -229,7 +234,7 @@ class SocketAllReduce:
 
 
 class SealedAllReduce(SocketAllReduce):
-    """Sends the same messages as a `TensorChannel` for small vectors, so ranks need not agree on using it."""
+    """An encrypted all-reduce of small vectors. It sends a `TensorChannel`'s messages, so ranks can mix the two."""
 
     def __init__(self, channel: tensor_channel.TensorChannel, library: ctypes.CDLL) -> None:
         super().__init__(channel.rank, channel.size, channel.incoming, channel.outgoing)
@@ -241,6 +246,7 @@ class SealedAllReduce(SocketAllReduce):
         return size_bytes <= tensor_channel.MAX_GATHER_BYTES
 
     def _plan_hop(self, source: Array, target: Array) -> list[Array]:
+        """Return the rounds that encrypt `source`, exchange ciphertexts, and decrypt into `target`."""
         sent, received = self._messages[:, : source.nbytes + tensor_channel.TAG_BYTES]
         return [
             self._sealer.plan(self._status, source, sent, source.nbytes),
@@ -269,6 +275,10 @@ class _AllSum(Operation):
         self._group = group
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        """Plan native rounds if they are efficient at this size, or else a Python step on the channel or MLX's ring.
+
+        A Python step is preceded by `finish`, which raises any error of the earlier native rounds.
+        """
         [x] = inputs
         [out] = outputs
         if self._all_reduce is not None and self._all_reduce.is_efficient(x.nbytes):

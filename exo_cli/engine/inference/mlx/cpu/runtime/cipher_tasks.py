@@ -67,7 +67,7 @@ end:
 
 
 class NativeCipher:
-    """Seals or opens messages in turn with a `Cipher`, whose nonce it advances. It lasts as long as the process."""
+    """Encrypts (`seals`) or decrypts with a `Cipher`'s key, and advances its nonce. Its context is never freed."""
 
     def __init__(self, library: ctypes.CDLL, cipher: Cipher, *, seals: bool) -> None:
         self._cipher = cipher

@@ -46,7 +46,7 @@ class Operation:
     def bind(self, cache: Any, n_fillers: int = 0) -> None:
         """Advance the cache given to `apply` and point the planned steps at it. This precedes every run.
 
-        The first `n_fillers` positions only bring the input to the planned length, and must leave no trace.
+        The first `n_fillers` positions are padding up to the planned length, and must not change the cache.
         """
 
     def finish(self) -> None:
@@ -64,14 +64,18 @@ capture = _Capture()
 def apply(
     operation: Operation, inputs: Sequence[mx.array], outputs: Sequence[ArraySpec], cache: Any = None
 ) -> list[mx.array]:
-    """Run an operation, or record it during a capture. An output that the caller ignores serves as scratch space."""
+    """Run an operation and return its outputs, or during a graph capture record it and return placeholders.
+
+    `outputs` gives their shapes and types; one that the caller ignores serves as scratch space. `cache` is the KV cache
+    that the operation advances, if any.
+    """
     if capture.record is not None:
         return capture.record(operation, inputs, outputs, cache)
     mx.eval(inputs)  # An error during NumPy's implicit evaluation would abort the process.
     arrays = [numpy_view(array) for array in inputs]
     for index, array in enumerate(arrays):
-        is_usable = operation.accepts_strides and array.strides[-1:] == (array.itemsize,)
-        if not is_usable:
+        has_usable_strides = operation.accepts_strides and array.strides[-1:] == (array.itemsize,)
+        if not has_usable_strides:
             arrays[index] = np.asarray(array, order="C")
     results = [_allocate(*spec) for spec in outputs]
     steps = operation.plan(arrays, results)

@@ -208,12 +208,12 @@ class ThreadPool:
         """Create a pool with no workers, so that tasks run on the calling thread."""
         self._run_rounds, self._run_tasks = compile_functions(_SCHEDULER_IR, run_rounds=5, run_tasks=4)
         self._control = aligned_zeros(2 * _LINE_WORDS * (_FIRST_RANGE_LINE + _MAX_THREADS))
-        # A new worker may steal before the first round has set the count.
+        # Start with a thread count of 1, because a new worker may steal before the first round has set it.
         self._control.view(np.int64)[_THREADS_LINE * _LINE_WORDS] = 1
         self._scratch = aligned_zeros(SCRATCH_FLOATS)
         self._addresses = buffer_address(self._control), buffer_address(self._scratch)
         self._workers: list[_Worker] = []
-        self._n_running = 0
+        self._n_threads_in_use = 0
         self.thread_count = 1
         """The number of threads to plan for, including the caller. Fewer run while `thread_limit` is lower."""
 
@@ -227,22 +227,22 @@ class ThreadPool:
 
     def run_program(self, program: Program) -> None:
         """Run each round's tasks in any order, on any thread, and wait for them before starting the next round."""
-        n_threads = min(self.thread_count, thread_limit.count or _MAX_THREADS)
-        if program.is_parallel:
-            self._n_running = n_threads
+        n_threads = min(self.thread_count, thread_limit.count or _MAX_THREADS)  # The limit may be unset.
+        if program.is_parallel:  # Start any missing workers, and wake those that this program uses.
+            self._n_threads_in_use = n_threads
             for thread in range(len(self._workers) + 1, n_threads):  # Thread 0 is the caller.
                 work = partial(self._work_until_idle, thread)
                 self._workers.append(_Worker(work, partial(self._is_needed, thread)))
             for worker in self._workers[: n_threads - 1]:
                 worker.wake()
         self._run_rounds(*self._addresses, program.address, len(program.rounds), n_threads)
-        self._n_running = 0
+        self._n_threads_in_use = 0
 
     def _work_until_idle(self, thread: int, scratch: Array) -> None:
         self._run_tasks(self._addresses[0], buffer_address(scratch), thread, _MAX_SPINS)
 
     def _is_needed(self, thread: int) -> bool:
-        return thread < self._n_running
+        return thread < self._n_threads_in_use
 
 
 def build_tasks(kernel: TaskFunction, *args: int | Array) -> Array:
@@ -271,6 +271,7 @@ class _Worker:
             self._wakeup.set()
 
     def _run(self) -> None:
+        """Run tasks until none has come for a while, then sleep until `wake`, and repeat forever."""
         scratch = aligned_zeros(SCRATCH_FLOATS)
         while True:
             self._work(scratch)

@@ -40,7 +40,7 @@ and that of its sequence's first position, which is negative once a sliding wind
 
 
 class AttentionOperation(Operation):
-    """Attends from queries [B, H, L, Dk]. Its first outputs are those of `output_specs`."""
+    """Attention for queries [B, H, L, Dk]. Decode divides the keys into `_n_parts` parts, and merges their results."""
 
     accepts_strides = True
 
@@ -50,7 +50,10 @@ class AttentionOperation(Operation):
         self._n_parts = _round_up_to_power_of_two(_MIN_PARTS / n_kv_heads)
 
     def output_specs(self, queries: mx.array) -> list[ArraySpec]:
-        """Return the result [B, L, H, Dv], which is the output projection's layout, and the decode kernel's scratch."""
+        """Return the specs of the first two outputs: the result, and scratch for decode's partial results.
+
+        The result is [B, L, H, Dv], which is the layout that the output projection reads.
+        """
         batch_size, n_heads, length, _ = queries.shape
         partials = batch_size, length, self._n_parts, n_heads * (PARTIAL_HEADER + self.kind.value_width)
         out_shape = batch_size, length, n_heads, self.kind.value_width
@@ -62,7 +65,8 @@ class AttentionOperation(Operation):
     ) -> list[Step]:
         """Plan the decode and merge kernels for a few query positions, or the prefill kernel for more.
 
-        `kv` are the last arrays of `AttentionOperands`, and the last rows of `self.table`.
+        `kv` is the keys, the values, and any RoPE keys or quantization scales. They become the last rows of
+        `self.table`, through which the kernels find their arrays.
         """
         batch_size, n_heads, length, _ = queries.shape
         out, partials, *_ = outputs
@@ -70,24 +74,27 @@ class AttentionOperation(Operation):
         self.table = describe_arrays(queries, out.swapaxes(1, 2), sinks, partials, *visible, *kv)
         kind = self.kind
         table = buffer_address(self.table)
-        rows = range(batch_size)
+        batch_rows = range(batch_size)
         kv_heads = range(self.n_kv_heads)
         min_tasks = _TASKS_PER_THREAD * pool.thread_count
         if length <= MAX_DECODE_POSITIONS:
+            # A decode task takes some parts of one KV head's keys.
             n_tasks = min(self._n_parts, _round_up_to_power_of_two(min_tasks / (batch_size * self.n_kv_heads)))
-            tasks = index_grid(rows, kv_heads, range(n_tasks))
+            decode_grid = index_grid(batch_rows, kv_heads, range(n_tasks))
+            # A merge task takes a range of heads at one position.
             heads_per_thread = -(-batch_size * length * n_heads // pool.thread_count)
             heads_per_task = max(heads_per_thread, _MERGE_TASK_FLOATS // (self._n_parts * kind.value_width))
-            *positions, first_head = index_grid(rows, range(length), range(0, n_heads, heads_per_task))
-            heads = first_head, np.minimum(first_head + heads_per_task, n_heads)
+            *positions, first_head = index_grid(batch_rows, range(length), range(0, n_heads, heads_per_task))
+            head_ranges = first_head, np.minimum(first_head + heads_per_task, n_heads)
             return [
-                build_tasks(compile_decode_attention(kind), table, *tasks, n_tasks, self._n_parts, length),
-                build_tasks(compile_merge_parts(kind), table, *positions, *heads, self._n_parts, length),
+                build_tasks(compile_decode_attention(kind), table, *decode_grid, n_tasks, self._n_parts, length),
+                build_tasks(compile_merge_parts(kind), table, *positions, *head_ranges, self._n_parts, length),
             ]
+        # A prefill task takes a range of the queries that share a KV head.
         n_queries = length * kind.group_size
         multiples_per_task = -(-n_heads * length // (min_tasks * _QUERY_MULTIPLE))
         queries_per_task = min(multiples_per_task * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
-        first, row, kv_head = index_grid(range(0, n_queries, queries_per_task), rows, kv_heads)
+        first, row, kv_head = index_grid(range(0, n_queries, queries_per_task), batch_rows, kv_heads)
         count = np.minimum(queries_per_task, n_queries - first)
         return [build_tasks(compile_prefill_attention(kind), table, row, kv_head, first, count, self._n_parts)]
 
@@ -97,7 +104,7 @@ def _round_up_to_power_of_two(number: float) -> int:
 
 
 class _MaskedAttention(AttentionOperation):
-    """Takes queries, the last arrays of `AttentionOperands`, and sinks."""
+    """Attention under a fixed mask. Its inputs are the queries, the `kv` arrays of `plan_attention`, and sinks."""
 
     def __init__(self, kind: AttentionKind, n_kv_heads: int, visible: KeyRanges) -> None:
         super().__init__(kind, n_kv_heads)
@@ -135,7 +142,7 @@ def attention(
 def quantized_attention(
     queries: mx.array, keys: QuantizedArray, values: QuantizedArray, *, scale: float, mask: Any, sinks: mx.array | None
 ) -> mx.array:
-    """Compute `attention` for a quantized cache. The queries and the result are rotated like it."""
+    """Compute `attention` on a quantized cache. The queries and the result have the cache's Hadamard rotation."""
     widths = keys.shape[3], 0, values.shape[3]
     kind = AttentionKind(queries.shape[1] // keys.shape[1], *widths, "int8", scale, bits=keys.bits)
     return _attend(kind, queries, [keys.words, values.words, keys.scales, values.scales], mask, sinks)
@@ -161,14 +168,14 @@ _ranges_by_mask: dict[tuple[int, int], KeyRanges] = {}
 
 
 def key_ranges(mask: Any, shape: tuple[int, int, int, int]) -> KeyRanges:
-    """Return the keys that each query sees under a mask.
+    """Return the keys that each query sees under a mask. The result for an array is cached while the array exists.
 
     The mask is None, "causal", or a boolean or additive array that broadcasts to `shape`, which is [B, H, L, S].
     """
     length, kv_len = shape[2:]
     if mask is None:
         return _stack_bounds(0, [[kv_len]], kv_len), None
-    if isinstance(mask, str):
+    if isinstance(mask, str):  # Causal: the queries are the last L positions, and each sees up to itself.
         return _stack_bounds(0, [np.arange(kv_len - length, kv_len) + 1], kv_len), None
     if capture.record is not None:
         raise CaptureError("attention with an explicit mask")
@@ -182,9 +189,9 @@ def key_ranges(mask: Any, shape: tuple[int, int, int, int]) -> KeyRanges:
 
 
 def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
-    """Convert a mask array to bounds and a bias.
+    """Convert a mask array to each query's range of keys, and a bias for the scores if ranges are not enough.
 
-    Bounds alone describe a boolean mask that allows consecutive keys, as padding and sliding windows do.
+    The bias is None for a boolean mask that all heads share and that has no gaps, as with padding and sliding windows.
     """
     missing_axes = [1] * (4 - mask.ndim)
     mask = mx.broadcast_to(mask, (*missing_axes, *mask.shape[:-1], kv_len))
@@ -193,11 +200,11 @@ def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
         return _stack_bounds(0, [[kv_len]], kv_len), np.ascontiguousarray(mask.astype(mx.float32))
     dense = np.ascontiguousarray(mask)
     is_visible: Any = dense.any(axis=1) if dense.shape[1] > 1 else dense[:, 0]
-    counts = np.array([[np.count_nonzero(keys) for keys in row] for row in is_visible])
+    n_visible = np.array([[np.count_nonzero(keys) for keys in row] for row in is_visible])
     first = is_visible.argmax(axis=-1)
     n_hidden_at_end = is_visible[..., ::-1].argmax(axis=-1)
-    end = np.where(counts, kv_len - n_hidden_at_end, 0)
-    is_consecutive = dense.shape[1] == 1 and np.array_equal(end - first, counts)
+    end = np.where(n_visible, kv_len - n_hidden_at_end, 0)
+    is_consecutive = dense.shape[1] == 1 and np.array_equal(end - first, n_visible)
     bias = None if is_consecutive else np.where(dense, np.float32(0), np.float32(-np.inf))
     return _stack_bounds(first, end, kv_len), bias
 

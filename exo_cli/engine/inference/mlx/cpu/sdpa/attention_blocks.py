@@ -79,6 +79,7 @@ class WordFormat(NamedTuple):
 
     @classmethod
     def select(cls, kind: AttentionKind) -> "WordFormat":
+        """Use int16 words for a float16 or quantized cache on AVX2, if all widths allow it, and else float32."""
         widths = kind.key_width, kind.rope_width, kind.value_width
         if kind.kv_dtype != "float32" and "avx2" in host_features() and math.gcd(*widths) % 8 == 0:
             return cls(True, vector_lanes(*(width // 2 for width in widths)))
@@ -116,11 +117,11 @@ class BlockEmitter:
         self._slots = scratch.allocate(KEY_BLOCK).cast("int32")
 
     def select_block(self, start: Value, first: Value, end: Value) -> None:
-        """Locate the block at position `start`. Positions outside `range(first, end)` repeat the nearest one inside."""
+        """Store the cache slot of each key of the block at position `start`, clamping it to `range(first, end)`."""
         with self._emitter.loop(KEY_BLOCK, 8) as key:
             positions = self._emitter.constant(range(8), INT) + (start + key).convert("trunc", INT)
-            inside = positions.at_least(first.convert("trunc", INT)).at_most((end - 1).convert("trunc", INT))
-            (self._slots + key).store(self._operands.find_slot(inside))
+            clamped = positions.at_least(first.convert("trunc", INT)).at_most((end - 1).convert("trunc", INT))
+            (self._slots + key).store(self._operands.find_slot(clamped))
 
     def key_rows(self, key: Value, count: int) -> RowParts:
         return self._operands.key_parts([self._slot(key + index) for index in range(count)])
@@ -132,9 +133,10 @@ class BlockEmitter:
         return (self._slots + key).load().convert("zext", LONG)
 
     def prefetch(self, row: Row, passes: int, extra_passes: Value | int = 0) -> Progress:
-        """Return a function that prefetches the block at `row`, a little per call.
+        """Return a callback that prefetches the block of keys or values at `row`, a little further on each call.
 
-        The prefetches are spread evenly over the `passes + extra_passes` that the kernel makes through another block.
+        The kernel calls it while it reads another block `passes + extra_passes` times, and the prefetches are spread
+        evenly over those passes. A quantized block's scales are prefetched at once.
         """
         offset = Variable(self._emitter.integer(0))
         all_passes = self._emitter.integer(passes) + extra_passes
@@ -178,13 +180,13 @@ class BlockEmitter:
                         features = (row + column).load(lanes)
                         total.value = features.multiply_add(features, total.value)
             scales = sum_each([total.value for total in squares]).math("sqrt").at_least(_TINY) * (1 / _MAX_INT16)
-        inverses = scales.like(1.0) / scales
+        inverse_scales = scales.like(1.0) / scales
         for rows, offset, width in parts:
             with emitter.loop(width, lanes * self.per_word) as column:
                 progress(lanes * lanes * self.per_word)
                 vectors = []
                 for lane, row in enumerate(rows):
-                    inverse = inverses.shuffle([lane] * lanes)
+                    inverse = inverse_scales.shuffle([lane] * lanes)
                     vectors.append(self._pack([(row + column, inverse), (row + column + lanes, inverse)]))
                 self._store_words(vectors, target, column + offset, tile)
         return scales
@@ -192,20 +194,20 @@ class BlockEmitter:
     def _store_words(self, vectors: list[Value], target: Pointer, column: Value, tile: int) -> None:
         """Store a vector of words from each of `lanes` rows, which start at feature `column`.
 
-        The target is [row, word], or with a `tile` it is transposed to [word, tile].
+        If `tile` is 0, the target is [row, word]. Otherwise it is transposed, to [word, row] with `tile` rows.
         """
         word_stride = tile or 1
         vector_stride = tile or self.key_words
-        first = target + column // self.per_word * word_stride
+        start = target + column // self.per_word * word_stride
         if tile:
             vectors = transpose(vectors)
         for index, vector in enumerate(vectors):
-            (first + index * vector_stride).store(vector)
+            (start + index * vector_stride).store(vector)
 
     def measure_values(self, low: Value, high: Value) -> None:
         """Store the scale that rounds each value row to int16, and its inverse, from the row's largest magnitude.
 
-        `low` and `high` bound a range of keys, which is a multiple of `lanes`.
+        It covers the keys from `low` to `high`, whose number is a multiple of `lanes`. float32 words need no scales.
         """
         if not self.is_int16:
             return
@@ -213,26 +215,30 @@ class BlockEmitter:
         lanes = self.lanes
         with emitter.loop_between(low, high, lanes) as key:
             rows = [self.value_row(key + index) for index in range(lanes)]
-            largest = [Variable(emitter.constant([0] * 2 * lanes, SHORT)) for _ in rows]
+            maxima = [Variable(emitter.constant([0] * 2 * lanes, SHORT)) for _ in rows]
             with emitter.loop(self._kind.value_width, 2 * lanes) as column:
-                for row, maximum in zip(rows, largest, strict=True):
-                    assert isinstance(row, Pointer)  # The magnitudes of floats are ordered like their bits.
+                for row, maximum in zip(rows, maxima, strict=True):
+                    assert isinstance(row, Pointer)
+                    # Without their sign bits, float16 values are ordered like int16 values.
                     maximum.value = maximum.value.at_least((row + column).cast("int16").load(2 * lanes) & 0x7FFF)
 
-            def combine(left: Value, right: Value) -> Value:
+            def max_int16(left: Value, right: Value) -> Value:
                 return left.view(SHORT, 2 * lanes).at_least(right.view(SHORT, 2 * lanes)).view(INT, lanes)
 
             # Reduce each row to one word, and then to the larger of that word's two halves.
-            pairs = reduce_each([maximum.value.view(INT, lanes) for maximum in largest], combine)
-            bits = combine(pairs, pairs >> 16).convert("trunc", SHORT)
-            magnitudes = bits.view(IR_TYPES["float16"], lanes).convert("fpext", FLOAT)
+            max_pairs = reduce_each([maximum.value.view(INT, lanes) for maximum in maxima], max_int16)
+            max_bits = max_int16(max_pairs, max_pairs >> 16).convert("trunc", SHORT)
+            magnitudes = max_bits.view(IR_TYPES["float16"], lanes).convert("fpext", FLOAT)
             (self.value_scales + key).store(magnitudes.at_least(1e-8) * (1 / MAX_VALUE))
             (self._value_inverses + key).store(magnitudes.like(1.0) / (self.value_scales + key).load(lanes))
 
     def pack_values(
         self, low: Value, high: Value, column: Value, target: Pointer, progress: Progress = ignore_progress
     ) -> None:
-        """Pack a `strip` of measured values as [vector, word, lane]. A lane is a feature; a word has adjacent keys."""
+        """Pack `strip` features from `column` of the values from `low` to `high`. `measure_values` must run first.
+
+        The target is [vector, word, lane], where a lane is a feature and an int16 word holds two adjacent keys.
+        """
         with self._emitter.loop_between(low, high, self.per_word) as key:
             progress(self.strip * self.per_word)
             rows = [
@@ -273,22 +279,22 @@ class BlockEmitter:
         emitter = self._emitter
         dtype = "int32" if self.is_int16 else "float32"
         zero = emitter.constant([0] * lanes, INT) if self.is_int16 else emitter.constant([0.0] * lanes)
-        totals = [[Variable(zero) for _ in vectors] for _ in scalars]
+        accumulators = [[Variable(zero) for _ in vectors] for _ in scalars]
         with emitter.loop(depth) as step:
             progress(len(vectors) * lanes * self.per_word)
-            loaded = [(vector.cast(dtype) + step * vector_stride).load(lanes) for vector in vectors]
-            for scalar, row in zip(scalars, totals, strict=True):
+            loaded_vectors = [(vector.cast(dtype) + step * vector_stride).load(lanes) for vector in vectors]
+            for scalar, row in zip(scalars, accumulators, strict=True):
                 word = (scalar.cast(dtype) + step * scalar_stride).load().broadcast(lanes)
-                for vector, total in zip(loaded, row, strict=True):
+                for vector, accumulator in zip(loaded_vectors, row, strict=True):
                     if self.is_int16:
                         left = vector.view(SHORT, 2 * lanes)
                         right = word.view(SHORT, 2 * lanes)
-                        total.value += left.call(_MULTIPLY_PAIRS[lanes], vector_type(INT, lanes), right)
+                        accumulator.value += left.call(_MULTIPLY_PAIRS[lanes], vector_type(INT, lanes), right)
                     else:
-                        total.value = vector.multiply_add(word, total.value)
+                        accumulator.value = vector.multiply_add(word, accumulator.value)
         if self.is_int16:
-            return [[total.value.convert("sitofp", FLOAT) for total in row] for row in totals]
-        return [[total.value for total in row] for row in totals]
+            return [[accumulator.value.convert("sitofp", FLOAT) for accumulator in row] for row in accumulators]
+        return [[accumulator.value for accumulator in row] for row in accumulators]
 
     def score(self, products: Value, query_scales: Value, key_scales: Value, bias: Pointer) -> Value:
         scores = self._kind.cap(products * query_scales * key_scales)
@@ -303,7 +309,7 @@ class WeightSums:
         self.total, self.scaled_total, self.largest = (emitter.accumulator(lanes) for _ in range(3))
 
     def add(self, exponents: Value, value_scales: Value) -> Value:
-        """Add 2**exponents to the running sums, and return them as the weights for the packed values."""
+        """Add the softmax weights 2**exponents to the sums, and return them, times the scales of any int16 values."""
         weights = softmax_weight(exponents)
         self.total.value += weights
         if self._is_int16:
@@ -325,7 +331,7 @@ class Softmax(NamedTuple):
         return cls(score.at_least(MASKED_SCORE), score.like(1.0).replace(score.less_than(MASKED_SCORE), 0.0))
 
     def merge(self, part: "Softmax") -> tuple["Softmax", Callable[[Value, Value], Value]]:
-        """Return the softmax over both sets of keys, and a function that merges their weighted values."""
+        """Merge two online softmax states. Also return a function that merges their sums of weighted values."""
         highest = self.highest.at_least(part.highest)
         own_factor = softmax_weight(self.highest - highest)
         part_factor = softmax_weight(part.highest - highest)
@@ -338,13 +344,13 @@ class Softmax(NamedTuple):
 
 def normalizer(total: Value) -> Value:
     """Return the factor that turns weighted values into their weighted mean."""
-    return total.like(1.0) / total.at_least(1.0)  # Only a fully masked query has less.
+    return total.like(1.0) / total.at_least(1.0)  # The total is below 1 only for a fully masked query.
 
 
 def find_blocks(first: Value, end: Value, residue: Value, modulus: Value) -> tuple[Value, Value]:
-    """Of the blocks in a range of positions, find those whose index is `residue` modulo a power of two.
+    """Find the blocks that overlap positions `range(first, end)` and have `index % modulus == residue`.
 
-    Return the position at which the first one starts, and their number.
+    Return the position at which the first of them starts, and their number. `modulus` must be a power of two.
     """
     first_block = first // KEY_BLOCK
     end_block = (end.at_least(0) + (KEY_BLOCK - 1)) // KEY_BLOCK
@@ -362,7 +368,7 @@ def mask_scores(scores: Value, positions: Value, first: Value, end: Value) -> Va
 
 
 def weight_scale(largest: Value, scaled_total: Value) -> Value:
-    """Return the factor that restores a block's rounded weights. It carries a NaN, which integers cannot."""
+    """Return the scale for rounding a block's weights to int16 without overflow. It carries any NaN of theirs."""
     return (scaled_total * (1 / _MAX_WEIGHT_SUM)).at_least(largest * (1 / _MAX_INT16)).at_least(_TINY)
 
 

@@ -65,11 +65,11 @@ class QuantizedRow:
         return self.load_levels(lanes).convert("sitofp", FLOAT) * scale
 
     def load_levels(self, count: int) -> Value:
-        """Return signed levels in the high bits of int8 lanes."""
+        """Load `count` quantized integers as signed int8 lanes. A 4-bit one is in its lane's high nibble."""
         levels = (self.data + self.column // (8 // self.kind.bits)).load(count * self.kind.bits // 8)
         if self.kind.bits == 8:
-            return levels ^ 0x80
-        # The XOR turns offset binary into two's complement. Each byte then gives its low nibble and its high one.
+            return levels ^ 0x80  # The XOR turns offset binary into two's complement.
+        # Do the same for both nibbles of each byte, then give each a lane, the low nibble first.
         levels = levels ^ 0x88
         order = [index + half for index in range(count // 2) for half in (0, count // 2)]
         return (levels << 4).shuffle(order, levels & 0xF0)
@@ -83,7 +83,11 @@ RowParts = list[tuple[list[Row], int, int]]
 class AttentionOperands:
     """A kernel's view of the arrays of an `AttentionOperation`, for one batch row and KV head.
 
-    The last arrays are the keys, the values, and then the RoPE keys or the scales of both, if there are any.
+    The kernel's table of arrays has these rows: 0 queries, 1 output, 2 sinks, 3 partial results, 4 bounds, 5 bias,
+    6 keys, 7 values, and then either 8 RoPE keys, or 8 and 9 the scales of quantized keys and values.
+
+    A query's bounds are four cache indices: its first key, the end of its keys, the capacity at which indices wrap
+    around, and the origin, which is the index of its sequence's first position.
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind, row: Value, kv_head: Value) -> None:
@@ -102,11 +106,11 @@ class AttentionOperands:
         self._capacity, self._origin = ((self._bounds.at(row) + field).load() for field in (2, 3))
 
     def key_range(self, position: Value) -> tuple[Value, Value]:
-        """Return the first key that a query position sees, and the end of its keys, as positions in the sequence."""
+        """Return the start and end of the sequence positions that a query sees, or (NO_KEY, 0) if it sees none."""
         bounds = self._bounds.at(self._row, position)
         first, end = (((bounds + field).load() - self._origin).convert("sext", LONG) for field in (0, 1))
-        is_visible = first.less_than(end)
-        return first.like(NO_KEY).replace(is_visible, first), end.like(0).replace(is_visible, end)
+        sees_any = first.less_than(end)
+        return first.like(NO_KEY).replace(sees_any, first), end.like(0).replace(sees_any, end)
 
     def find_slot(self, position: Value) -> Value:
         """Return where the cache stores an int32 position in the sequence, or a vector of them."""
@@ -114,7 +118,7 @@ class AttentionOperands:
         return (index - self._capacity).replace(index.less_than(self._capacity), index)
 
     def key_parts(self, slots: Sequence[Value]) -> RowParts:
-        """Locate the keys in these cache slots, and their RoPE features if another array holds those."""
+        """Return the addresses of the keys in these cache slots, and a second part for separately stored RoPE keys."""
         kind = self._kind
         parts: RowParts = []
         for arrays, offset, width in (
@@ -144,21 +148,24 @@ def sum_each(vectors: list[Value]) -> Value:
 
 
 def reduce_each(vectors: list[Value], combine: Callable[[Value, Value], Value]) -> Value:
-    """Return a vector whose lane i combines the lanes of `vectors[i]`, in the same order for each."""
+    """Reduce each of N vectors of N lanes with `combine`, and return the N results as one vector.
+
+    Every vector is reduced in the same order, so a result does not depend on its lane.
+    """
     lanes = len(vectors)
-    width = min(lanes, _SHUFFLE_LANES)
-    # In each group of `width` lanes, these select the even lanes of one vector, then those of a second.
+    group_lanes = min(lanes, _SHUFFLE_LANES)
+    # In each group of `group_lanes` lanes, these select the even lanes of one vector, then those of a second.
     even = []
-    for group in range(0, lanes, width):
-        even += [*range(group, group + width, 2), *range(lanes + group, lanes + group + width, 2)]
+    for group in range(0, lanes, group_lanes):
+        even += [*range(group, group + group_lanes, 2), *range(lanes + group, lanes + group + group_lanes, 2)]
     odd = [lane + 1 for lane in even]
     distance = 1
     while len(vectors) > 1:  # Each step halves the number of vectors, first within groups and then across them.
         pairs = zip(vectors[::2], vectors[1::2], strict=True)
-        if distance < width:
+        if distance < group_lanes:
             vectors = [combine(a.shuffle(even, b), a.shuffle(odd, b)) for a, b in pairs]
         else:
-            vectors = [combine(*_exchange(a, b, distance)) for a, b in pairs]
+            vectors = [combine(*_swap_runs(a, b, distance)) for a, b in pairs]
         distance *= 2
     return vectors[0]
 
@@ -170,25 +177,25 @@ def transpose(vectors: list[Value]) -> list[Value]:
     """
     vectors = list(vectors)
     lanes = len(vectors)
-    width = min(lanes, _SHUFFLE_LANES)
-    half = width // 2
-    lower_lanes = [group + i for group in range(0, lanes, width) for i in range(half)]
+    group_lanes = min(lanes, _SHUFFLE_LANES)
+    half = group_lanes // 2
+    lower_lanes = [group + i for group in range(0, lanes, group_lanes) for i in range(half)]
     interleave_lower = [lane + side for lane in lower_lanes for side in (0, lanes)]
     interleave_upper = [lane + half for lane in interleave_lower]
     for level in range(lanes.bit_length() - 1):
         distance = 1 << level
-        if distance < width:
+        if distance < group_lanes:
             pairs = [(vectors[index], vectors[index + half]) for index in lower_lanes]
             vectors = [a.shuffle(order, b) for a, b in pairs for order in (interleave_lower, interleave_upper)]
         else:
             for index in range(lanes):
                 if not index & distance:
                     partner = index + distance
-                    vectors[index], vectors[partner] = _exchange(vectors[index], vectors[partner], distance)
+                    vectors[index], vectors[partner] = _swap_runs(vectors[index], vectors[partner], distance)
     return vectors
 
 
-def _exchange(left: Value, right: Value, size: int) -> tuple[Value, Value]:
+def _swap_runs(left: Value, right: Value, size: int) -> tuple[Value, Value]:
     """Swap the odd runs of `size` lanes in `left` with the even ones in `right`."""
     order = [lane - size + left.lanes if lane & size else lane for lane in range(left.lanes)]
     return left.shuffle(order, right), left.shuffle([lane + size for lane in order], right)

@@ -21,6 +21,13 @@ _NO_WINDOW = 1 << 30
 _TASK_POSITIONS = 16
 _COPY_TYPES = {"float32": ("float32", "float16"), "uint32": ("int32", "int32"), "float16": ("int16", "int16")}
 """By the type of a new array: the types as which it is loaded and stored."""
+_START, _OLDEST, _N_FILLERS, _CAPACITY, _WINDOW, _PADDING, _N_POSITIONS = range(7)
+"""The fields of the *cursor*, an int32 array that tells the append kernel the state of the cache.
+
+`_START` and `_OLDEST` are the cache indices of the first new position and of the oldest one. *Fillers* are padding
+positions in front of the input, which are not stored. The last two fields repeat for each batch row: its left padding,
+and its number of positions, the new ones included.
+"""
 
 
 def cached_attention(
@@ -53,7 +60,7 @@ def cached_attention(
     dtype = "int8" if bits else "float16"
     group_size = queries.shape[1] // n_kv_heads
     kind = AttentionKind(group_size, key_width, rope_width, value_width, dtype, scale, softcap, bits=bits)
-    if bits:
+    if bits:  # `quantize` applies a Hadamard rotation, so the queries need it too.
         words, scales = zip(quantize(keys, bits), quantize(values, bits), strict=True)
         inputs = [rotate(queries), *words, *scales]
     else:
@@ -69,9 +76,10 @@ def cached_attention(
 
 
 class CachedAttention(AttentionOperation):
-    """Takes queries, the new keys and values for each part of the cache, and perhaps sinks.
+    """Appends to a KV cache and attends to it. Its inputs are the queries, the new keys and values, and any sinks.
 
-    Its first round stores the new positions and computes their bounds, which are its last output.
+    A quantized cache has two *parts*, for the packed integers and for the scales, each with keys and values. The first
+    round stores the new positions and computes each query's range of keys (its *bounds*), which is the last output.
     """
 
     def __init__(
@@ -101,26 +109,24 @@ class CachedAttention(AttentionOperation):
         queries, *others = inputs
         bounds = outputs[2]
         n_arrays = 2 * len(self._dtypes)  # Keys and values for each part of the cache.
-        new = others[:n_arrays]
+        new_arrays = others[:n_arrays]
         sinks = others[n_arrays:]
-        self._shape = new[0].shape[:3]
-        self._widths = [array.shape[3] for array in new]
+        self._shape = new_arrays[0].shape[:3]
+        self._widths = [array.shape[3] for array in new_arrays]
         self._buffers = []
         batch_size, n_kv_heads, length = self._shape
-        # The first new index, the oldest, the number of fillers, the capacity, the window, and each row's
-        # padding and number of positions, the new ones included.
-        self._cursor = np.zeros(5 + 2 * batch_size, np.int32)
-        self._append_table = describe_arrays(bounds, self._cursor, *new, *[None] * n_arrays)
+        self._cursor = np.zeros(_PADDING + 2 * batch_size, np.int32)
+        self._append_table = describe_arrays(bounds, self._cursor, *new_arrays, *[None] * n_arrays)
         row, first = index_grid(range(batch_size), range(0, length, _TASK_POSITIONS))
         count = np.minimum(_TASK_POSITIONS, length - first)
-        kernel = _compile_append(tuple((array.dtype.name, array.shape[3]) for array in new), self._is_chunked)
+        kernel = _compile_append(tuple((array.dtype.name, array.shape[3]) for array in new_arrays), self._is_chunked)
         return [
             build_tasks(kernel, buffer_address(self._append_table), row, first, count, n_kv_heads, length),
             *self.plan_attention(queries, sinks[0] if sinks else None, outputs, (bounds, None), *[None] * 4),
         ]
 
     def bind(self, cache: Any, n_fillers: int = 0) -> None:
-        """Reserve the new positions in the cache, and update the tables and the cursor that `plan` describes."""
+        """Reserve the new positions in the cache, then point the kernels' tables at its buffers and set the cursor."""
         batch_size, n_kv_heads, length = self._shape
         parts = cache.parts if self.kind.bits else (cache,)
         if not self._is_shared:
@@ -134,19 +140,22 @@ class CachedAttention(AttentionOperation):
             self._buffers = current_buffers
             rows = np.concatenate([part_buffers.rows for part_buffers in current_buffers])
             self._append_table[-len(rows) :] = rows
+            # The attention table ends with the keys, the values, and two rows for scales or RoPE keys.
             if self.kind.bits:
                 self.table[-4:] = rows
             elif self.kind.rope_width:  # Latent keys are also the values, and the cache's values are the RoPE keys.
                 self.table[-4:] = rows[[0, 0, 1, 1]]
             else:
                 self.table[-4:] = rows[[0, 1, 1, 1]]
-            self._cursor[5:] = 0
+            self._cursor[_PADDING:] = 0
             window = min(self._window, getattr(cache, "max_size", _NO_WINDOW))
-            self._cursor[3:5] = buffers.capacity, window
-        self._cursor[0], self._cursor[1], self._cursor[2] = buffers.start, buffers.oldest, n_fillers
+            self._cursor[_CAPACITY : _WINDOW + 1] = buffers.capacity, window
+        self._cursor[_START] = buffers.start
+        self._cursor[_OLDEST] = buffers.oldest
+        self._cursor[_N_FILLERS] = n_fillers
         if hasattr(cache, "left_padding"):
-            self._cursor[5::2] = np.asarray(cache.left_padding)
-        self._cursor[6::2] = np.asarray(cache.offset)
+            self._cursor[_PADDING::2] = np.asarray(cache.left_padding)
+        self._cursor[_N_POSITIONS::2] = np.asarray(cache.offset)
 
 
 @cache
@@ -162,15 +171,16 @@ def _compile_append(arrays: tuple[tuple[str, int], ...], is_chunked: bool) -> Co
         row, first, count, n_kv_heads, length = emitter.integers
         bounds, cursor = (StridedArray(emitter, index, "int32") for index in range(2))
         start, oldest, n_fillers, capacity, window, padding, n_positions = (
-            (cursor.at() + field).load().convert("sext", LONG) for field in (0, 1, 2, 3, 4, row * 2 + 5, row * 2 + 6)
+            (cursor.at() + field).load().convert("sext", LONG)
+            for field in (_START, _OLDEST, _N_FILLERS, _CAPACITY, _WINDOW, row * 2 + _PADDING, row * 2 + _N_POSITIONS)
         )
-        origin = start + length - n_fillers - n_positions
+        origin = start + length - n_fillers - n_positions  # The cache index of the sequence's first position.
         with emitter.loop(count) as offset:
             position = first + offset
             index = start + position - n_fillers
-            reach = (index - origin) % window if is_chunked else window - 1
-            first_key = (oldest + padding.at_least(0)).at_least(index - reach)
-            end = (index + 1).replace(position.less_than(n_fillers), 0)
+            n_earlier_keys = (index - origin) % window if is_chunked else window - 1
+            first_key = (oldest + padding.at_least(0)).at_least(index - n_earlier_keys)
+            end = (index + 1).replace(position.less_than(n_fillers), 0)  # A filler sees no keys.
             for field, value in enumerate((first_key, end, capacity, origin)):
                 (bounds.at(row, position) + field).store(value.convert("trunc", INT))
         with emitter.loop_between(first.at_least(n_fillers), first + count) as position:

@@ -1,7 +1,8 @@
 """JIT-compiled attention for a few query positions, with the arithmetic of `attention_blocks`.
 
-A task covers some parts of the keys for all queries that share them, so the cache is read once. A second kernel merges
-the parts (Dao et al., "Flash-Decoding", 2023).
+Keys form *blocks* of `KEY_BLOCK` positions, and block i belongs to *part* `i % n_parts`, which has an online softmax of
+its own. A task covers some parts for all queries that share a KV head, so the cache is read once. A second kernel
+merges the parts' partial results (Dao et al., "Flash-Decoding", 2023). A *word* is one float32 or two int16.
 """
 
 import math
@@ -67,6 +68,7 @@ class _DecodeEmitter:
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind) -> None:
+        """Read the kernel's arguments, size the tiles for this CPU's registers, and lay out the scratch buffer."""
         self._emitter = emitter
         self._kind = kind
         self._row, kv_head, self._task, self._n_tasks, self._n_parts, self._length = emitter.integers
@@ -78,52 +80,53 @@ class _DecodeEmitter:
         self._lanes = blocks.lanes
         # A tile's accumulators, one for each of its heads and vectors, fill half of the registers at most.
         self._n_head_tiles = math.ceil(kind.group_size / (vector_lanes() // 2))
-        self._tile = blocks.lanes * (4 if 4 * kind.group_size <= vector_lanes() else 2)
-        self._count = self._length * kind.group_size
-        capacity = MAX_DECODE_POSITIONS * kind.group_size + self._lanes
-        self._queries = scratch.allocate(capacity * blocks.key_words)
-        self._keys = scratch.allocate(blocks.key_words * self._tile)
+        self._tile_keys = blocks.lanes * (4 if 4 * kind.group_size <= vector_lanes() else 2)
+        self._n_queries = self._length * kind.group_size
+        max_queries = MAX_DECODE_POSITIONS * kind.group_size + self._lanes
+        self._queries = scratch.allocate(max_queries * blocks.key_words)
+        self._keys = scratch.allocate(blocks.key_words * self._tile_keys)
         self._values = scratch.allocate(blocks.strip * KEY_BLOCK // blocks.per_word)
-        self._scores = scratch.allocate(capacity * KEY_BLOCK)
+        self._scores = scratch.allocate(max_queries * KEY_BLOCK)
         self._bias = scratch.allocate(KEY_BLOCK)
-        self._query_scales, self._corrections, self._weight_scales = (scratch.allocate(capacity) for _ in range(3))
+        self._query_scales, self._corrections, self._weight_scales = (scratch.allocate(max_queries) for _ in range(3))
 
     def emit(self) -> None:
         """Emit a loop over the task's blocks of keys, each of which updates the online softmax of its part."""
         emitter = self._emitter
         blocks = self._blocks
-        first, end = _find_keys(emitter, self._operands, self._length)
-        first_start, n_blocks = find_blocks(first, end, self._task, self._n_tasks)
+        first_key, end_key = _find_visible_keys(emitter, self._operands, self._length)
+        task_start, n_blocks = find_blocks(first_key, end_key, self._task, self._n_tasks)
         with emitter.when(n_blocks.like(0).less_than(n_blocks)):
             self._load_queries()
             with emitter.loop(n_blocks) as index:
-                start = first_start + index * self._n_tasks * KEY_BLOCK
+                start = task_start + index * self._n_tasks * KEY_BLOCK
                 part = (start // KEY_BLOCK) & (self._n_parts - 1)
                 is_first_block_of_part = (index * self._n_tasks).less_than(self._n_parts)
                 with emitter.when(is_first_block_of_part):
                     self._clear_partials(part)
-                low = (first - start).at_least(0) & -self._tile
-                high = ((end - start).at_most(KEY_BLOCK) + (self._tile - 1)) & -self._tile
-                blocks.select_block(start, first, end)
+                # `& -n` rounds down to a multiple of n.
+                low = (first_key - start).at_least(0) & -self._tile_keys
+                high = ((end_key - start).at_most(KEY_BLOCK) + (self._tile_keys - 1)) & -self._tile_keys
+                blocks.select_block(start, first_key, end_key)
                 self._multiply_keys(low, high)
                 blocks.measure_values(low, high)
-                with emitter.loop(self._count) as query:
-                    self._compute_weights(query, part, start, low, high, end)
-                next_start = (start + self._n_tasks * KEY_BLOCK).at_most(end - 1)
+                with emitter.loop(self._n_queries) as query:
+                    self._compute_weights(query, part, start, low, high, end_key)
+                next_start = (start + self._n_tasks * KEY_BLOCK).at_most(end_key - 1)
                 self._accumulate_values(part, low, high, next_start)
 
     def _locate(self, query: Value) -> tuple[Value, Value]:
         """Return the head and position of a query."""
         return self._first_head + query % self._kind.group_size, query // self._kind.group_size
 
-    def _partial(self, query: Value, part: Value) -> Pointer:
+    def _locate_partial(self, query: Value, part: Value) -> Pointer:
         head, position = self._locate(query)
         return self._operands.partials.at(self._row, position, part) + head * (PARTIAL_HEADER + self._kind.value_width)
 
     def _load_queries(self) -> None:
         """Pack all queries into the scratch buffer. The last one is repeated to fill the last vector."""
-        with self._emitter.loop(self._count, self._lanes) as first:
-            queries = [(first + index).at_most(self._count - 1) for index in range(self._lanes)]
+        with self._emitter.loop(self._n_queries, self._lanes) as first:
+            queries = [(first + index).at_most(self._n_queries - 1) for index in range(self._lanes)]
             rows = [self._operands.queries.at(self._row, *self._locate(query)) for query in queries]
             scales = self._blocks.pack_queries(rows, self._queries + first * self._blocks.key_words)
             (self._query_scales + first).store(scales)
@@ -131,8 +134,8 @@ class _DecodeEmitter:
     def _clear_partials(self, part: Value) -> None:
         """Reset each query's online softmax for a part."""
         emitter = self._emitter
-        with emitter.loop(self._count) as query:
-            partial = self._partial(query, part)
+        with emitter.loop(self._n_queries) as query:
+            partial = self._locate_partial(query, part)
             partial.store(emitter.constant([MASKED_SCORE, 0.0]))
             with emitter.loop(self._kind.value_width, self._lanes) as column:
                 (partial + PARTIAL_HEADER + column).store(emitter.constant([0.0] * self._lanes))
@@ -145,13 +148,13 @@ class _DecodeEmitter:
         n_heads = self._kind.group_size
         tile_heads = math.ceil(n_heads / self._n_head_tiles)
         heads_in_full_tiles = n_heads - n_heads % tile_heads
-        with self._emitter.loop(self._count, n_heads) as first:
+        with self._emitter.loop(self._n_queries, n_heads) as first:
             with self._emitter.loop(heads_in_full_tiles, tile_heads) as head:
                 yield [first + head + index for index in range(tile_heads)]
             if heads_in_full_tiles < n_heads:
                 yield [first + index for index in range(heads_in_full_tiles, n_heads)]
 
-    def _prefetch(self, row: Row, packing_passes: int) -> Progress:
+    def _plan_prefetch(self, row: Row, packing_passes: int) -> Progress:
         return self._blocks.prefetch(row, packing_passes + self._n_head_tiles, (self._length - 1) * self._n_head_tiles)
 
     def _multiply_keys(self, low: Value, high: Value) -> None:
@@ -159,15 +162,15 @@ class _DecodeEmitter:
         emitter = self._emitter
         blocks = self._blocks
         lanes = self._lanes
-        words = self._blocks.key_words
-        progress = self._prefetch(blocks.value_row(low), blocks.per_word)
-        with emitter.loop_between(low, high, self._tile) as key:
-            with emitter.loop(self._tile, lanes) as lane:
-                blocks.pack_keys(key + lane, self._keys + lane, self._tile, progress)
+        key_words = self._blocks.key_words
+        prefetch_more = self._plan_prefetch(blocks.value_row(low), blocks.per_word)
+        with emitter.loop_between(low, high, self._tile_keys) as key:
+            with emitter.loop(self._tile_keys, lanes) as lane:
+                blocks.pack_keys(key + lane, self._keys + lane, self._tile_keys, prefetch_more)
             for queries in self._loop_over_queries():
-                keys = [self._keys + lane for lane in range(0, self._tile, lanes)]
-                rows = [self._queries + query * words for query in queries]
-                products = blocks.multiply(keys, rows, lanes, (self._tile, 1), words, progress)
+                keys = [self._keys + lane for lane in range(0, self._tile_keys, lanes)]
+                rows = [self._queries + query * key_words for query in queries]
+                products = blocks.multiply(keys, rows, lanes, (self._tile_keys, 1), key_words, prefetch_more)
                 for query, vectors in zip(queries, products, strict=True):
                     for index, vector in enumerate(vectors):
                         (self._scores + query * KEY_BLOCK + key + index * lanes).store(vector)
@@ -180,72 +183,75 @@ class _DecodeEmitter:
         emitter = self._emitter
         blocks = self._blocks
         lanes = self._lanes
-        partial = self._partial(query, part)
+        partial = self._locate_partial(query, part)
         scores = self._scores + query * KEY_BLOCK
         head, position = self._locate(query)
-        visible = [bound.convert("trunc", INT) for bound in self._operands.key_range(position)]
-        if self._kind.has_bias:
+        key_range = [bound.convert("trunc", INT) for bound in self._operands.key_range(position)]
+        if self._kind.has_bias:  # Copy the query's additive mask for this block.
             source = self._operands.bias.at(self._row, head, position)
             with emitter.loop_between(low, high) as key:
                 (self._bias + key).store((source + (start + key).at_most(end - 1)).load())
         # Turn the products into masked scores, and find the highest.
         old_highest = partial.load().broadcast(lanes)
         query_scale = (self._query_scales + query).load()
-        largest = Variable(old_highest)
+        lane_maxima = Variable(old_highest)
         with emitter.loop_between(low, high, lanes) as key:
             products = (scores + key).load(lanes)
             key_scales = (blocks.key_scales + key).load(lanes)
             positions = emitter.constant(range(lanes), INT) + (start + key).convert("trunc", INT)
-            score = mask_scores(blocks.score(products, query_scale, key_scales, self._bias + key), positions, *visible)
+            unmasked = blocks.score(products, query_scale, key_scales, self._bias + key)
+            score = mask_scores(unmasked, positions, *key_range)
             (scores + key).store(score)
-            largest.value = largest.value.at_least(score)
-        highest = largest.value.reduce(Value.at_least)
+            lane_maxima.value = lane_maxima.value.at_least(score)
+        highest = lane_maxima.value.reduce(Value.at_least)
         # Exponentiate the scores, and update the part's highest score and sum of weights.
         sums = WeightSums(emitter, blocks, lanes)
         with emitter.loop_between(low, high, lanes) as key:
-            (scores + key).store(
-                sums.add((scores + key).load(lanes) - highest, (blocks.value_scales + key).load(lanes))
-            )
+            target = scores + key
+            target.store(sums.add((scores + key).load(lanes) - highest, (blocks.value_scales + key).load(lanes)))
         correction = softmax_weight(old_highest - highest).reduce(Value.at_least)
         partial.store(highest)
         (partial + 1).store((partial + 1).load().multiply_add(correction, sums.total.value.sum_in_order()))
         (self._corrections + query).store(correction)
         scale = highest.like(1.0)
-        if blocks.is_int16:  # Round the weights in place.
+        if blocks.is_int16:  # Round the weights to int16 in place.
             scale = weight_scale(sums.largest.value.reduce(Value.at_least), sums.scaled_total.value.sum_in_order())
             with emitter.loop_between(low, high, lanes) as key:
                 rounded = round_scaled((scores + key).load(lanes), scale.like(1.0) / scale)
                 (scores.cast("int16") + key).store(rounded.convert("trunc", SHORT))
         (self._weight_scales + query).store(scale)
 
-    def _accumulate_values(self, part: Value, low: Value, high: Value, upcoming: Value) -> None:
-        """Update the part's sums to `sums * correction + weights @ values * scale`. Prefetch the `upcoming` keys."""
+    def _accumulate_values(self, part: Value, low: Value, high: Value, next_start: Value) -> None:
+        """Update the part's weighted values to `sums * correction + weights @ values * scale`.
+
+        Meanwhile, prefetch the keys of the task's next block, which starts at position `next_start`.
+        """
         emitter = self._emitter
         blocks = self._blocks
         lanes = self._lanes
-        slot = self._operands.find_slot(upcoming.convert("trunc", INT))
-        upcoming_rows, _, _ = self._operands.key_parts([emitter.integer(slot)])[0]
-        progress = self._prefetch(upcoming_rows[0], packing_passes=1)
-        columns = range(0, min(self._tile, blocks.strip), lanes)
-        depth = (high - low) // blocks.per_word
+        slot = self._operands.find_slot(next_start.convert("trunc", INT))
+        next_keys, _, _ = self._operands.key_parts([emitter.integer(slot)])[0]
+        prefetch_more = self._plan_prefetch(next_keys[0], packing_passes=1)
+        columns = range(0, min(self._tile_keys, blocks.strip), lanes)
+        n_weight_words = (high - low) // blocks.per_word
         with emitter.loop(self._kind.value_width, blocks.strip) as strip:
-            blocks.pack_values(low, high, strip, self._values, progress)
-            with emitter.loop(blocks.strip, columns.stop) as first:
-                values = [blocks.locate_values(self._values, first + column, low) for column in columns]
+            blocks.pack_values(low, high, strip, self._values, prefetch_more)
+            with emitter.loop(blocks.strip, columns.stop) as first_column:
+                values = [blocks.locate_values(self._values, first_column + column, low) for column in columns]
                 for queries in self._loop_over_queries():
                     weights = [self._scores + query * KEY_BLOCK + low // blocks.per_word for query in queries]
-                    products = blocks.multiply(values, weights, lanes, (lanes, 1), depth, progress)
+                    products = blocks.multiply(values, weights, lanes, (lanes, 1), n_weight_words, prefetch_more)
                     for query, vectors in zip(queries, products, strict=True):
                         correction = (self._corrections + query).load()
                         scale = (self._weight_scales + query).load()
-                        target = self._partial(query, part) + PARTIAL_HEADER + strip + first
+                        target = self._locate_partial(query, part) + PARTIAL_HEADER + strip + first_column
                         for column, vector in zip(columns, vectors, strict=True):
                             sums = target + column
                             sums.store(vector.multiply_add(scale, sums.load(lanes) * correction))
 
 
-def _find_keys(emitter: Emitter, operands: AttentionOperands, length: Value) -> tuple[Value, Value]:
-    """Return the range of keys that any position sees."""
+def _find_visible_keys(emitter: Emitter, operands: AttentionOperands, length: Value) -> tuple[Value, Value]:
+    """Return the start and end of the range that covers the visible keys of all `length` query positions."""
     first = Variable(length.like(NO_KEY))
     end = Variable(length.like(0))
     with emitter.loop(length) as position:
@@ -266,9 +272,9 @@ def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
     @jit(1, 6)
     def kernel(emitter: Emitter) -> None:
         row, position, first_head, end_head, n_parts, length = emitter.integers
-        operands = AttentionOperands(emitter, kind, row, row)
-        first, end = _find_keys(emitter, operands, length)
-        # Only the parts from that of the first block, cyclically, have any keys.
+        operands = AttentionOperands(emitter, kind, row, kv_head=row)  # No key is read, so any KV head will do.
+        first, end = _find_visible_keys(emitter, operands, length)
+        # Only the `n_blocks` parts that follow cyclically from the first block's part have any keys.
         first_block = first // KEY_BLOCK
         _, n_blocks = find_blocks(first, end, residue=row.like(0), modulus=row.like(1))
         with emitter.loop_between(first_head, end_head) as head:
@@ -281,8 +287,8 @@ def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
                 emitter.when(((part - first_block) & (n_parts - 1)).less_than(n_blocks)),
             ):
                 partial = operands.partials.at(row, position, part) + head * (PARTIAL_HEADER + width)
-                softmax = Softmax(partial.load().broadcast(lanes), (partial + 1).load().broadcast(lanes))
-                merged, combine = Softmax(highest.value, total.value).merge(softmax)
+                part_softmax = Softmax(partial.load().broadcast(lanes), (partial + 1).load().broadcast(lanes))
+                merged, combine = Softmax(highest.value, total.value).merge(part_softmax)
                 highest.value = merged.highest
                 total.value = merged.total
                 with emitter.loop(width, lanes) as column:

@@ -43,7 +43,7 @@ def _wrap_updates() -> None:
 
     def wrap(update: Any) -> Any:
         def update_and_fetch(self: Any, keys: mx.array, values: mx.array) -> Any:
-            self.buffers = None  # MLX may move or share them.
+            self.buffers = None  # MLX may now move or share the arrays, so kernels must not write to them.
             is_float16 = getattr(self, "is_float16", False) if self.keys is None else self.keys.dtype == mx.float16
             if is_float16 and keys.dtype == mx.float32:
                 keys = _to_float16(keys)
@@ -85,7 +85,7 @@ class Buffers:
         self.oldest = self.start = 0
 
     def __deepcopy__(self, _memo: object) -> None:
-        """Give up the buffers, which the copy of the cache shares."""
+        """Mark the buffers as shared, since a copy of the cache has the same arrays. The copy gets None."""
         self._is_shared = True
 
     def are_owned_by(self, layer_cache: Any) -> bool:
@@ -95,8 +95,8 @@ class Buffers:
 def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width: int, dtype: mx.Dtype) -> None:
     """Advance a plain, rotating or chunked cache, as if keys of `key_shape` [B, H, L, D] had been appended.
 
-    The buffers are reallocated if they are too small or not the cache's own. `layer_cache.buffers.start` then tells
-    a kernel where to write.
+    The buffers are reallocated if they are too small or not the cache's own, which counts as a capacity of 0.
+    `layer_cache.buffers.start` then tells a kernel where to write.
     """
     buffers = getattr(layer_cache, "buffers", None)
     capacity = buffers.capacity if buffers and buffers.are_owned_by(layer_cache) else 0
@@ -104,48 +104,55 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
     window = getattr(layer_cache, "max_size", None)
     has_index = hasattr(layer_cache, "_idx")
     is_batch = hasattr(layer_cache, "left_padding")
-    index = layer_cache._idx if has_index else layer_cache.offset
-    size = layer_cache.size()
+    write_index = layer_cache._idx if has_index else layer_cache.offset
+    n_cached = layer_cache.size()
     oldest = 0
-    start = index
-    dropped = 0
+    start = write_index
+    n_dropped = 0
     if hasattr(layer_cache, "chunk_size"):
-        start = index - layer_cache.start_position
+        start = write_index - layer_cache.start_position
         if start + length > capacity:  # mlx-lm drops old positions in every step, which would copy the rest.
-            dropped = max(0, start - layer_cache.chunk_size)
-            spans = [(dropped, start)]
-            start = start - dropped
-            capacity = start + length + -(start + length) % CACHE_GROWTH_TOKENS
-            _reallocate(layer_cache, key_shape, value_width, dtype, spans, capacity)
-            layer_cache.start_position += dropped
-    elif window is None or size + length <= window:  # Nothing is dropped.
-        if index + length > capacity:
-            capacity = index + length + -(index + length) % CACHE_GROWTH_TOKENS
-            _reallocate(layer_cache, key_shape, value_width, dtype, [(0, index)], min(capacity, window or capacity))
+            n_dropped = max(0, start - layer_cache.chunk_size)
+            spans = [(n_dropped, start)]
+            start = start - n_dropped
+            _reallocate(layer_cache, key_shape, value_width, dtype, spans, _round_up_capacity(start + length))
+            layer_cache.start_position += n_dropped
+    elif window is None or n_cached + length <= window:  # Nothing is dropped.
+        if write_index + length > capacity:
+            capacity = _round_up_capacity(write_index + length)
+            if window:
+                capacity = min(capacity, window)
+            _reallocate(layer_cache, key_shape, value_width, dtype, [(0, write_index)], capacity)
     elif length == 1 and capacity == window:  # The ring buffer is full, so overwrite its oldest position.
-        index = index % window
-        dropped = 1
-        oldest = index + 1
-        start = index + window
-    else:  # Like mlx-lm, keep the chunk and the window before its first position, in order.
-        n_stored = max(index, size)
-        dropped = max(0, n_stored - (window - 1))
-        spans = [(index + dropped, n_stored), (max(0, dropped - (n_stored - index)), index)]
-        index = start = n_stored - dropped
-        _reallocate(layer_cache, key_shape, value_width, dtype, spans, index + length)
+        write_index = write_index % window
+        n_dropped = 1
+        oldest = write_index + 1
+        start = write_index + window
+    else:  # Like mlx-lm, unroll the ring: keep the last `window - 1` positions in order, followed by the new ones.
+        n_stored = max(write_index, n_cached)
+        n_dropped = max(0, n_stored - (window - 1))
+        older_span = write_index + n_dropped, n_stored
+        newer_span = max(0, n_dropped - (n_stored - write_index)), write_index
+        spans = [older_span, newer_span]
+        write_index = start = n_stored - n_dropped
+        _reallocate(layer_cache, key_shape, value_width, dtype, spans, write_index + length)
     # Update the counters that mlx-lm's own `update_and_fetch` would.
     if has_index:
-        layer_cache._idx = index + length
+        layer_cache._idx = write_index + length
     if is_batch:
         layer_cache.offset = mx.array(np.asarray(layer_cache.offset) + length)
     else:
         layer_cache.offset += length
     if is_batch and window:
-        layer_cache.left_padding = mx.array(np.asarray(layer_cache.left_padding) - dropped)
+        layer_cache.left_padding = mx.array(np.asarray(layer_cache.left_padding) - n_dropped)
         layer_cache._offset = layer_cache._offset + length
         layer_cache.rotated = oldest > 0
     layer_cache.buffers.oldest = oldest
     layer_cache.buffers.start = start
+
+
+def _round_up_capacity(n_positions: int) -> int:
+    return n_positions + -n_positions % CACHE_GROWTH_TOKENS
 
 
 def _reallocate(
@@ -156,23 +163,24 @@ def _reallocate(
     spans: list[tuple[int, int]],
     capacity: int,
 ) -> None:
-    """Move the positions in `spans` to the start of new buffers."""
+    """Give the cache new buffers of `capacity` positions, which start with its old (start, end) index `spans`."""
     _wrap_updates()
     for name, width in (("keys", key_shape[3]), ("values", value_width)):
         old = getattr(layer_cache, name)
         new = mx.empty((*key_shape[:2], capacity, width), dtype)
-        target = _view(new)
-        used = 0
+        target = _view_as_uint16(new)
+        n_copied = 0
         for first, end in spans:
             if first < end:
                 span = old[:, :, first:end]
-                target[:, :, used : used + end - first] = _view(span if span.dtype == dtype else _to_float16(span))
-                used += end - first
-        target[:, :, used:] = 0
+                destination = slice(n_copied, n_copied + end - first)
+                target[:, :, destination] = _view_as_uint16(span if span.dtype == dtype else _to_float16(span))
+                n_copied += end - first
+        target[:, :, n_copied:] = 0
         setattr(layer_cache, name, new)
     layer_cache.buffers = Buffers(layer_cache.keys, layer_cache.values)
 
 
-def _view(array: mx.array) -> Array:
+def _view_as_uint16(array: mx.array) -> Array:
     mx.eval(array)  # An error during NumPy's implicit evaluation would abort the process.
     return np.asarray(array).view(np.uint16)

@@ -25,7 +25,7 @@ def rotate(x: mx.array) -> mx.array:
 
 
 def quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
-    """Rotate keys or values [..., D], and return their words and scales."""
+    """Rotate and quantize keys or values [..., D]. Return the integers, packed in uint32, and each group's scale."""
     *outer, width = x.shape
     operation = _Quantize(f"Quantize bits={bits}", _compile_quantize(width, bits))
     outputs = ((*outer, width * bits // 32), mx.uint32), ((*outer, width // KV_GROUP_SIZE), mx.float16)
@@ -61,7 +61,8 @@ def _compile_quantize(width: int, bits: int) -> CompiledKernel:
             scale = _select_scale(emitter, features, bits, (emitter.scratch + width).cast("float16"))
             (scales.cast("float16") + group).store(scale)
             levels = _round_to_levels(features, scale, bits) + zero_point
-            levels = (levels + 2.0**23).view(INT, KV_GROUP_SIZE)  # Unlike a conversion, this is defined for NaN.
+            # Adding 2**23 leaves the integer in the low bits of the float.
+            levels = (levels + 2.0**23).view(INT, KV_GROUP_SIZE)  # Unlike `fptosi`, this is defined for NaN.
             if bits == 4:
                 even, odd = (levels.shuffle(range(first, KV_GROUP_SIZE, 2)) for first in (0, 1))
                 levels = even | odd << 4
@@ -94,16 +95,19 @@ def _emit_rotation(emitter: Emitter, source: Pointer, target: Pointer, width: in
 
 
 def _select_scale(emitter: Emitter, features: Value, bits: int, candidates: Pointer) -> Value:
-    """Return the float16 scale with the least squared error. `candidates` is scratch space."""
+    """Try a few float16 scales for a group, and return the one with the least squared error.
+
+    `candidates` is scratch space, through which the scales are rounded to float16.
+    """
     lowest = features.reduce(Value.at_most)
     highest = features.reduce(Value.at_least)
     extreme = highest.replace(highest.less_than(lowest * -1.0), lowest)
     # Each candidate scale maps the feature of the largest magnitude to one of these levels.
-    levels = emitter.constant(EXTREME_LEVELS[bits])
-    candidates.store(levels.like(extreme) / levels)
+    extreme_levels = emitter.constant(EXTREME_LEVELS[bits])
+    candidates.store(extreme_levels.like(extreme) / extreme_levels)
     best = Variable(candidates.load())
     least_error = Variable(extreme.like(math.inf))
-    with emitter.loop(levels.lanes) as index:
+    with emitter.loop(extreme_levels.lanes) as index:
         scale = (candidates + index).load()
         residuals = features - _round_to_levels(features, scale, bits) * scale
         error = (residuals * residuals).reduce(operator.add)

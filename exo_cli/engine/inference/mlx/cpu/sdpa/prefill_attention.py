@@ -2,6 +2,9 @@
 
 Each SIMD lane holds one query, so both matmuls multiply vectors by broadcast scalars and the softmax needs no
 horizontal operation. The [L, S] score matrix is never stored, and keys that no query of a tile sees are skipped.
+
+Keys form *blocks* of `KEY_BLOCK` positions, and block i belongs to *part* `i % n_parts`, which has an online softmax of
+its own. A *word* is one float32 or two int16.
 """
 
 import math
@@ -63,14 +66,15 @@ class _PrefillEmitter:
                                             as [word, lane], where a word has adjacent keys.
         bias       [key, lane]              The additive mask of those scores.
 
-    The others have one entry per query: its scale, its range of visible keys, and a `Softmax` for each of the two sums.
-    A `tile` argument is the index of its first query, and `low` is an index in the block.
+    Further arrays have one entry per query: its scale, its range of visible keys, and a `Softmax` for each of the two
+    sums. A `tile` argument is the index of the tile's first query. `low` and `high` are indices of keys in the block.
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind) -> None:
+        """Read the kernel's arguments, size the tiles for this CPU's registers, and lay out the scratch buffer."""
         self._emitter = emitter
         self._kind = kind
-        self._row, self._kv_head, self._first_query, self._count, self._n_parts = emitter.integers
+        self._row, self._kv_head, self._first_query, self._n_queries, self._n_parts = emitter.integers
         self._operands = AttentionOperands(emitter, kind, self._row, self._kv_head)
         scratch = Scratch(emitter)
         blocks = create_block_emitter(emitter, kind, self._operands, scratch)
@@ -87,7 +91,7 @@ class _PrefillEmitter:
         self._query_scales, self._highest, self._totals, self._part_highest, self._part_totals = (
             scratch.allocate(MAX_TASK_QUERIES) for _ in range(5)
         )
-        self._firsts, self._ends = (scratch.allocate(MAX_TASK_QUERIES).cast("int32") for _ in range(2))
+        self._first_keys, self._end_keys = (scratch.allocate(MAX_TASK_QUERIES).cast("int32") for _ in range(2))
 
     def emit(self) -> None:
         """Emit the attention of one task's queries over the keys that they see.
@@ -102,7 +106,7 @@ class _PrefillEmitter:
             with emitter.loop_between(0, n_blocks) as block:
                 block_start = part_start + block * self._n_parts * KEY_BLOCK
                 self._load_block(block_start, first_key, end_key)
-                with emitter.loop(self._count, self._lanes) as tile:
+                with emitter.loop(self._n_queries, self._lanes) as tile:
                     # If the part has only this block, all tiles use the same memory, which stays in the cache.
                     is_only_block = n_blocks.less_than(2)
                     sums = self._part_sums + tile.replace(is_only_block, 0) * self._kind.value_width
@@ -115,14 +119,14 @@ class _PrefillEmitter:
                         self._merge_part(tile, sums)
         self._store_output()
 
-    def _find_keys(self, start: Value, first: Value, end: Value) -> tuple[Value, Value]:
-        """Return the indices in a block of a range of positions, widened to the keys that are processed together."""
+    def _clip_to_block(self, start: Value, first: Value, end: Value) -> tuple[Value, Value]:
+        """Convert positions `first` and `end` to indices in the block at `start`, rounded outward to whole tiles."""
         high = (end - start).at_most(KEY_BLOCK) + (self._key_multiple - 1)
         return (first - start).at_least(0) & -self._key_multiple, high & -self._key_multiple
 
     def _locate(self, query: Value) -> tuple[Value, Value]:
         """Return the head and position of one of the task's queries. The last one also fills the last tile."""
-        index = self._first_query + query.at_most(self._count - 1)
+        index = self._first_query + query.at_most(self._n_queries - 1)
         group_size = self._kind.group_size
         return self._kv_head * group_size + index % group_size, index // group_size
 
@@ -131,14 +135,17 @@ class _PrefillEmitter:
             (sums + feature * self._lanes).store(self._emitter.constant([0.0] * self._lanes))
 
     def _load_queries(self) -> tuple[Value, Value]:
-        """Transpose the queries, start their softmax from the sinks, and return the range of keys that any sees."""
+        """Pack the task's queries into tiles, and initialize each one's sums, softmax and range of visible keys.
+
+        Return the start and end of the range that covers the visible keys of all queries.
+        """
         emitter = self._emitter
         lanes = self._lanes
         blocks = self._blocks
         operands = self._operands
         task_first = Variable(self._row.like(NO_KEY))
         task_end = Variable(self._row.like(0))
-        with emitter.loop(self._count, lanes) as tile:
+        with emitter.loop(self._n_queries, lanes) as tile:
             self._clear(self._sums + tile * self._kind.value_width)
             with emitter.loop(lanes, blocks.lanes) as lane:
                 rows = [operands.queries.at(self._row, *self._locate(tile + lane + i)) for i in range(blocks.lanes)]
@@ -150,8 +157,8 @@ class _PrefillEmitter:
                 first, end = operands.key_range(position)
                 (self._highest + query).store(softmax.highest)
                 (self._totals + query).store(softmax.total)
-                (self._firsts + query).store(first.convert("trunc", INT))
-                (self._ends + query).store(end.convert("trunc", INT))
+                (self._first_keys + query).store(first.convert("trunc", INT))
+                (self._end_keys + query).store(end.convert("trunc", INT))
                 task_first.value, task_end.value = task_first.value.at_most(first), task_end.value.at_least(end)
         return task_first.value, task_end.value
 
@@ -159,7 +166,7 @@ class _PrefillEmitter:
         """Pack the keys and values of the block at position `start`, as far as they lie in `range(first, end)`."""
         emitter = self._emitter
         blocks = self._blocks
-        low, high = self._find_keys(start, first, end)
+        low, high = self._clip_to_block(start, first, end)
         blocks.select_block(start, first, end)
         progress = blocks.prefetch(blocks.value_row(low), blocks.per_word)
         with emitter.loop_between(low, high, blocks.lanes) as key:
@@ -174,17 +181,17 @@ class _PrefillEmitter:
         self._clear(sums)
 
     def _attend(self, tile: Value, sums: Pointer, start: Value, end: Value) -> None:
-        """Add the loaded block, which is at position `start`, to a tile's part."""
-        tile_first = (self._firsts + tile).load(self._lanes).reduce(Value.at_most).convert("sext", LONG)
-        tile_end = (self._ends + tile).load(self._lanes).reduce(Value.at_least).convert("sext", LONG)
-        low, high = self._find_keys(start, tile_first, tile_end)
+        """Update a tile's online softmax and `sums` with the loaded block at `start`, if the tile sees any of it."""
+        tile_first = (self._first_keys + tile).load(self._lanes).reduce(Value.at_most).convert("sext", LONG)
+        tile_end = (self._end_keys + tile).load(self._lanes).reduce(Value.at_least).convert("sext", LONG)
+        low, high = self._clip_to_block(start, tile_first, tile_end)
         with self._emitter.when(low.less_than(high)):
-            count = high - low
+            n_keys = high - low
             if self._kind.has_bias:
-                self._load_bias(tile, start + low, count, end)
-            highest = self._compute_scores(tile, start, low, count)
-            correction, scale = self._compute_weights(tile, low, count, highest)
-            self._accumulate_values(sums, low, count, correction, scale)
+                self._load_bias(tile, start + low, n_keys, end)
+            highest = self._compute_scores(tile, start, low, n_keys)
+            correction, scale = self._compute_weights(tile, low, n_keys, highest)
+            self._accumulate_values(sums, low, n_keys, correction, scale)
 
     def _load_bias(self, tile: Value, start: Value, count: Value, end: Value) -> None:
         """Copy a tile's additive mask for `count` keys from position `start`, transposed to [key, lane]."""
@@ -194,28 +201,29 @@ class _PrefillEmitter:
                 (self._bias + key * self._lanes + lane).store((source + (start + key).at_most(end - 1)).load())
 
     def _compute_scores(self, tile: Value, start: Value, low: Value, count: Value) -> Value:
-        """Store a tile's scores for `count` keys of the block from `low`, and return each query's highest in the part.
+        """Store a tile's masked scores for `count` keys from index `low` of the block at position `start`.
 
-        Row 0 of the scores [key, lane] belongs to position `start + low`.
+        Return each query's highest score so far in the current part. Row 0 of the scores [key, lane] is key `low`.
         """
         emitter = self._emitter
         lanes = self._lanes
         blocks = self._blocks
-        words = self._blocks.key_words
+        key_words = self._blocks.key_words
         highest = Variable((self._part_highest + tile).load(lanes))
         with emitter.loop(count, self._key_tile) as key:
-            rows = [self._keys + (low + key) * words + index * words for index in range(self._key_tile)]
-            products = self._multiply(self._queries + tile * words, rows, stride=1, depth=words)
+            rows = [self._keys + (low + key) * key_words + index * key_words for index in range(self._key_tile)]
+            products = self._multiply(self._queries + tile * key_words, rows, stride=1, depth=key_words)
             for index, product in enumerate(products):
                 (self._scores + (key + index) * lanes).store(product)
-        firsts = (self._firsts + tile).load(lanes)
-        ends = (self._ends + tile).load(lanes)
-        scales = (self._query_scales + tile).load(lanes)
+        first_keys = (self._first_keys + tile).load(lanes)
+        end_keys = (self._end_keys + tile).load(lanes)
+        query_scales = (self._query_scales + tile).load(lanes)
         with emitter.loop(count) as key:
             row = self._scores + key * lanes
             key_scale = (blocks.key_scales + low + key).load()
-            scores = blocks.score(row.load(lanes), scales, key_scale, self._bias + key * lanes)
-            scores = mask_scores(scores, firsts.like((start + low + key).convert("trunc", INT)), firsts, ends)
+            scores = blocks.score(row.load(lanes), query_scales, key_scale, self._bias + key * lanes)
+            position = first_keys.like((start + low + key).convert("trunc", INT))
+            scores = mask_scores(scores, position, first_keys, end_keys)
             row.store(scores)
             highest.value = highest.value.at_least(scores)
         return highest.value
@@ -231,7 +239,7 @@ class _PrefillEmitter:
         scores = self._scores
         correction = softmax_weight((self._part_highest + tile).load(lanes) - highest)
         total, scaled_total, largest = (emitter.accumulator(lanes) for _ in range(3))
-        # Add the keys in the order of the decode kernel: those of each of its lanes, and then the lanes.
+        # To round like the decode kernel, sum every `blocks.lanes`-th key first, and then add up those sums.
         with emitter.loop(blocks.lanes) as first:
             sums = WeightSums(emitter, blocks, lanes)
             with emitter.loop(count, blocks.lanes) as key:
@@ -245,6 +253,7 @@ class _PrefillEmitter:
         (self._part_totals + tile).store((self._part_totals + tile).load(lanes).multiply_add(correction, total.value))
         if not blocks.is_int16:
             return correction, correction.like(1.0)
+        # Round the weights to int16, and pack those of two adjacent keys into each word.
         scale = weight_scale(largest.value, scaled_total.value)
         inverse = scale.like(1.0) / scale
         with emitter.loop(count // 2) as word:
@@ -290,7 +299,7 @@ class _PrefillEmitter:
         emitter = self._emitter
         lanes = self._lanes
         width = self._kind.value_width
-        with emitter.loop(self._count) as query:
+        with emitter.loop(self._n_queries) as query:
             tile = query & -lanes  # Rounds down to the tile's first query.
             out = self._operands.out.at(self._row, *self._locate(query))
             sums = self._sums + tile * width + (query - tile)

@@ -1,4 +1,4 @@
-"""Packs the blocks of a quantized cache as int16 words, without converting its levels to floats.
+"""Packs the blocks of a quantized cache as int16 words, without converting its *levels* (the integers) to floats.
 
 A row's largest scale becomes the scale of the packed row. Each group's own scale becomes a 16-bit fraction of it, the
 *multiplier*, which one instruction applies to a vector of levels.
@@ -51,25 +51,25 @@ class _QuantizedBlockEmitter(BlockEmitter):
         """Pack `lanes` keys like the base class, multiplying their levels by each group's multiplier."""
         lanes = self.lanes
         [(rows, _, width)] = self.key_rows(key, lanes)
-        scales, multipliers = self._measure(rows, width, _MAX_KEY_NORM / math.sqrt(width))
+        scales, multipliers = self._compute_scales(rows, width, _MAX_KEY_NORM / math.sqrt(width))
         (self.key_scales + key).store(scales)
         for group, multiplier in enumerate(multipliers):
             (self._key_multipliers + group * lanes).store(pack_pair(multiplier, multiplier))
         with self._emitter.loop(width, 2 * lanes) as column:
             progress(2 * lanes * lanes)
-            words = self._key_multipliers + column // KV_GROUP_SIZE * lanes
-            order = [lane + side for lane in range(lanes) for side in (0, lanes)]  # As in a packed query.
+            group_multipliers = self._key_multipliers + column // KV_GROUP_SIZE * lanes
+            order = [lane + side for lane in range(lanes) for side in (0, lanes)]  # Pair features like a query.
             vectors = []
             for index, row in enumerate(rows):
                 levels = _as_quantized(row + column).load_levels(2 * lanes).shuffle(order)
-                vectors.append(_scale_levels(levels, words + index))
+                vectors.append(_scale_levels(levels, group_multipliers + index))
             self._store_words(vectors, target, column, tile)
 
     def measure_values(self, low: Value, high: Value) -> None:
         """Store the scale of each value row in a range of keys, and the multipliers of its groups."""
         with self._emitter.loop_between(low, high, self.lanes) as key:
             rows = [self.value_row(key + index) for index in range(self.lanes)]
-            scales, multipliers = self._measure(rows, self._kind.value_width, MAX_VALUE)
+            scales, multipliers = self._compute_scales(rows, self._kind.value_width, MAX_VALUE)
             (self.value_scales + key).store(scales)
             for group, multiplier in enumerate(multipliers):
                 (self._value_multipliers + group * KEY_BLOCK + key).store(multiplier.convert("trunc", SHORT))
@@ -88,8 +88,8 @@ class _QuantizedBlockEmitter(BlockEmitter):
                 vector = _scale_levels(first.shuffle(order, second), multipliers)
                 self.locate_values(target, key.like(feature), key).store(vector)
 
-    def _measure(self, rows: Sequence[Row], width: int, limit: float) -> tuple[Value, list[Value]]:
-        """Return the scales of `lanes` rows whose packed features are within `limit`, and each group's multipliers."""
+    def _compute_scales(self, rows: Sequence[Row], width: int, limit: float) -> tuple[Value, list[Value]]:
+        """Return the scales that keep `lanes` packed rows within `limit`, and a vector of multipliers per group."""
         n_groups = width // KV_GROUP_SIZE
         lanes = self.lanes
         # Concatenate the rows' stored scales, then split them into a vector per group, with a lane per row.
@@ -98,10 +98,11 @@ class _QuantizedBlockEmitter(BlockEmitter):
             stored = [a.shuffle(range(2 * a.lanes), b) for a, b in zip(stored[::2], stored[1::2], strict=True)]
         groups = [stored[0].shuffle(range(group, lanes * n_groups, n_groups)) for group in range(n_groups)]
         # The magnitudes of floats are ordered like their bits, with NaN above all others.
-        largest = _extend(functools.reduce(Value.at_least, (group & 0x7FFF for group in groups))).at_least(1e-8)
+        largest_bits = functools.reduce(Value.at_least, (group & 0x7FFF for group in groups))
+        largest = _float16_bits_to_float32(largest_bits).at_least(1e-8)
         inverse = largest.like(limit) / largest
         scales = largest * ((1 << (self._kind.bits - 1)) / limit)
-        return scales, [round_scaled(_extend(group), inverse) for group in groups]
+        return scales, [round_scaled(_float16_bits_to_float32(group), inverse) for group in groups]
 
 
 def _as_quantized(row: Row) -> QuantizedRow:
@@ -109,7 +110,7 @@ def _as_quantized(row: Row) -> QuantizedRow:
     return row
 
 
-def _extend(bits: Value) -> Value:
+def _float16_bits_to_float32(bits: Value) -> Value:
     return bits.view(IR_TYPES["float16"], bits.lanes).convert("fpext", FLOAT)
 
 
