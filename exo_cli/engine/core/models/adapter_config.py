@@ -40,7 +40,7 @@ class AdapterConfig:
     alpha_patterns: Mapping[re.Pattern[str], float] = field(default_factory=dict)
 
     def scale(self, module: str, rank: int) -> float:
-        """Return the factor of the update `B @ A` to a module, given its name in the adapter."""
+        """Return the factor on a module's update `B @ A`. The first matching alpha pattern overrides `alpha`."""
         names = module, f"{module}.weight"  # `target_parameters` names a router by its weight.
         alpha = self.alpha
         for pattern, module_alpha in self.alpha_patterns.items():
@@ -79,11 +79,14 @@ def parse_adapter_config(config: Mapping[str, object]) -> AdapterConfig:
 
 
 def _parse_peft_config(config: Mapping[str, object]) -> AdapterConfig:
+    """Parse a config that PEFT wrote. Only plain LoRA is accepted, so every unknown setting must be off."""
     _require(config, "peft_type", ("LORA",))
     _require(config, "task_type", (None, "CAUSAL_LM"))
     _require(config, "init_lora_weights", (None, *_PLAIN_INITIALIZATIONS))
-    for key in sorted(config.keys() - _KNOWN_PEFT_SETTINGS):  # PEFT keeps adding variants, which are off by default.
+    for key in sorted(config.keys() - _KNOWN_PEFT_SETTINGS):  # PEFT keeps adding variants.
         _require(config, key, (None, False, {}, []))
+
+    # Both patterns map a regular expression for module names to a value that overrides the default.
     rank_pattern = config.get("rank_pattern") or {}
     alpha_pattern = config.get("alpha_pattern") or {}
     if not isinstance(rank_pattern, dict) or not isinstance(alpha_pattern, dict):
@@ -95,6 +98,7 @@ def _parse_peft_config(config: Mapping[str, object]) -> AdapterConfig:
         }
     except re.error as error:
         raise ValueError(f"{ADAPTER_CONFIG}: alpha_pattern has an invalid regular expression: {error}") from None
+
     base_model = config.get("base_model_name_or_path")
     revision = config.get("revision")
     revision_suffix = f"@{revision}" if revision else ""

@@ -35,15 +35,15 @@ TRANSFORMER_CONFIG = "sentence_bert_config.json"
 def read_pooling_settings(
     has_file: Callable[[str], bool], read: Callable[[str], Mapping[str, object]]
 ) -> dict[str, object]:
-    """Return the keys that a sentence-transformers model adds to its config for `card_from_config`."""
+    """Return the extra config keys that `card_from_config` needs for a sentence-transformers model, else nothing."""
 
-    def get(file: str, key: str) -> object:
+    def read_key(file: str, key: str) -> object:
         return read(file).get(key) if has_file(file) else None
 
-    if not has_file(MODULES_FILE) or get(SENTENCE_CONFIG, "model_type") not in (None, "SentenceTransformer"):
+    if not has_file(MODULES_FILE) or read_key(SENTENCE_CONFIG, "model_type") not in (None, "SentenceTransformer"):
         return {}
-    limit = get(TRANSFORMER_CONFIG, "max_seq_length") or get("tokenizer_config.json", "model_max_length")
-    return {"has_pooling": True, "max_seq_length": limit}
+    max_length = read_key(TRANSFORMER_CONFIG, "max_seq_length") or read_key("tokenizer_config.json", "model_max_length")
+    return {"has_pooling": True, "max_seq_length": max_length}
 
 
 def capabilities_from_config(config: Mapping[str, object], *, has_pooling: bool) -> tuple[Capability, ...] | None:
@@ -55,13 +55,13 @@ def capabilities_from_config(config: Mapping[str, object], *, has_pooling: bool)
     classes = config.get("architectures")
     labels = config.get("id2label")
     model_class = str(classes[0]) if isinstance(classes, list) and classes else ""
-    family = str(config.get("model_type"))
-    # A decoder that exo cannot embed with may still generate text.
-    if has_pooling and (family in EMBEDDING_MODULES or not model_class.endswith("ForCausalLM")):
+    model_type = str(config.get("model_type"))
+    # Pooling marks an embedding model, except on a causal LM that exo cannot embed with: that still generates text.
+    if has_pooling and (model_type in EMBEDDING_MODULES or not model_class.endswith("ForCausalLM")):
         return ("embedding",)
     if model_class.endswith("ForSequenceClassification"):
         n_labels = len(labels) if isinstance(labels, dict) else config.get("num_labels")
         return ("rerank",) if n_labels == 1 else None
-    if family in ENCODER_MODULES and model_class.endswith(("Model", "ForMaskedLM")):
+    if model_type in ENCODER_MODULES and model_class.endswith(("Model", "ForMaskedLM")):
         return ("embedding",)
     return ("completion", "vision") if supports_image_input(config) else None

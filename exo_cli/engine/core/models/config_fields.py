@@ -14,7 +14,7 @@ def get_text_fields(config: Config) -> Config:
 
 
 def read_size(fields: Mapping[str, object], *keys: str, default: int = 0) -> int:
-    """Return the first plausible dimension among `keys`."""
+    """Return the value of the first of `keys` that is an integer from 1 to `_MAX_SIZE`, or else `default`."""
     for key in keys:
         size = fields.get(key)
         if type(size) is int and 0 < size <= _MAX_SIZE:
@@ -38,18 +38,18 @@ def list_moe_flags(fields: Config) -> list[bool]:
 
 
 def get_rope_parameters(fields: Config, layer_type: str = "full_attention") -> Config:
-    """Return the RoPE settings of one type of layer, from either style of config. `rope_type` is always set."""
+    """Return a layer type's RoPE settings, merged from old and new config styles. `rope_type` is always set."""
     parameters = fields.get("rope_parameters") or {}
     if has_rope_per_layer_type(fields):
         parameters = parameters.get(layer_type) or {}
-    inherited = {key: fields[key] for key in ("rope_theta", "partial_rotary_factor") if fields.get(key) is not None}
+    top_level = {key: fields[key] for key in ("rope_theta", "partial_rotary_factor") if fields.get(key) is not None}
     # As in transformers, `rope_scaling` wins. Model cards tell users to add it for long contexts.
     scaling: Config = {}
     if layer_type == "full_attention":
         scaling = fields.get("rope_scaling") or {}
     stated_types = (source.get(key) for source in (scaling, parameters) for key in ("rope_type", "type"))
     rope_type = next(filter(None, stated_types), "default")
-    return {**inherited, **parameters, **scaling, "rope_type": rope_type, "type": rope_type}
+    return {**top_level, **parameters, **scaling, "rope_type": rope_type, "type": rope_type}
 
 
 def has_rope_per_layer_type(fields: Config) -> bool:

@@ -33,7 +33,10 @@ _SCALAR_GATE_COPIES, _CHANNEL_GATE_COPIES = 14, 28
 
 @dataclass(frozen=True, slots=True)
 class _Block:
-    """Half of a layer: its token mixer or its MLP."""
+    """Half of a layer: its token mixer (attention or a recurrent module) or its MLP. Sizes count elements.
+
+    `n_replicated` weights are on every tensor-parallel rank, and `n_inactive` are in experts that a token skips.
+    """
 
     n_weights: int = 0
     activation_size: int = 0
@@ -61,24 +64,27 @@ class CardDimensions(NamedTuple):
 
 
 def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> ModelLayout:
-    """Describe each layer, given the language model's config. The stored bytes are divided by weight counts."""
+    """Describe each layer's weights and cache, given the language model's config.
+
+    The files' size is known only in total, so each layer gets a part in proportion to its estimated bits.
+    """
     config = _Config(card, fields)
     blocks = [config.blocks(index) for index in range(card.n_layers)]
-    mixer_bits = config.layer_bits(_MIXER_MATRIX, 4)
-    mlp_bits = config.layer_bits(_MLP_MATRIX, 3)
-    shares = [
+    mixer_bits = config.layer_bits(_MIXER_MATRIX, n_matrices=4)
+    mlp_bits = config.layer_bits(_MLP_MATRIX, n_matrices=3)
+    bits_per_layer = [
         max(1, int(mixer.n_weights * mixer_bits[index] + mlp.n_weights * mlp_bits[index]))
         for index, (mixer, mlp) in enumerate(blocks)
     ]
     # The card's figure omits the scales and biases of a quantized embedding.
     embedding_bytes = int(card.embedding_bytes * config.stored_bits(card.bits) / max(1, card.bits or 16))
-    total_bytes = max(0, card.storage_bytes - embedding_bytes)
-    total_shares = sum(shares)
-    # A model that is run as a black box computes logits for every position.
+    all_layers_bytes = max(0, card.storage_bytes - embedding_bytes)
+    total_bits = sum(bits_per_layer)
+    # An unlisted architecture runs its own forward pass, which computes logits for every position.
     logits_size = 0 if config.is_known else card.vocab_size
     layers = []
-    for (mixer, mlp), share in zip(blocks, shares, strict=True):
-        weight_bytes = total_bytes * share // total_shares
+    for (mixer, mlp), layer_bits in zip(blocks, bits_per_layer, strict=True):
+        weight_bytes = all_layers_bytes * layer_bits // total_bits
         n_weights = max(1, mixer.n_weights + mlp.n_weights)
         layers.append(
             LayerSpec(
@@ -104,7 +110,7 @@ def list_blocks(fields: Mapping[str, object]) -> list[str]:
 
 
 def _find_layout(model_type: str, fields: Mapping[str, object]) -> CacheLayout:
-    """Return the layout of a listed architecture."""
+    """Return the cache layout of a listed architecture. A wrapper has the layout of its inner text model."""
     family = find_family(model_type)
     if model_type in family.wrappers:  # In mlx-lm, a wrapper gives every layer a full cache.
         return find_family(str(fields.get("model_type"))).layout._replace(window_period=None)
@@ -112,7 +118,10 @@ def _find_layout(model_type: str, fields: Mapping[str, object]) -> CacheLayout:
 
 
 class _Config:
-    """An untrusted config. Implausible values count as missing, and are left for the loader to report."""
+    """An untrusted config. Implausible values count as missing, and are left for the loader to report.
+
+    `is_known` is whether exo lists the architecture, and so knows which caches mlx-lm builds for it.
+    """
 
     def __init__(self, card: CardDimensions, fields: Mapping[str, object]) -> None:
         self._card = card
@@ -138,19 +147,22 @@ class _Config:
         return weight_bits + overhead_bits
 
     def layer_bits(self, pattern: re.Pattern[str], n_matrices: int) -> list[float]:
-        """Return each layer's mean bits per weight in the matching matrices, which mixed quantization varies."""
-        default = self.stored_bits(self._card.bits)
+        """Return each layer's mean bits per weight over its `n_matrices` matrices whose names match `pattern`.
+
+        Mixed quantization overrides the default for some matrices. An override of True keeps the default.
+        """
+        default_bits = self.stored_bits(self._card.bits)
         extra_bits = defaultdict[int, list[float]](list)
         for path, override in as_mapping(self._fields.get("quantization")).items():
             if pattern.search(path) and override is not True:
                 bits = self.stored_bits(read_size(as_mapping(override), "bits"))
-                extra_bits[parse_layer_index(path)].append(bits - default)
+                extra_bits[parse_layer_index(path)].append(bits - default_bits)
         per_layer = (extra_bits[index] for index in range(self._card.n_layers))
-        return [default + sum(extra) / max(n_matrices, len(extra)) for extra in per_layer]
+        return [default_bits + sum(extra) / max(n_matrices, len(extra)) for extra in per_layer]
 
     def blocks(self, index: int) -> tuple[_Block, _Block]:
         """Return a layer's token mixer and MLP."""
-        if self._block_kinds:
+        if self._block_kinds:  # Each layer has only one of the two, and the other half stays empty.
             block = self._block_kinds[index]
             if block in ("-", "E"):  # A dense MLP, or experts.
                 return _Block(), self._mlp(index, is_moe=block == "E", n_matrices=2)
@@ -170,10 +182,11 @@ class _Config:
         return (index + 1) % self._size("full_attention_interval", default=4) == 0
 
     def count_scan_values(self) -> int:
-        """Return the `scan_size` of the model's gated delta layers, or 0 if it has none."""
+        """Return the temporary float32 values per token of a gated delta layer's chunked scan, or 0 without one."""
         if n_heads := self._size("linear_num_value_heads"):
             head_dim = max(self._size("linear_key_head_dim"), self._size("linear_value_head_dim"))
             return _SCALAR_GATE_COPIES * n_heads * head_dim
+        # Otherwise it may be Kimi's delta attention (KDA), which has a gate per channel and several styles of config.
         nested = as_mapping(self._fields.get("linear_attn_config"))
         n_heads = read_size(nested, "num_heads") or self._size("linear_num_heads")
         if not n_heads and any(key.startswith("kda_") for key in self._fields):
@@ -182,16 +195,18 @@ class _Config:
         return _CHANNEL_GATE_COPIES * n_heads * head_dim
 
     def _is_sliding(self, index: int) -> bool:
+        """Return whether mlx-lm gives a layer a sliding-window cache: by `layer_types`, or else by a fixed period."""
         if self._layout.window_period is None:
             return False
         layer_types = as_sequence(self._fields.get("layer_types"))
-        follows_interval = find_family(self._card.family).config.layer_interval_key
-        if index < len(layer_types) and not follows_interval:
+        ignores_layer_types = find_family(self._card.family).config.layer_interval_key
+        if index < len(layer_types) and not ignores_layer_types:
             return layer_types[index] == "sliding_attention"
         period = self._size("sliding_window_pattern", default=self._layout.window_period)
         return (index + 1) % period != 0
 
     def _head_shape(self, index: int) -> HeadShape:
+        """Return a layer's head counts and head size. A layer that reuses an earlier one's cache has no KV heads."""
         shape = HeadShape(self._card.n_heads, self._card.n_kv_heads, self._card.head_dim)
         if self._layout.read_head_shape:
             shape = self._layout.read_head_shape(self._fields, shape, self._is_sliding(index))
@@ -207,10 +222,10 @@ class _Config:
         spec = grouped_query_attention(n_heads, n_kv_heads, head_dim, window or None, can_quantize=can_quantize)
         if not (self.is_known and self._layout.is_fused):
             spec = spec.model_copy(update={"is_fused": False})
-        # Queries and outputs have a row per head, and so has the gate of gated attention.
-        n_per_head = 3 if self._layout.mixer == "gated_delta" else 2
-        width = (n_per_head * n_heads + 2 * n_kv_heads) * head_dim
-        return _Block(n_weights=self._hidden * width, activation_size=width, attention=spec)
+        # The query and output projections span all heads. So does the attention gate of a gated delta model.
+        n_query_projections = 3 if self._layout.mixer == "gated_delta" else 2
+        projected_size = (n_query_projections * n_heads + 2 * n_kv_heads) * head_dim
+        return _Block(n_weights=self._hidden * projected_size, activation_size=projected_size, attention=spec)
 
     def _latent_attention(self) -> _Block:
         """Describe multi-head latent attention. Every tensor-parallel rank holds its down projections and indexer."""
@@ -221,24 +236,25 @@ class _Config:
         key_dim = self._size("qk_nope_head_dim", default=128)
         value_dim = self._size("v_head_dim", default=128)
         index_dim = self._size("index_head_dim", default=128) if self._layout.mixer == "sparse_latent" else 0
-        spec = AttentionSpec(
+        attention = AttentionSpec(
             n_heads=n_heads,
             n_kv_heads=1,
             # The indexer has only keys, but its cache also allocates values.
             kv_size=kv_rank + rope_dim + 2 * index_dim,
             expanded_size=key_dim + value_dim,
         )
-        if self._layout.mixer == "expanded_latent":
+        if self._layout.mixer == "expanded_latent":  # It caches each head's keys and values, not the latent vector.
             can_quantize = (key_dim + rope_dim) % KV_GROUP_SIZE == 0 and value_dim % KV_GROUP_SIZE == 0
             group_size = KV_GROUP_SIZE if can_quantize else None
             kv_size = key_dim + rope_dim + value_dim
-            spec = AttentionSpec(n_heads=n_heads, n_kv_heads=n_heads, kv_size=kv_size, kv_group_size=group_size)
+            attention = AttentionSpec(n_heads=n_heads, n_kv_heads=n_heads, kv_size=kv_size, kv_group_size=group_size)
+
         n_replicated = self._hidden * (q_rank + kv_rank + rope_dim + index_dim)
         n_replicated += q_rank * self._size("index_n_heads") * index_dim
-        per_head = (q_rank or self._hidden) * (key_dim + rope_dim) + kv_rank * (key_dim + value_dim)
-        n_weights = n_replicated + n_heads * (per_head + value_dim * self._hidden)
+        up_weights_per_head = (q_rank or self._hidden) * (key_dim + rope_dim) + kv_rank * (key_dim + value_dim)
+        n_weights = n_replicated + n_heads * (up_weights_per_head + value_dim * self._hidden)
         activation_size = n_heads * (key_dim + rope_dim + value_dim)
-        return _Block(n_weights, activation_size, n_replicated, attention=spec)
+        return _Block(n_weights, activation_size, n_replicated, attention=attention)
 
     def _gated_delta_net(self) -> _Block:
         key_dim = self._size("linear_key_head_dim", default=192)
@@ -255,6 +271,7 @@ class _Config:
         return self._recurrent(inner, state_dim, self._size("n_groups"), self._size("conv_kernel"), scan_size)
 
     def _recurrent(self, inner: int, state_dim: int, n_groups: int, kernel: int, scan_size: int = 0) -> _Block:
+        """Describe a Mamba-2 or gated delta block of width `inner`, whose convolution spans `kernel` positions."""
         conv_dim = inner + 2 * n_groups * state_dim
         return _Block(
             n_weights=self._hidden * (conv_dim + 2 * inner),
@@ -264,6 +281,7 @@ class _Config:
         )
 
     def _is_moe(self, index: int) -> bool:
+        """Return whether a layer has experts: by the config's flags, else the family's rule, else the usual keys."""
         flags = as_sequence(self._fields.get("is_moe_layer"))
         if index < len(flags):
             return bool(flags[index])
@@ -285,6 +303,7 @@ class _Config:
             inner *= 2
         if not is_moe:
             return _Block(n_matrices * hidden * inner, mlp_activation_size(hidden, inner))
+
         expert_inner = self._size("moe_intermediate_size", default=inner)
         shared_inner = self._size(
             "shared_expert_intermediate_size",
@@ -292,14 +311,14 @@ class _Config:
             "share_expert_dim",
             default=inner if self._layout.has_mlp_beside_experts else self._size("n_shared_experts") * expert_inner,
         )
-        n_routed = self._n_experts * self._size("moe_latent_size", default=hidden) * expert_inner
-        n_active = self._size("num_experts_per_tok", "moe_top_k", "top_k_experts", default=8)
-        n_router = self._n_experts * hidden
-        n_idle_experts = max(0, self._n_experts - n_active)
-        routed_activations = n_active * mlp_activation_size(hidden, expert_inner)
+        routed_matrix_weights = self._n_experts * self._size("moe_latent_size", default=hidden) * expert_inner
+        n_active_experts = self._size("num_experts_per_tok", "moe_top_k", "top_k_experts", default=8)
+        router_weights = self._n_experts * hidden
+        n_idle_experts = max(0, self._n_experts - n_active_experts)
+        routed_activations = n_active_experts * mlp_activation_size(hidden, expert_inner)
         return _Block(
-            n_weights=n_matrices * (n_routed + hidden * shared_inner) + n_router,
+            n_weights=n_matrices * (routed_matrix_weights + hidden * shared_inner) + router_weights,
             activation_size=routed_activations + mlp_activation_size(hidden, shared_inner),
-            n_replicated=n_router,
-            n_inactive=n_matrices * n_routed * n_idle_experts // max(1, self._n_experts),
+            n_replicated=router_weights,
+            n_inactive=n_matrices * routed_matrix_weights * n_idle_experts // max(1, self._n_experts),
         )

@@ -26,20 +26,21 @@ def card_from_pipeline_config(model_id: str, config: Mapping[str, object], stora
     transformer = component_config(config, "transformer")
     pipeline = str(config.get("_class_name", "unknown"))
 
-    def size(*keys: str, default: int) -> int:
+    def transformer_size(*keys: str, default: int) -> int:
         for key in keys:
             if value := parse_optional_size(transformer.get(key)):
                 return value
         return default
 
-    n_layers = size("num_layers", "n_layers", default=1)
-    n_heads = size("num_attention_heads", "n_heads", default=32 if n_layers == KLEIN_9B_LAYERS else 24)
-    hidden_size = size("dim", default=n_heads * size("attention_head_dim", default=128))
+    n_layers = transformer_size("num_layers", "n_layers", default=1)
+    default_heads = 32 if n_layers == KLEIN_9B_LAYERS else 24  # FLUX.2 klein 9B, or else 4B.
+    n_heads = transformer_size("num_attention_heads", "n_heads", default=default_heads)
+    hidden_size = transformer_size("dim", default=n_heads * transformer_size("attention_head_dim", default=128))
     channels = component_config(config, "vae").get("block_out_channels")
     vae_channels = parse_optional_size(channels[1]) if isinstance(channels, list) and len(channels) > 1 else None
     return ModelCard(
         model_id=model_id,
-        n_layers=n_layers + size("num_single_layers", default=0),
+        n_layers=n_layers + transformer_size("num_single_layers", default=0),
         hidden_size=hidden_size,
         n_heads=n_heads,
         n_kv_heads=n_heads,
@@ -58,9 +59,10 @@ def card_from_pipeline_config(model_id: str, config: Mapping[str, object], stora
 def diffusion_workspace_bytes(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> int:
     """Estimate the peak size of the activations for one image: the largest stage, in float32."""
     # A FLUX.2 edit also attends to the tokens of the source image.
-    length = (2 if card.family == FLUX2 else 1) * image_tokens + MAX_PROMPT_TOKENS
+    n_tokens = (2 if card.family == FLUX2 else 1) * image_tokens + MAX_PROMPT_TOKENS
     # Only the CPU backend materializes the transformer's attention scores, and unfolds the input of 3x3 convolutions.
-    transformer = 24 * length * card.hidden_size + on_cpu * 2 * card.n_heads * length**2
-    convolution = (14 if on_cpu else 5) * (card.inner_size or 1) * image_tokens * PATCH_SIZE**2
-    vae_attention = 2 * (4 * image_tokens) ** 2
-    return 4 * max(transformer, convolution, vae_attention)
+    score_values = 2 * card.n_heads * n_tokens**2 if on_cpu else 0
+    transformer_values = 24 * n_tokens * card.hidden_size + score_values
+    vae_conv_values = (14 if on_cpu else 5) * (card.inner_size or 1) * image_tokens * PATCH_SIZE**2
+    vae_attention_values = 2 * (4 * image_tokens) ** 2
+    return 4 * max(transformer_values, vae_conv_values, vae_attention_values)

@@ -21,7 +21,8 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
     n_layers = metadata.get_number("block_count") - metadata.get_number("nextn_predict_layers", 0)
     if not 0 < n_layers <= _MAX_LAYERS:
         raise metadata.refuse("block_count")
-    other_epsilon = metadata.get_number("attention.layer_norm_epsilon", 0.0) or None
+    # A default of None makes a key required, so one of the two epsilons must be set.
+    fallback_epsilon = metadata.get_number("attention.layer_norm_epsilon", 0.0) or None
     config: Config = {
         "model_type": architecture.model_type,
         "hidden_size": hidden,
@@ -30,7 +31,7 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
         "num_attention_heads": heads,
         "num_key_value_heads": metadata.get_number("attention.head_count_kv", heads),
         "head_dim": metadata.get_number("attention.key_length", max(1, hidden // heads)),
-        "rms_norm_eps": metadata.get_number("attention.layer_norm_rms_epsilon", other_epsilon, is_real=True),
+        "rms_norm_eps": metadata.get_number("attention.layer_norm_rms_epsilon", fallback_epsilon, is_real=True),
         "max_position_embeddings": metadata.get_number("context_length"),
         "rope_theta": metadata.get_number("rope.freq_base", 10000.0),
         "tie_word_embeddings": "output.weight" not in shapes,
@@ -38,7 +39,8 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
         "mlp_bias": "ffn_up.bias" in shapes,
         **architecture.constants,
     }
-    for key, source in architecture.settings.items():
+
+    for key, source in architecture.settings.items():  # A source is a GGUF key, or a key and its default.
         config[key] = metadata.get_number(source) if isinstance(source, str) else metadata.get_number(*source)
     if scaling := _read_rope_scaling(metadata, config, architecture):
         config["rope_scaling"] = scaling
@@ -49,7 +51,7 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
     for key, value in architecture.required.items():
         metadata.require(key, value)
     for key in architecture.ignored_keys:
-        metadata.get(key)
+        metadata.get(key)  # Marks the key as read.
     if architecture.read_settings:
         architecture.read_settings(metadata, config, shapes)
     metadata.check_all_read()
@@ -57,6 +59,7 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
 
 
 def _read_head_sizes(metadata: GgufMetadata, config: Config, architecture: GgufArchitecture) -> None:
+    """Check that values have the size of keys, and that RoPE covers whole heads or else record which part."""
     head_dim = config["head_dim"]
     metadata.require("attention.value_length", head_dim)
     if architecture.has_partial_rope:
@@ -66,6 +69,7 @@ def _read_head_sizes(metadata: GgufMetadata, config: Config, architecture: GgufA
 
 
 def _read_rope_scaling(metadata: GgufMetadata, config: Config, architecture: GgufArchitecture) -> Config | None:
+    """Return the config's `rope_scaling`, or None if RoPE is unscaled. Only linear and YaRN scaling are supported."""
     factor = metadata.get_number("rope.scaling.factor", metadata.get_number("rope.scale_linear", 1.0))
     match metadata.get("rope.scaling.type"):
         case "none":
@@ -86,9 +90,9 @@ def _read_rope_scaling(metadata: GgufMetadata, config: Config, architecture: Ggu
 
 
 def _read_latent_attention(metadata: GgufMetadata, config: Config) -> None:
-    """Set the head sizes of latent attention.
+    """Set the head sizes of multi-head latent attention in `config`, and its YaRN `mscale`.
 
-    Files with a split `attn_kv_b` describe one latent KV head, and have the real head sizes under other keys.
+    Files with a split `attn_kv_b` describe one latent KV head, and have the real head sizes under `*_mla` keys.
     """
     key_dim = metadata.get_number("attention.key_length_mla", config.pop("head_dim"))
     config.update(

@@ -13,7 +13,7 @@ _MATRICES_PER_MLP = 3
 
 
 def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float) -> ModelCard:
-    """Return the card of `org/name:TAG`, which is only fit for planning.
+    """Estimate the card of the GGUF model `model_id` (`org/name:TAG`). The result is only fit for planning.
 
     Args:
         card: The card of an MLX conversion with as many bits, which must have a layout.
@@ -22,31 +22,35 @@ def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float) -
     assert card.layout is not None, "every card of a language model has a layout"
     is_k_quant = "_K" in parse_hub_name(model_id).tag
     has_whole_blocks = card.hidden_size % _K_BLOCK_SIZE == 0
-    growth = 1.0
+    size_ratio = 1.0
     if is_k_quant:
-        growth = _K_QUANT_GROWTH if has_whole_blocks else _FALLBACK_GROWTH
-    specs = tuple(_convert_layer(spec, growth, routed_fraction) for spec in card.layout.specs)
-    storage_bytes = int(card.storage_bytes * growth)
+        size_ratio = _K_QUANT_GROWTH if has_whole_blocks else _FALLBACK_GROWTH
+    specs = tuple(_convert_layer(spec, size_ratio, routed_fraction) for spec in card.layout.specs)
+
+    storage_bytes = int(card.storage_bytes * size_ratio)
     n_embedding_weights = card.vocab_size * card.hidden_size
-    is_tied = 8 * card.embedding_bytes < 2 * n_embedding_weights * (card.bits or 16)
+    untied_bits = 2 * n_embedding_weights * (card.bits or 16)
+    is_tied = 8 * card.embedding_bytes < untied_bits
     if is_tied and is_k_quant:  # The embeddings, which are much of a small model, get an output head's precision.
         head_bits = _Q6_K_BITS if has_whole_blocks else _Q8_0_BITS
-        storage_bytes += int(n_embedding_weights * (head_bits - _MLX_BITS * growth) / 8)
-    outer_bytes = storage_bytes - sum(specs[i].dense_bytes + specs[i].expert_bytes for i in card.layout.pattern)
-    table_bytes = outer_bytes if is_tied else outer_bytes // 2
+        storage_bytes += int(n_embedding_weights * (head_bits - _MLX_BITS * size_ratio) / 8)
+    non_layer_bytes = storage_bytes - sum(specs[i].dense_bytes + specs[i].expert_bytes for i in card.layout.pattern)
+    embedding_table_bytes = non_layer_bytes if is_tied else non_layer_bytes // 2
     layout = GgufLayout(
         specs=specs,
         pattern=card.layout.pattern,
-        input_bytes=table_bytes,
-        output_bytes=table_bytes,
+        input_bytes=embedding_table_bytes,
+        output_bytes=embedding_table_bytes,
         largest_tensor_bytes=max(max(spec.dense_bytes, spec.expert_bytes) for spec in specs) // _MATRICES_PER_MLP,
         activation_size=max(spec.activation_size for spec in card.layout.specs),
     )
-    sizes = {"storage_bytes": storage_bytes, "layout": None, "gguf_layout": layout}
-    return card.model_copy(update={"model_id": model_id, "source": "gguf", "capabilities": None, **sizes})
+    size_fields = {"storage_bytes": storage_bytes, "layout": None, "gguf_layout": layout}
+    return card.model_copy(update={"model_id": model_id, "source": "gguf", "capabilities": None, **size_fields})
 
 
 def _convert_layer(spec: LayerSpec, growth: float, routed_fraction: float) -> GgufLayer:
+    """Convert an MLX layer to a GGUF layer whose weights are `growth` times as large."""
+    # The spec has only the size of the experts that a token skips, from which the size of all follows.
     expert_bytes = spec.inactive_bytes / (1 - routed_fraction) if spec.inactive_bytes else 0
     return GgufLayer(
         dense_bytes=int((spec.weight_bytes - expert_bytes) * growth),

@@ -58,10 +58,11 @@ _LOSSY_FORMATS = [Format(bits, group_size) for bits in (3, 4, 5, 6, 8) for group
 
 
 def select_formats(n_weights: Counter[Source], other_stored_bytes: int, other_bytes: int) -> Mapping[Source, Format]:
-    """Return the finest formats that keep a model within `MAX_GROWTH`.
+    """Return the finest MLX format for each source type with which the model grows by at most `MAX_GROWTH`.
 
-    All requantized types get the same limit on their growth. A model of under three bits per weight cannot fit.
-    The other weights take `other_stored_bytes` in the file, and `other_bytes` once converted.
+    All requantized types get the same limit on their growth, which is lowered until the total fits. A model of under
+    three bits per weight never does. Weights that are not in `n_weights` take `other_stored_bytes` in the file, and
+    `other_bytes` once converted.
     """
 
     def select(growth: float) -> dict[Source, Format]:
@@ -83,8 +84,8 @@ def _select_format(source: Source, growth: float) -> Format:
     exact = EXACT_FORMATS.get(source.type.name)
     if exact and exact.bits_per_weight <= max(growth, MAX_GROWTH) * stored_bits:
         return exact
-    formats = [lossy for lossy in _LOSSY_FORMATS if source.columns % lossy.group_size == 0]
-    for lossy in reversed(formats):
+    lossy_formats = [lossy for lossy in _LOSSY_FORMATS if source.columns % lossy.group_size == 0]
+    for lossy in reversed(lossy_formats):
         if lossy.bits_per_weight <= growth * stored_bits:
             return lossy
-    return formats[0]
+    return lossy_formats[0]

@@ -159,6 +159,7 @@ class _Reader:
             return self.read_string()
         if type_id != _ARRAY:
             raise ValueError(f"the GGUF header has a value of unknown type {type_id}")
+
         element_type = self.read_scalar("I")
         count = self.read_scalar("Q")
         if element_type in _SCALAR_FORMATS:
@@ -167,8 +168,8 @@ class _Reader:
             is_layer_flags = element_type == _BOOL and count <= _MAX_LAYERS
             if full_array or is_layer_flags:
                 return list(struct.unpack_from(f"<{count}{fmt}", self.head, start))
-            per_layer = struct.unpack_from(f"<{min(count, _MAX_LAYERS)}{fmt}", self.head, start)
-            return (count, max(per_layer, default=None))
+            leading_values = struct.unpack_from(f"<{min(count, _MAX_LAYERS)}{fmt}", self.head, start)
+            return (count, max(leading_values, default=None))
         if element_type != _STRING or count > self.strings_left:
             raise ValueError(f"the GGUF header has an unsupported array of {count} values of type {element_type}")
         strings: list[str] | None = [] if full_array else None
@@ -180,6 +181,7 @@ class _Reader:
         self.strings_left -= count
         if self.offset + 8 * count > self.file_bytes:
             raise ValueError("the GGUF header extends past the end of the file")
+        # A vocabulary has very many strings, so this loop reads their 8-byte lengths directly.
         last_length_offset = len(self.head) - 8
         unpack_length = _LENGTH.unpack_from
         for _ in range(count):
@@ -195,10 +197,10 @@ class _Reader:
     def read_tensor(self) -> Tensor:
         """Read one entry of the tensor table."""
         name = self.read_string()
-        dimensions = self.read_scalar("I")
-        if dimensions > _MAX_DIMENSIONS:
-            raise ValueError(f"the GGUF header has a tensor of {dimensions} dimensions")
-        shape = self.unpack(f"{dimensions}Q")[::-1] or (1,)
+        n_dimensions = self.read_scalar("I")
+        if n_dimensions > _MAX_DIMENSIONS:
+            raise ValueError(f"the GGUF header has a tensor of {n_dimensions} dimensions")
+        shape = self.unpack(f"{n_dimensions}Q")[::-1] or (1,)  # GGUF lists the innermost dimension first.
         type_id, offset = self.unpack("IQ")
         if type_id not in TENSOR_TYPES:
             raise ValueError(f"the GGUF header has a tensor of unknown type {type_id}")
@@ -220,12 +222,12 @@ def parse_header(head: bytes, file_bytes: int, arrays: Collection[str] = ()) -> 
     alignment = _require_positive_int(metadata, "general.alignment", 32)
     if alignment > 1 << 16:
         raise ValueError(f"the GGUF header has an invalid alignment of {alignment}")
-    data_offset = -(-reader.offset // alignment) * alignment
-    storage_bytes = max(0, file_bytes - data_offset)
-    end = max((tensor.offset + tensor.size_bytes for tensor in tensors), default=0)
-    if end > storage_bytes:
-        raise ValueError(f"the GGUF file is truncated: {end - storage_bytes} bytes are missing")
-    return Header(metadata, tensors, data_offset, storage_bytes)
+    data_offset = -(-reader.offset // alignment) * alignment  # Rounded up.
+    data_bytes = max(0, file_bytes - data_offset)
+    data_end = max((tensor.offset + tensor.size_bytes for tensor in tensors), default=0)
+    if data_end > data_bytes:
+        raise ValueError(f"the GGUF file is truncated: {data_end - data_bytes} bytes are missing")
+    return Header(metadata, tensors, data_offset, data_bytes)
 
 
 def parse_gguf_metadata(head: bytes, file_bytes: int, arrays: Collection[str]) -> dict[str, object]:
@@ -266,6 +268,7 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     heads = _require_positive_int(metadata, f"{architecture}.attention.head_count", 1)
     n_layers = _require_positive_int(metadata, f"{architecture}.block_count")
     _check_layer_count(n_layers, tensors)
+    # A file mixes tensor types. The card takes its bits from the largest tensor in the layers.
     largest_in_layers = max(tensors, key=lambda tensor: tensor.size_bytes if tensor.name.startswith("blk.") else -1)
     bits = largest_in_layers.type.bits
     card = ModelCard(
@@ -298,7 +301,7 @@ def _check_layer_count(n_layers: int, tensors: Sequence[Tensor]) -> None:
 
 
 def _apply_pooling(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
-    """Give an embedding or reranking model its capability and its limit on the context."""
+    """Return an embedding or reranking model's card with its capability and a capped context, and any other as is."""
     if (pooling := read_pooling(headers)) is None:
         return card
     context_length = min(card.context_length, MAX_EMBEDDING_CONTEXT)
@@ -312,27 +315,31 @@ def is_causal(header: Header) -> bool:
 
 
 def read_pooling(headers: Sequence[Header]) -> Pooling | None:
-    """Return the pooling of an embedding or reranking model, or None for any other."""
+    """Return the pooling of an embedding or reranking model, or None for any other model.
+
+    A causal model must state its pooling. An encoder with a classifier reranks if that has one label, and is otherwise
+    unsupported. A BERT that states nothing gets mean pooling.
+    """
     metadata = headers[0].metadata
     architecture = str(metadata.get("general.architecture"))
-    stated = metadata.get(f"{architecture}.pooling_type")
-    pooling = _POOLING_TYPES.get(stated) if isinstance(stated, int) else None
-    if pooling == "rank" or is_causal(headers[0]):
-        return pooling
+    pooling_id = metadata.get(f"{architecture}.pooling_type")
+    stated_pooling = _POOLING_TYPES.get(pooling_id) if isinstance(pooling_id, int) else None
+    if stated_pooling == "rank" or is_causal(headers[0]):
+        return stated_pooling
     shapes = {tensor.name: tensor.shape for header in headers for tensor in header.tensors}
     classifier_shape = shapes.get("cls.output.weight") or shapes.get("cls.weight")
     if classifier_shape:
         n_labels = math.prod(classifier_shape[:-1])
         return "rank" if n_labels == 1 else None
-    if pooling:
-        return pooling
-    # Diffusion language models are not causal either.
+    if stated_pooling:
+        return stated_pooling
+    # Not being causal is not enough: diffusion language models are not causal either.
     return "mean" if "bert" in architecture else None
 
 
 def _require_positive_int(metadata: Mapping[str, object], name: str, default: int | None = None) -> int:
     value = metadata.get(name, default)
-    # Some models have a value for each layer; the largest is an upper bound for memory.
+    # A value for each layer is summarized as (length, maximum). The maximum is an upper bound for memory.
     if isinstance(value, tuple):
         _length, value = value
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:

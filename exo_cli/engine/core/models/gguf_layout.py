@@ -30,18 +30,20 @@ Tensors = Mapping[str, Tensor]
 def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     """Return the card of a GGUF model with its `gguf_layout`."""
     by_layer: list[dict[str, Tensor]] = [{} for _ in range(card.n_layers)]
-    others: dict[str, int] = {}
+    non_layer_sizes: dict[str, int] = {}
     all_tensors = [tensor for header in headers for tensor in header.tensors]
     for tensor in all_tensors:
         match = _LAYER_TENSOR.fullmatch(tensor.name)
         if match and int(match[1]) < card.n_layers:
-            by_layer[int(match[1])][match[2]] = tensor
+            layer_index, name_in_layer = match.groups()
+            by_layer[int(layer_index)][name_in_layer] = tensor
         else:
-            others[tensor.name] = tensor.size_bytes
-    input_bytes = sum(size for name, size in others.items() if name.startswith(_INPUT_PREFIXES))
+            non_layer_sizes[tensor.name] = tensor.size_bytes
+
+    input_bytes = sum(size for name, size in non_layer_sizes.items() if name.startswith(_INPUT_PREFIXES))
     pooling = read_pooling(headers)
     is_encoder = pooling is not None and not is_causal(headers[0])
-    tied_bytes = _count_tied_bytes(others, is_encoder=is_encoder)
+    tied_bytes = _count_tied_bytes(non_layer_sizes, is_encoder=is_encoder)
     reader = _LayerReader(card, headers[0].metadata, is_encoder=is_encoder)
     layers = [reader.read_layer(index, tensors) for index, tensors in enumerate(by_layer)]
     spec_indexes = {spec: index for index, spec in enumerate(dict.fromkeys(layers))}
@@ -50,11 +52,11 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         specs=tuple(spec_indexes),
         pattern=tuple(spec_indexes[layer] for layer in layers),
         input_bytes=input_bytes,
-        output_bytes=sum(others.values()) - input_bytes + tied_bytes,
+        output_bytes=sum(non_layer_sizes.values()) - input_bytes + tied_bytes,
         largest_tensor_bytes=max(tensor_sizes, default=0),
         activation_size=min(_MAX_SIZE, max(map(reader.count_activations, by_layer))),
         is_tied=bool(tied_bytes),
-        draft_head=reader.read_draft_head(by_layer, others),
+        draft_head=reader.read_draft_head(by_layer, non_layer_sizes),
         pooling=pooling,
     )
     return copy_with(card, {"gguf_layout": layout})
@@ -78,7 +80,9 @@ class _LayerReader:
     def _get_size(self, key: str) -> int:
         """Return a setting, or 0 if it is absent. Of a value per layer, return the largest."""
         value = self._metadata.get(f"{self._card.family}.{key}")
-        return parse_optional_size(value[1] if isinstance(value, tuple) else value) or 0
+        if isinstance(value, tuple):
+            _length, value = value
+        return parse_optional_size(value) or 0
 
     def _read_window_pattern(self) -> list[bool]:
         """Return whether each layer has a sliding window: from the header's flags or period, else from the family."""
@@ -87,30 +91,31 @@ class _LayerReader:
         pattern = self._metadata.get(f"{architecture}.attention.sliding_window_pattern")
         if isinstance(pattern, list) and len(pattern) == n_layers:
             return [flag is True for flag in pattern]
-        families = (family for family in FAMILIES if any(entry.name == architecture for entry in family.gguf))
-        family = next(families, find_family(architecture))
-        period = parse_optional_size(pattern) or family.layout.window_period or 1
+        matching_families = (family for family in FAMILIES if any(entry.name == architecture for entry in family.gguf))
+        family = next(matching_families, find_family(architecture))
+        period = parse_optional_size(pattern) or family.layout.window_period or 1  # With 1, no layer slides.
         return flag_all_but_every(period, n_layers)
 
     def read_layer(self, index: int, tensors: Tensors) -> GgufLayer:
+        """Return the sizes of a layer's weights, KV cache and recurrent state."""
         expert_bytes = sum(tensor.size_bytes for name, tensor in tensors.items() if _EXPERT_TENSOR.match(name))
         is_recurrent = any(name.startswith(_RECURRENT_PREFIXES) for name in tensors)
-        # Recurrent layers reuse the names of attention's projections, unless they have their own beside attention.
+        # A recurrent layer may use attention's tensor names for itself. With its own `ssm_in`, they mean attention.
         may_attend = index < self._n_cached and (not is_recurrent or "ssm_in.weight" in tensors)
         return GgufLayer(
             dense_bytes=sum(tensor.size_bytes for tensor in tensors.values()) - expert_bytes,
             expert_bytes=expert_bytes,
-            inactive_bytes=self._count_inactive(expert_bytes),
-            kv_size=min(_MAX_SIZE, self._count_kv(tensors)) if may_attend else 0,
+            inactive_bytes=self._count_inactive_bytes(expert_bytes),
+            kv_size=min(_MAX_SIZE, self._count_kv_elements(tensors)) if may_attend else 0,
             window=self._window if self._window and self._is_sliding[index] else None,
-            state_size=min(_MAX_SIZE, self._count_state(tensors)) if is_recurrent else 0,
+            state_size=min(_MAX_SIZE, self._count_state_elements(tensors)) if is_recurrent else 0,
         )
 
     def read_draft_head(self, layers: Sequence[Tensors], other_names: Collection[str]) -> DraftHead | None:
-        """Return the head that the file is, or the MTP layers that follow its model."""
+        """Describe the draft head that is the whole file, or the MTP layers after the model's own, or return None."""
         card = self._card
         if card.family in {"eagle3", "dflash"}:
-            inputs = self._metadata.get(f"{card.family}.target_layers")
+            inputs = self._metadata.get(f"{card.family}.target_layers")  # An array, summarized as (length, maximum).
             dflash_kind: Literal["dspark", "dflash"] = "dspark" if "markov_w1.weight" in other_names else "dflash"
             return DraftHead(
                 kind="eagle3" if card.family == "eagle3" else dflash_kind,
@@ -123,15 +128,16 @@ class _LayerReader:
         mtp_layers = [tensors for tensors in layers[self._n_cached :] if "nextn.eh_proj.weight" in tensors]
         if not mtp_layers:
             return None
-        kv_size = min(_MAX_SIZE, sum(map(self._count_kv, mtp_layers)))
-        return DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=kv_size, is_whole_file=not layers[0])
+        kv_size = min(_MAX_SIZE, sum(map(self._count_kv_elements, mtp_layers)))
+        has_model_layers = bool(layers[0])
+        return DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=kv_size, is_whole_file=not has_model_layers)
 
-    def _count_inactive(self, expert_bytes: int) -> int:
+    def _count_inactive_bytes(self, expert_bytes: int) -> int:
         n_experts = self._get_size("expert_count")
         n_used = self._get_size("expert_used_count")
         return expert_bytes * (n_experts - n_used) // n_experts if 0 < n_used < n_experts else 0
 
-    def _count_kv(self, tensors: Tensors) -> int:
+    def _count_kv_elements(self, tensors: Tensors) -> int:
         """Return the cache elements per position of a layer, or 0 if it has no attention."""
         indexer_size = self._get_size("attention.indexer.key_length")
         if key_size := _count_rows(tensors, "attn_k"):
@@ -141,18 +147,18 @@ class _LayerReader:
             return _count_rows(tensors, "attn_kv_a_mqa") + indexer_size
         if not any(name.startswith("attn_q") for name in tensors):
             return 0
-        card = self._card
+        card = self._card  # No tensor gives the size (Q, K and V may be fused), so use the header's head sizes.
         value_dim = self._get_size("attention.value_length") or card.head_dim
         return card.n_kv_heads * (card.head_dim + value_dim) + indexer_size
 
-    def _count_state(self, tensors: Tensors) -> int:
+    def _count_state_elements(self, tensors: Tensors) -> int:
         """Return the elements of a recurrent layer's convolution state and recurrent state, per sequence."""
         conv_size = 0
         for name, tensor in tensors.items():
             if "conv" in name and "proj" not in name and len(tensor.shape) > 1:
                 *channels, kernel_size = tensor.shape
                 conv_size += math.prod(channels) * max(0, kernel_size - 1)
-        # Mamba and gated delta, Kimi's delta attention, and RWKV. A model has the settings of only one.
+        # The state of Mamba or gated delta, of Kimi's delta attention, and of RWKV. Only one of them is nonzero.
         return conv_size + max(
             self._get_size("ssm.state_size") * self._get_size("ssm.inner_size"),
             self._get_size("kda.head_dim") ** 2 * self._card.n_heads,
@@ -160,14 +166,14 @@ class _LayerReader:
         )
 
     def count_activations(self, tensors: Tensors) -> int:
-        """Count the values per token at a layer's peak: three per MLP or Mamba unit, and some hidden states."""
-        n_active = self._get_size("expert_used_count") if "ffn_down_exps.weight" in tensors else 0
+        """Estimate a layer's peak activations per token: three per MLP or Mamba channel, plus some hidden states."""
+        n_active_experts = self._get_size("expert_used_count") if "ffn_down_exps.weight" in tensors else 0
         inner_size = self._get_size("ssm.inner_size") if "ssm_in.weight" in tensors else 0
-        uses_per_token = {"ffn_down.weight": 1, "ffn_down_shexp.weight": 1, "ffn_down_exps.weight": n_active}
+        uses_per_token = {"ffn_down.weight": 1, "ffn_down_shexp.weight": 1, "ffn_down_exps.weight": n_active_experts}
         for name, n_uses in uses_per_token.items():
             if name in tensors:
                 inner_size += tensors[name].shape[-1] * n_uses
-        return 3 * inner_size + (6 + n_active) * self._card.hidden_size
+        return 3 * inner_size + (6 + n_active_experts) * self._card.hidden_size
 
 
 def _count_rows(tensors: Tensors, module: str) -> int:

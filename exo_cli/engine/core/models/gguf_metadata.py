@@ -38,11 +38,12 @@ class GgufMetadata:
                 continue
             if value != 0 or value is False:  # False equals 0, but is a value.
                 self._values[key.removeprefix(self._prefix)] = value
-        for key in per_layer_keys:
+        for key in per_layer_keys:  # Reduce a value per layer to the largest.
             summary = self._values.get(key)
             if isinstance(summary, tuple):
                 _length, maximum = summary
                 self._values[key] = maximum or None
+        # An ordered set. A flag that is off needs no reader.
         self._unread = {key: None for key, value in self._values.items() if value is not False}
 
     def get(self, key: str) -> object:
@@ -50,13 +51,16 @@ class GgufMetadata:
         return self._values.get(key)
 
     def get_number(self, key: str, default: float | None = None, *, is_real: bool = False) -> Any:
-        """Return a flag or a positive number, which is an integer unless `is_real` or `default` is a float."""
+        """Return a flag or a positive number, or `default` if the key is unset. Without a default, it is required.
+
+        The number must be an integer, unless `is_real` is set or `default` is a float.
+        """
         if (value := self.get(key)) is None:
             if default is None:
                 raise UnsupportedGgufError(f"header without {self._prefix}{key}")
             return default
-        types = (int, float) if is_real else (int, type(default))
-        if not (type(value) in types and 0 <= cast("float", value) < _MAX_SIZE):
+        allowed_types = (int, float) if is_real else (int, type(default))
+        if not (type(value) in allowed_types and 0 <= cast("float", value) < _MAX_SIZE):
             raise self.refuse(key)
         return value
 
@@ -87,7 +91,7 @@ class GgufMetadata:
 
     def check_all_read(self) -> None:
         """Raise UnsupportedGgufError for a setting that nothing has read, unless it has no effect."""
-        for key, value in _FIXED_VALUES.items():
+        for key, value in _FIXED_VALUES.items():  # These are harmless only at their neutral value.
             if key in self._unread or self._values.get(key) is False:
                 self.require(key, value)
         if unread := [key for key in self._unread if key not in _INERT_KEYS]:

@@ -1,6 +1,7 @@
 """Plan the conversion of a GGUF model for the mlx engine, from its headers alone.
 
 Placement and the converter use the same plan, so the memory reserved for weights is the memory they take.
+A tensor is an array in the GGUF file. Each of its targets is a module of the MLX model, and gets a weight from it.
 """
 
 import math
@@ -51,6 +52,7 @@ _STORED_FIELDS = (
 
 
 def _group_architectures() -> dict[str, list[GgufArchitecture]]:
+    """Group the families' GGUF mappings by architecture name. Those that a marker tensor identifies come first."""
     entries = [replace(entry, tensors=complete_tensors(entry)) for family in FAMILIES for entry in family.gguf]
     groups: dict[str, list[GgufArchitecture]] = {}
     for entry in sorted(entries, key=lambda entry: (entry.name, entry.marker is None)):
@@ -102,11 +104,13 @@ class Weight:
 
     @property
     def parameters(self) -> tuple[Parameter, ...]:
-        """One float array, or packed weights, scales and, in the affine mode, biases."""
+        """The arrays that store this weight: one of floats, or packed integers, scales and (if affine) biases."""
         if self.format is None:
             is_stored_as_float = self.tensor.type.block_size == 1
             dtype = self.tensor.type.name if is_stored_as_float else "F16"
-            return (Parameter(self.name, "F32" if self.function else dtype, self.shape),)
+            if self.function:  # Values that the conversion recomputes are kept in full precision.
+                dtype = "F32"
+            return (Parameter(self.name, dtype, self.shape),)
         module = self.name.removesuffix(".weight")
         *rows, columns = self.shape
         packed = Parameter(self.name, "U32", (*rows, columns * self.format.bits // 32))
@@ -145,6 +149,7 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
     """
     metadata = headers[0].metadata
     tensors = [tensor for header in headers for tensor in header.tensors]
+    # Shapes are looked up by name, both without and (below) with the layer prefix.
     shapes = {re.sub(r"^blk\.\d+\.", "", tensor.name): tensor.shape for tensor in tensors}
     architecture = _select_architecture(str(metadata.get("general.architecture")), shapes)
     shapes |= {tensor.name: tensor.shape for tensor in tensors}
@@ -153,9 +158,9 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
         raise UnsupportedGgufError(f"model ({reason})")
     rope_tensors = _find_rope_tensors(architecture, config, tensors)
     # Some converters store the key and value projection of latent attention in both forms.
-    unused = (*_ROPE_TENSORS, ".attn_kv_b.weight") if "attn_k_b.weight" in shapes else _ROPE_TENSORS
-    used = [tensor for tensor in tensors if not tensor.name.endswith(unused)]
-    weights = _plan_weights(architecture, config, used, native=native)
+    skipped_suffixes = (*_ROPE_TENSORS, ".attn_kv_b.weight") if "attn_k_b.weight" in shapes else _ROPE_TENSORS
+    weight_tensors = [tensor for tensor in tensors if not tensor.name.endswith(skipped_suffixes)]
+    weights = _plan_weights(architecture, config, weight_tensors, native=native)
     cuts = tuple(architecture.list_cuts(config)) if architecture.list_cuts else None
     return ConversionPlan(config | _describe_quantization(weights), weights, rope_tensors, cuts)
 
@@ -163,6 +168,7 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
 def _select_architecture(name: str, tensor_names: Iterable[str]) -> GgufArchitecture:
     if name not in GGUF_ARCHITECTURES:
         raise UnsupportedGgufError(f"architecture {name!a:.80} (supported: {', '.join(GGUF_ARCHITECTURES)})")
+    # An entry matches if the file has its marker tensor. None makes the entry without a marker match too.
     stems = {None, *(tensor_name.partition(".")[0] for tensor_name in tensor_names)}
     return next(entry for entry in GGUF_ARCHITECTURES[name] if entry.marker in stems)
 
@@ -170,13 +176,13 @@ def _select_architecture(name: str, tensor_names: Iterable[str]) -> GgufArchitec
 def _plan_weights(
     architecture: GgufArchitecture, config: Config, tensors: Sequence[Tensor], *, native: bool
 ) -> tuple[Weight, ...]:
-    """Map each tensor to its weights and choose their formats. With `native`, leave as stored those that can be."""
-    pairs = [pair for tensor in tensors for pair in _map_tensor(architecture, config, tensor)]
-    weights = _assign_formats([(weight, _find_source(weight, target)) for weight, target in pairs])
+    """Map tensors to weights and choose their formats. With `native`, those that CPU kernels read stay as stored."""
+    weights_and_targets = [pair for tensor in tensors for pair in _map_tensor(architecture, config, tensor)]
+    weights = _assign_formats([(weight, _find_source(weight, target)) for weight, target in weights_and_targets])
     if native:
         weights = tuple(
             replace(weight, format=None, is_native=True) if _can_stay_native(weight, target) else weight
-            for weight, (_, target) in zip(weights, pairs, strict=True)
+            for weight, (_, target) in zip(weights, weights_and_targets, strict=True)
         )
     if len({weight.name for weight in weights}) < len(weights):
         raise UnsupportedGgufError("model that stores a weight twice")
@@ -189,7 +195,8 @@ def _find_rope_tensors(architecture: GgufArchitecture, config: Config, tensors: 
     head_dim = config.get("global_head_dim") or config.get("head_dim", 0)
     n_frequencies = round(head_dim * config.get("partial_rotary_factor", 1)) // 2
     for tensor in found:
-        if tensor.name not in architecture.rope_tensors or (tensor.name == ROPE_FREQS and "rope_scaling" in config):
+        is_scaled_twice = tensor.name == ROPE_FREQS and "rope_scaling" in config
+        if tensor.name not in architecture.rope_tensors or is_scaled_twice:
             raise UnsupportedGgufError(f"tensor {tensor.name} with this architecture or RoPE scaling")
         if tensor.shape != (n_frequencies,) or tensor.type.name != "F32":
             raise UnsupportedGgufError(f"{tensor.type.name} tensor {tensor.name} of shape {tensor.shape}")
@@ -197,20 +204,21 @@ def _find_rope_tensors(architecture: GgufArchitecture, config: Config, tensors: 
 
 
 def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) -> Iterator[tuple[Weight, Target]]:
-    """Yield the weights that a tensor holds."""
+    """Yield each weight that a tensor holds, with its target. Raises UnsupportedGgufError if it cannot be mapped."""
     match = _TENSOR_NAME.fullmatch(tensor.name)
     assert match is not None
-    layer = None if match[1] is None else int(match[1])
-    stem = match[2]
-    suffix = match[3]
+    layer_digits, stem, suffix = match.groups()
+    layer = None if layer_digits is None else int(layer_digits)
     if _is_unused(architecture, config, layer, stem):
         return
     targets = _find_targets(architecture, config, stem, layer)
     backbone = ARCHITECTURES[architecture.model_type].backbone_name
+    # A layer's tensor must map to a module in that layer, and any other tensor to one outside the layers.
     if not targets or _is_outside_layers(targets[0], backbone) != (layer is None):
         raise UnsupportedGgufError(f"tensor {tensor.name!a:.80}")
     if tensor.type.name in UNDECODABLE_TYPES:
         raise UnsupportedGgufError(f"tensor type {tensor.type.name}")
+
     # The elements of a bias correspond to the rows of its weight.
     is_vector = len(tensor.shape) == 1 or suffix == ".bias"
     row_axis = len(tensor.shape) - (1 if is_vector else 2)
@@ -230,6 +238,7 @@ def _is_outside_layers(target: Target, backbone: str) -> bool:
 
 
 def _is_unused(architecture: GgufArchitecture, config: Config, layer: int | None, stem: str) -> bool:
+    """Return whether the MLX model has no use for the tensor `stem` of a layer."""
     if layer is None:
         return False
     if layer >= config["num_hidden_layers"]:  # Multi-token prediction.
@@ -238,7 +247,9 @@ def _is_unused(architecture: GgufArchitecture, config: Config, layer: int | None
 
 
 def _find_targets(architecture: GgufArchitecture, config: Config, stem: str, layer: int | None) -> tuple[Target, ...]:
+    """Return the modules that the tensor `stem` maps to, or nothing if the name is unknown."""
     entry = architecture.tensors.get(stem, ())
+    # In a hybrid model, some names mean another module in the full attention layers.
     is_ambiguous = stem in architecture.attention_tensors and layer is not None
     if is_ambiguous and config["layer_types"][layer] == "full_attention":
         entry = architecture.attention_tensors[stem]
@@ -254,6 +265,7 @@ def _plan_weight(name: str, layer: int | None, tensor: Tensor, row_axis: int, ta
     shape = list(tensor.shape)
     shape[row_axis] = sum(part.size for part in rows)
     axis = target.new_axis
+    # Restore an axis of size one that llama.cpp's converter removed, unless the file still has it.
     if axis is not None and not name.endswith(".bias") and shape[axis : axis + 1] != [1]:
         shape.insert(axis, 1)
     if target.is_flat:
@@ -263,22 +275,22 @@ def _plan_weight(name: str, layer: int | None, tensor: Tensor, row_axis: int, ta
 
 def _covers_tensor(weights: Sequence[Weight], tensor: Tensor, row_axis: int) -> bool:
     """Return whether the weights take all rows of a tensor, and their reorderings fit its shape."""
-    parts = [part for weight in weights for part in weight.rows]
-    if 0 in tensor.shape or sum(part.size for part in parts) != tensor.shape[row_axis]:
+    row_ranges = [rows for weight in weights for rows in weight.rows]
+    if 0 in tensor.shape or sum(rows.size for rows in row_ranges) != tensor.shape[row_axis]:
         return False
-    if not all(_divides(part.grid, part.size) for part in parts):
+    if not all(_divides(rows.grid, rows.size) for rows in row_ranges):
         return False
     return all(_divides(weight.swapped_columns, tensor.shape[-1]) for weight in weights)
 
 
 def _find_source(weight: Weight, target: Target) -> Source | None:
-    """Return what limits the format of a weight that can stay quantized, or None if it becomes floats."""
+    """Return the tensor type and column alignment that limit a weight's quantized format, or None if it is floats."""
     if target.is_float or target.is_parameter or target.function or weight.tensor.type.block_size == 1:
         return None
     n_columns = weight.tensor.shape[-1] // math.prod(weight.swapped_columns)
     if n_columns % GROUP_SIZE != 0:
         return None
-    return Source(weight.tensor.type, math.gcd(n_columns, 128))
+    return Source(weight.tensor.type, math.gcd(n_columns, 128))  # No format has larger groups.
 
 
 def _can_stay_native(weight: Weight, target: Target) -> bool:
@@ -286,11 +298,11 @@ def _can_stay_native(weight: Weight, target: Target) -> bool:
     is_vector = weight.row_axis == len(weight.shape) - 1
     if target.is_float or target.is_parameter or target.function or is_vector:
         return False
-    if weight.tensor.type.block_size == 1:
+    if weight.tensor.type.block_size == 1:  # Plain floats.
         return True
-    *experts, n_rows, n_columns = weight.shape
+    *expert_axes, n_rows, n_columns = weight.shape
     has_kernel = weight.tensor.type.name in NATIVE_TYPES and n_columns <= _MAX_NATIVE_COLUMNS
-    has_whole_panels = not experts or n_rows % _PANEL_ROWS == 0
+    has_whole_panels = not expert_axes or n_rows % _PANEL_ROWS == 0
     return has_kernel and has_whole_panels
 
 
@@ -299,14 +311,14 @@ def _divides(grid: tuple[int, ...], size: int) -> bool:
 
 
 def _assign_formats(pairs: Sequence[tuple[Weight, Source | None]]) -> tuple[Weight, ...]:
-    """Give each weight that has a `Source` its MLX format. The others stay floats, and count toward the size limit."""
+    """Give each quantized weight (one with a `Source`) its MLX format. The floats count toward the size limit too."""
     n_weights = Counter[Source]()
     for weight, source in pairs:
         if source:
             n_weights[source] += math.prod(weight.shape)
     floats = [weight for weight, source in pairs if source is None]
-    stored_bits = sum(math.prod(weight.shape) * weight.tensor.type.bits_per_weight for weight in floats)
-    formats = select_formats(n_weights, int(stored_bits) // 8, sum(weight.size_bytes for weight in floats))
+    stored_float_bits = sum(math.prod(weight.shape) * weight.tensor.type.bits_per_weight for weight in floats)
+    formats = select_formats(n_weights, int(stored_float_bits) // 8, sum(weight.size_bytes for weight in floats))
     return tuple(replace(weight, format=formats[source]) if source else weight for weight, source in pairs)
 
 
@@ -359,21 +371,23 @@ def _list_types(weights: Iterable[Weight]) -> list[str]:
 def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     """Return `card` with the model type and sizes that it has after conversion. Raises UnsupportedGgufError."""
     plan = plan_conversion(headers)
-    sizes = _count_layer_bytes(plan)
-    native_sizes = _count_layer_bytes(plan_conversion(headers, native=True))
+    bytes_by_layer = _count_layer_bytes(plan)
+    native_bytes_by_layer = _count_layer_bytes(plan_conversion(headers, native=True))
     embedding_bytes = sum(w.size_bytes for w in plan.weights if w.tensor.name.startswith(EMBEDDING_PREFIXES))
-    # The layout estimates which share of a layer is replicated or inactive. Its bytes must not round to nothing.
+    # The config gives the proportions within each layer, which are then scaled to its real size. A huge placeholder
+    # size keeps them from rounding to zero.
     estimate = card_from_config(card.model_id, plan.config, 1 << 50)
     assert estimate.layout is not None
-    layers = [_resize_layer(layer, sizes[index]) for index, layer in enumerate(estimate.layout.layers)]
+    layers = [_resize_layer(layer, bytes_by_layer[index]) for index, layer in enumerate(estimate.layout.layers)]
+
     update = {name: getattr(card, name) for name in _STORED_FIELDS}
-    limits_cuts = plan.cuts is not None and len(plan.cuts) < len(layers) - 1
-    if limits_cuts:
+    forbids_some_cuts = plan.cuts is not None and len(plan.cuts) < len(layers) - 1
+    if forbids_some_cuts:  # A cut is a layer at which a pipeline stage may start.
         update |= {"cuts": plan.cuts} if plan.cuts else {"splittable": False}
-    native_layer_bytes = [native_sizes[index] for index in range(len(layers))]
-    native_outer_bytes = native_sizes[None]
+    native_layer_bytes = [native_bytes_by_layer[index] for index in range(len(layers))]
+    native_outer_bytes = native_bytes_by_layer[None]
     update |= {
-        "storage_bytes": sizes.total(),
+        "storage_bytes": bytes_by_layer.total(),
         "embedding_bytes": embedding_bytes,
         "layout": ModelLayout.from_layers(layers),
         "native_bytes": (*native_layer_bytes, native_outer_bytes),
@@ -394,7 +408,7 @@ def _resize_layer(layer: LayerSpec, weight_bytes: int) -> LayerSpec:
 
 
 def expanded_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
-    """Return `card` as older logs have it, from when types without an exact affine format were expanded to 16 bits."""
+    """Return `card` with the sizes that older logs have, when types without an exact affine format became 16-bit."""
 
     def count_bytes(tensor: Tensor) -> int:
         exact = EXACT_FORMATS.get(tensor.type.name)

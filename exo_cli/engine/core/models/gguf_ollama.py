@@ -35,22 +35,22 @@ def may_be_ollama_file(head: bytes) -> bool:
 
 
 def detect_ollama_file(headers: Sequence[Header]) -> OllamaFile | None:
-    """Describe a language model that only Ollama can run, or return None for any other."""
+    """Return the first thing that marks a model as one that only Ollama can run, or None if nothing does."""
     metadata = headers[0].metadata
     architecture = str(metadata.get("general.architecture"))
-    family, variant = _VARIANTS.get(architecture, (None, None))
-    tensors = {re.sub(r"^blk\.\d+\.", "", tensor.name) for header in headers for tensor in header.tensors}
-    if any(name.startswith(_ENCODER_PREFIXES) for name in tensors):
+    family, ollama_format = _VARIANTS.get(architecture, (None, None))
+    tensor_names = {re.sub(r"^blk\.\d+\.", "", tensor.name) for header in headers for tensor in header.tensors}
+    if any(name.startswith(_ENCODER_PREFIXES) for name in tensor_names):
         return OllamaFile("an embedded vision or audio encoder", family)
-    if variant is None:
+    if ollama_format is None:
         return None
-    if variant.is_private:
+    if ollama_format.is_private:  # Only Ollama uses this architecture name.
         return OllamaFile(f"architecture {architecture!a}", family)
     settings = {key.removeprefix(f"{architecture}."): value for key, value in metadata.items()}
     differences = [
-        *(f"tensor {name!a}" for name in variant.tensors if name in tensors),
-        *(f"setting {key!a}" for key in variant.keys if key in settings),
-        *(f"no setting {key!a}" for key in variant.missing_keys if key not in settings),
-        *(f"setting {key!a} = {value!a}" for key, value in variant.values.items() if settings.get(key) == value),
+        *(f"tensor {name!a}" for name in ollama_format.tensors if name in tensor_names),
+        *(f"setting {key!a}" for key in ollama_format.keys if key in settings),
+        *(f"no setting {key!a}" for key in ollama_format.missing_keys if key not in settings),
+        *(f"setting {key!a} = {value!a}" for key, value in ollama_format.values.items() if settings.get(key) == value),
     ]
     return OllamaFile(differences[0], family) if differences else None

@@ -22,38 +22,42 @@ _GENERIC_NAMES = ("", "model")
 def select_projector(
     model: str, paths: Collection[str], read_header: "Callable[[str], Header | None]", *, is_repository: bool = False
 ) -> str | None:
-    """Return the path of a model's projector, which lies in its directory or above.
+    """Return the path of a model's projector, which lies in its directory or above, or None if none matches.
 
-    The projector must have the model's width, and its name in either the file name or the header. If `paths` hold only
-    one model, a projector may have no name, and in a hub repository any name.
+    The projector must have the model's width, and the model's name in its file name or header. If `paths` hold only one
+    model, an unnamed projector is the fallback, or in a hub repository a projector of any name.
 
     Args:
         model: The first part of the model, one of the relative `paths`.
         read_header: Returns the header of a path, or None if it is unreadable.
     """
-    name = _parse_model_name(model)
+    model_name = _parse_model_name(model)
 
-    def rank(path: str) -> tuple[bool, int, int, str]:
+    def sort_key(path: str) -> tuple[bool, int, int, str]:
         _, tensor_type = split_gguf_name(path)
         preference = (*_PREFERRED_TYPES, tensor_type).index(tensor_type)  # Any other type comes last.
-        return _parse_model_name(path) != name, -path.count("/"), preference, path
+        has_other_name = _parse_model_name(path) != model_name
+        depth = path.count("/")
+        return has_other_name, -depth, preference, path
 
     candidates = [path for path in paths if is_projector_file(path) and _is_beside_or_above(path, model)]
-    if not candidates or model in candidates:
+    if not candidates or model in candidates:  # A projector has no projector.
         return None
     model_header = read_header(model)
     if model_header is None:
         return None
     variants = gguf_variants(paths)
-    is_only_model = all(_parse_model_name(variants[variant]) == name for variant in exclude_draft_heads(variants))
+    is_only_model = all(_parse_model_name(variants[variant]) == model_name for variant in exclude_draft_heads(variants))
+
     fallback = None
-    for path in sorted(candidates, key=rank):
+    for path in sorted(candidates, key=sort_key):
         header = read_header(path)
         if header is None or not projects_into(header, model_header):
             continue
         file_name = _parse_model_name(path)
         header_name = _read_model_name(header)
-        if file_name == name or (header_name and header_name == _normalize(model_header.metadata.get("general.name"))):
+        has_same_header_name = header_name and header_name == _normalize(model_header.metadata.get("general.name"))
+        if file_name == model_name or has_same_header_name:
             return path
         is_unnamed = file_name in _GENERIC_NAMES and not header_name
         if is_only_model and (is_repository or is_unnamed):
@@ -68,6 +72,7 @@ def projects_into(projector: "Header", model: "Header") -> bool:
     width = model.metadata.get(f"{model.metadata.get('general.architecture')}.embedding_length")
     if not _is_legacy(projector):
         return projector.metadata.get("clip.vision.projection_dim") == width
+    # A legacy header lacks that width, so look for it in the tensors after the vision encoder (`v.`).
     return any(width in tensor.shape for tensor in projector.tensors if not tensor.name.startswith("v."))
 
 

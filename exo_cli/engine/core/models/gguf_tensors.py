@@ -13,16 +13,16 @@ _QKV: Tensors = {f"attn_{name}": f"self_attn.{name}_proj" for name in "qkv"}
 
 
 def complete_tensors(architecture: GgufArchitecture) -> Tensors:
-    """Return the mapping of all tensors of an architecture, of which its record has only the exceptions."""
+    """Return an architecture's whole tensor mapping: the generated names, overridden by its family record's."""
     mapping = dict[str, str | Target | tuple[Target, ...]]()
     for (name, module), model_types in MODEL_TYPES_BY_TENSOR.items():
         if architecture.model_type in model_types.split():
             mapping[name] = module
     mapping.update(architecture.tensors)
     has_plain_qkv = all(mapping.get(name) == path for name, path in _QKV.items())
-    if has_plain_qkv:
+    if has_plain_qkv:  # A file may also store the three as one tensor.
         mapping = {**map_fused_qkv(), **mapping}
-    if architecture.has_offset_norms:
+    if architecture.has_offset_norms:  # The file stores each norm's weight plus one.
         for name, path in mapping.items():
             if isinstance(path, str) and path.endswith("norm"):
                 mapping[name] = Target(path, function="decrement")
@@ -51,7 +51,7 @@ def map_fused_qkv(*, has_gate: bool = False) -> Tensors:
 
 
 def _deinterleave(path: str, heads_key: str) -> Target:
-    """Return the target of a projection whose heads the converter reordered for interleaved RoPE."""
+    """Return the target that undoes llama.cpp's reordering of each head's rows for interleaved RoPE."""
 
     def select_rows(config: Config) -> list[Rows]:
         n_heads = config[heads_key]

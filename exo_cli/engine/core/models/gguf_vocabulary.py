@@ -95,25 +95,26 @@ def absorbs_whitespace(metadata: Mapping[str, object], token: str) -> bool:
 
 
 def check_vocabulary(metadata: Mapping[str, object]) -> int:
-    """Return the number of tokens, given metadata with summarized arrays. Raises UnsupportedGgufError."""
-    model = str(metadata.get("tokenizer.ggml.model"))
-    if model not in _REQUIRED_KEYS:
-        raise UnsupportedGgufError(f"tokenizer {model!a:.80}")
-    if model == BYTE_LEVEL:
+    """Check that the tokenizer can be rebuilt, and return its number of tokens. Raises UnsupportedGgufError."""
+    tokenizer_kind = str(metadata.get("tokenizer.ggml.model"))
+    if tokenizer_kind not in _REQUIRED_KEYS:
+        raise UnsupportedGgufError(f"tokenizer {tokenizer_kind!a:.80}")
+    if tokenizer_kind == BYTE_LEVEL:
         get_pre_tokenizer(metadata)  # Raises if it is unsupported.
-    size = _count_entries(metadata, "tokens")
-    n_merges_or_scores = _count_entries(metadata, _REQUIRED_KEYS[model])
-    if model == SENTENCEPIECE and n_merges_or_scores != size:
+    n_tokens = _count_entries(metadata, "tokens")
+    n_merges_or_scores = _count_entries(metadata, _REQUIRED_KEYS[tokenizer_kind])
+    if tokenizer_kind == SENTENCEPIECE and n_merges_or_scores != n_tokens:
         raise UnsupportedGgufError("vocabulary without a score for each token")
     for name in ("eos", "bos", "eot", "eom", "unknown"):
         key = f"tokenizer.ggml.{name}_token_id"
         token_id = metadata.get(key, None if name == "eos" else 0)  # Only the EOS token is required.
-        if not isinstance(token_id, int) or not 0 <= token_id < size:
+        if not isinstance(token_id, int) or not 0 <= token_id < n_tokens:
             raise UnsupportedGgufError(f"header without a valid {key}")
-    return size
+    return n_tokens
 
 
 def _count_entries(metadata: Mapping[str, object], name: str) -> int:
+    """Return the length of a tokenizer array, which the header parser has summarized as (length, maximum)."""
     key = f"tokenizer.ggml.{name}"
     summary = metadata.get(key)
     if not isinstance(summary, tuple):

@@ -41,7 +41,7 @@ def normalize_hub_name(name: str) -> str:
     if url := _HUB_URL.fullmatch(name):
         repository, tag, revision = parse_hub_name(url["name"])
         path = url["path"] or ""
-        if path.endswith(".gguf") or _QUANTIZATION.search(path.upper()):
+        if path.endswith(".gguf") or _QUANTIZATION.search(path.upper()):  # A GGUF file, or a quantization's folder.
             tag = _strip_model_name(_gguf_stem(path), repository)
         if url["revision"] not in {None, "main"}:
             revision = url["revision"]
@@ -54,7 +54,7 @@ def normalize_hub_name(name: str) -> str:
 
 
 def gguf_variants(paths: Iterable[str]) -> dict[str, str]:
-    """Map the uppercase name of each GGUF model in a repository to the path of its first listed part.
+    """Map each GGUF variant (a file's uppercase name, without part number) to the path of its first listed part.
 
     Vision projectors and importance matrices are left out. Among equal names, the least nested wins.
     """
@@ -69,9 +69,10 @@ def gguf_variants(paths: Iterable[str]) -> dict[str, str]:
 
 
 def exclude_draft_heads(variants: Collection[str]) -> list[str]:
-    """Return the variants that are least likely to be draft heads, which are all of them in a repository of heads.
+    """Return the variants that are models and not speculative draft heads, or all if every one looks like a head.
 
-    A head's name usually starts with its kind. Within a name, the kind may also mark a model that includes a head.
+    A head's name usually starts with its kind, such as `MTP-`. Later in a name, the kind may also mark a model that
+    includes a head, so such names are kept if no name is free of it.
     """
     unmarked = [variant for variant in variants if not _DRAFT_HEAD.search(variant)]
     unprefixed = [variant for variant in variants if not _DRAFT_HEAD.match(variant)]
@@ -81,7 +82,7 @@ def exclude_draft_heads(variants: Collection[str]) -> list[str]:
 def match_gguf_tag(variants: list[str], tag: str, repository: str) -> list[str]:
     """Return the variants that match `tag` best: by name, else by quantization, else by whole words of the name.
 
-    An empty tag selects the first default quantization that exists, else all models. A draft head needs its name.
+    An empty tag selects the first default quantization that exists, else all models. A draft head matches only by name.
     """
     models = exclude_draft_heads(variants)
     if not tag:
@@ -89,11 +90,11 @@ def match_gguf_tag(variants: list[str], tag: str, repository: str) -> list[str]:
             if matches := match_gguf_tag(models, default, repository):
                 return matches
         return models
-    return (
-        [variant for variant in variants if tag in {variant, _strip_model_name(variant, repository)}]
-        or [variant for variant in models if _quantization(variant) == tag]
-        or [variant for variant in models if re.search(rf"[-._]{re.escape(tag)}(?:[-.]|$)", variant)]
-    )
+    if by_name := [variant for variant in variants if tag in {variant, _strip_model_name(variant, repository)}]:
+        return by_name
+    if by_quantization := [variant for variant in models if _quantization(variant) == tag]:
+        return by_quantization
+    return [variant for variant in models if re.search(rf"[-._]{re.escape(tag)}(?:[-.]|$)", variant)]
 
 
 def gguf_tags(variants: list[str]) -> list[str]:

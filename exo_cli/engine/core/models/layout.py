@@ -98,7 +98,7 @@ class ModelLayout(FrozenModel):
         return min(filter(None, sizes), default=None)
 
     def count_block_bytes(self) -> tuple[int, int, int]:
-        """Return the divided weights that a token reads in each kind of block, in the order of a `TensorSlice`."""
+        """Return the attention, recurrent and MLP bytes that a token reads and that tensor parallelism divides."""
         specs = self.layers
         attention = sum(spec.mixer_bytes for spec in specs if spec.attention)
         recurrent = sum(spec.mixer_bytes for spec in specs if not spec.attention)
@@ -109,7 +109,7 @@ class ModelLayout(FrozenModel):
 def grouped_query_attention(
     n_heads: int, n_kv_heads: int, head_dim: int, window: int | None = None, *, can_quantize: bool = True
 ) -> AttentionSpec:
-    """Describe ordinary attention. MLX fuses prefill for three head sizes. A window is not quantized."""
+    """Describe grouped-query attention. MLX fuses prefill for three head sizes. A sliding window is not quantized."""
     return AttentionSpec(
         n_heads=n_heads,
         n_kv_heads=n_kv_heads,

@@ -35,7 +35,7 @@ def get_family(config: Config) -> str:
 def normalize_config(config: Mapping[str, object]) -> Config:
     """Return a copy of a config that also has each setting under the key that mlx-lm reads. Idempotent.
 
-    The text half of a multimodal type becomes that type, and so has all of its support.
+    A text-only checkpoint (`TYPE_text`) of a multimodal model is restated as `TYPE`, which mlx-lm supports.
 
     Raises:
         ValueError: A setting has the wrong type, or one that it depends on is missing.
@@ -48,11 +48,12 @@ def normalize_config(config: Mapping[str, object]) -> Config:
         return normalized
     fields = get_text_fields(normalized)
     rules = resolve_family(normalized).config
+    has_text_config = fields is not normalized
     try:
-        if fields is not normalized:
+        if has_text_config:
             _merge_outer_fields(normalized, fields, rules)
         _apply_rules(fields, rules)
-        if fields is normalized and is_text_half(normalized):
+        if not has_text_config and is_text_half(normalized):
             return normalize_config(wrap_text_half(normalized))
     except (TypeError, LookupError, AttributeError, ArithmeticError) as error:
         raise ValueError(f"a setting is missing or has the wrong type: {error}") from error
@@ -97,19 +98,22 @@ def _apply_rules(fields: Config, rules: ConfigRules) -> None:
 
 
 def _flatten_rope(fields: Config) -> None:
-    """Write the RoPE settings under their older keys: those of full attention, and the base of sliding attention."""
+    """Copy the RoPE settings to the top-level keys that mlx-lm reads, in place.
+
+    Those keys describe full attention. Sliding attention has only its base, in `rope_local_base_freq`.
+    """
     rope = get_rope_parameters(fields)
-    shared_keys = ("rope_theta", "partial_rotary_factor")
+    top_level_keys = ("rope_theta", "partial_rotary_factor")
     if not has_rope_per_layer_type(fields):
         fields["rope_parameters"] = rope
     elif local_base := get_rope_parameters(fields, "sliding_attention").get("rope_theta"):
         fields["rope_local_base_freq"] = local_base
     if not has_rope_per_layer_type(fields):
-        fields.update({key: rope[key] for key in shared_keys if key in rope})
+        fields.update({key: rope[key] for key in top_level_keys if key in rope})
     elif "rope_theta" in rope:
         fields["rope_theta"] = rope["rope_theta"]
     is_scaled = rope["rope_type"] != "default" or "mrope_section" in rope
-    scaling = {key: value for key, value in rope.items() if key not in shared_keys}
+    scaling = {key: value for key, value in rope.items() if key not in top_level_keys}
     fields["rope_scaling"] = scaling if is_scaled else None
     if "original_max_position_embeddings" in rope:
         fields.setdefault("original_max_position_embeddings", rope["original_max_position_embeddings"])
@@ -117,10 +121,10 @@ def _flatten_rope(fields: Config) -> None:
 
 def _derive_layer_schedule(fields: Config, rules: ConfigRules) -> None:
     """Turn per-layer lists into the intervals and counts that mlx-lm reads."""
-    # The type that is appended stands in for a list that has no such layer.
-    key = rules.layer_interval_key
+    # Appending the type that is searched for makes `index` return the list's length if no layer has it.
+    interval_key = rules.layer_interval_key
     layer_types = fields.get("layer_types")
-    if key and layer_types:
-        fields[key] = [*layer_types, "full_attention"].index("full_attention") + 1
+    if interval_key and layer_types:
+        fields[interval_key] = [*layer_types, "full_attention"].index("full_attention") + 1
     if mlp_types := fields.get("mlp_layer_types"):
         fields["first_k_dense_replace"] = [*mlp_types, "sparse"].index("sparse")

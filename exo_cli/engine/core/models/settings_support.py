@@ -24,13 +24,14 @@ def is_verified(config: Config) -> bool:
 
 
 def may_need_correction(config: Config) -> bool:
-    """Return whether mlx-lm alone may compute something else from this stored config than the MLX engine does."""
+    """Return whether plain mlx-lm may compute something else from this stored config than exo's corrected engine."""
     if normalize_config(config) != config:
         return True
-    if not is_verified(config):
+    if not is_verified(config):  # Other families run as mlx-lm implements them.
         return False
     fields = get_text_fields(config)
     family = resolve_family(config)
+    # mlx-lm is right by itself only for the family's `stock_rope_types`, and only if it ignores no sliding window.
     if not family.stock_rope_types or get_rope_parameters(fields)["rope_type"] not in family.stock_rope_types:
         return True
     return any(list_masked_windows(fields, family.name))
@@ -44,13 +45,14 @@ def find_unsupported_setting(config: Config) -> str | None:
     model_type = str(config.get("model_type"))
     if find_family(model_type).limits.is_refused:
         return f"the MLX engine does not support model_type {model_type}"
-    for key, requirement, holds in _iter_rules(resolve_family(config), model_type):
-        if fields.get(key) is not None and not holds(fields[key], fields):
+    for key, requirement, is_satisfied in _iter_rules(resolve_family(config), model_type):
+        if fields.get(key) is not None and not is_satisfied(fields[key], fields):
             return f"{model_type} with {key} = {json.dumps(fields[key]):.60} is not supported: it must be {requirement}"
     return None
 
 
 def _iter_rules(family: Family, model_type: str) -> Iterator[Rule]:
+    """Yield the rules that a model's settings must satisfy for the MLX engine to run it correctly."""
     limits = family.limits
     if family.is_verified and limits.hidden_act is not None:
         yield _require_one_of("hidden_act", limits.hidden_act)
@@ -76,7 +78,10 @@ def format_values(values: tuple[object, ...]) -> str:
 
 
 def list_masked_windows(fields: Config, family: str) -> list[int | None]:
-    """Return each layer's sliding window where mlx-lm ignores it. It is applied as a mask, over a full cache."""
+    """Return per layer the sliding window that mlx-lm ignores and exo applies as a mask over a full cache, or None.
+
+    The list is empty if the model has no such window, has switched it off, or has one that covers its whole context.
+    """
     rule = find_family(family).masked_window
     window = fields.get("sliding_window")
     if rule is None or not window or window >= fields.get("max_position_embeddings", window + 1):

@@ -27,7 +27,7 @@ def tensor_parallel_sizes(config: Mapping[str, object]) -> tuple[int, ...] | Non
 
 
 def count_tensor_units(config: Mapping[str, object]) -> TensorUnits | None:
-    """Return how finely each kind of block can be divided, or None if the architecture has no tensor parallelism."""
+    """Return into how many parts the attention, recurrent and MLP blocks divide, or None without tensor parallelism."""
     if (blocks := _split_dimensions(config)) is None:
         return None
     attention, recurrent, mlps = blocks
@@ -44,7 +44,10 @@ def count_tensor_units(config: Mapping[str, object]) -> TensorUnits | None:
 
 
 def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension], ...] | None:
-    """Return the dimensions of the attention blocks, the recurrent blocks and the MLPs, with experts first."""
+    """Return the dimensions that tensor parallelism divides, as lists for attention, recurrent blocks and MLPs.
+
+    The experts' MLP comes first in its list. Return None if the architecture has no tensor parallelism.
+    """
     architecture = ARCHITECTURES.get(str(config.get("model_type")))
     if architecture is None or not architecture.supports_tensor_parallel:
         return None
@@ -57,7 +60,7 @@ def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension
     if n_groups := read_size(fields, "linear_num_key_heads"):
         n_heads = read_size(fields, "linear_num_value_heads")
         head_size = read_size(fields, "linear_value_head_dim")
-        heads_per_group = n_heads // n_groups or 1
+        heads_per_group = max(1, n_heads // n_groups)
         recurrent.append(SplitDimension(n_groups, heads_per_group, head_size, _max_group_size(fields, "out_proj")))
     widths = (read_size(fields, key) for key in _MLP_KEYS)
     alignment = _max_group_size(fields, "down_proj")
@@ -65,6 +68,7 @@ def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension
 
 
 def _attention_dimension(fields: Mapping[str, object]) -> SplitDimension:
+    """Describe the input of attention's output projection: a group per KV head, each with its query heads."""
     n_heads = read_size(fields, "num_attention_heads") or 1
     n_groups = read_size(fields, "num_attention_groups") or read_size(fields, "num_key_value_heads") or n_heads
     if "kv_lora_rank" in fields:  # Each head derives its own keys and values from the latent vector.
@@ -72,7 +76,8 @@ def _attention_dimension(fields: Mapping[str, object]) -> SplitDimension:
     head_size = (
         read_size(fields, "v_head_dim") or read_size(fields, "head_dim") or read_size(fields, "hidden_size") // n_heads
     )
-    return SplitDimension(n_groups, n_heads // n_groups or 1, head_size, _max_group_size(fields, "o_proj"))
+    heads_per_group = max(1, n_heads // n_groups)
+    return SplitDimension(n_groups, heads_per_group, head_size, _max_group_size(fields, "o_proj"))
 
 
 def _max_group_size(fields: Mapping[str, object], module: str) -> int:

@@ -26,9 +26,9 @@ class SplitReport(FrozenModel):
     outer_bytes: Size = 0
 
     def apply(self, card: ModelCard) -> ModelCard:
-        """Return the card with the cuts or the refusal, and with measured sizes in the place of estimates."""
+        """Return the card with where a pipeline may cut the model, or why it cannot, and with the measured sizes."""
         update: dict[str, object] = {"splittable": self.refusal is None, "split_refusal": self.refusal}
-        if self.refusal is None and len(self.cuts) < card.n_layers - 1:
+        if self.refusal is None and len(self.cuts) < card.n_layers - 1:  # Unset, `cuts` allows every layer.
             update["cuts"] = self.cuts
         if card.layout is not None and len(self.layers) == card.n_layers:
             layer_bytes = sum(layer.weight_bytes for layer in self.layers)
@@ -40,14 +40,14 @@ class SplitReport(FrozenModel):
 
 
 def _correct_layer(card: ModelCard, estimate: LayerSpec, measured: MeasuredLayer) -> LayerSpec:
-    """Scale a layer's estimated sizes to its measured weights. An unlisted architecture also takes the caches."""
+    """Scale a layer's estimated sizes to its measured weights. For an unlisted architecture, use its measured cache."""
     update: dict[str, object] = {
         name: size * measured.weight_bytes // max(1, estimate.weight_bytes)
         for name, size in estimate
         if name.endswith("_bytes")
     }
     update["weight_bytes"] = measured.weight_bytes
-    if card.family not in ARCHITECTURES:  # The caches of the others are known in more detail.
+    if card.family not in ARCHITECTURES:  # A listed architecture's estimate has more detail.
         attention = AttentionSpec(
             n_heads=card.n_heads,
             n_kv_heads=1,

@@ -52,7 +52,7 @@ class SplitDimension:
 
     @property
     def max_ranks(self) -> int:
-        """The most ranks that can each hold a part. They can share a group only if each group is a unit."""
+        """The most ranks that can each hold a part. A group is divisible only if it aligns with quantization groups."""
         if self.n_units < self.n_groups:
             return self.n_units
         return self.n_groups * self.heads_per_group // self._count_aligned(self.heads_per_group, self.head_size)
@@ -62,16 +62,17 @@ class SplitDimension:
         return replace(self, alignment=math.lcm(self.alignment, _KERNEL_ALIGNMENT))
 
     def split(self, shares: Sequence[int]) -> list[HeadRange]:
-        """Give whole groups to at most `max_ranks` ranks. If there are too few, ranks share a group's heads."""
-        size = self.heads_per_group
-        if len(shares) <= self.n_units:
+        """Return the heads of each rank (at most `max_ranks`), in proportion to `shares`."""
+        group_size = self.heads_per_group
+        if len(shares) <= self.n_units:  # Every rank can have whole groups.
             parts = _split_range(range(self.n_groups), self.n_units, shares)
-            return [HeadRange(range(groups.start * size, groups.stop * size), groups) for groups in parts]
+            return [HeadRange(range(groups.start * group_size, groups.stop * group_size), groups) for groups in parts]
+        # Otherwise spread the ranks evenly over the groups, and divide each group's heads among its ranks.
         rank_bounds = pairwise(group * len(shares) // self.n_groups for group in range(self.n_groups + 1))
         units_per_group = self.max_ranks // self.n_groups
         ranges = list[HeadRange]()
         for group, (first_rank, end_rank) in enumerate(rank_bounds):
-            group_heads = range(group * size, (group + 1) * size)
+            group_heads = range(group * group_size, (group + 1) * group_size)
             for heads in _split_range(group_heads, units_per_group, shares[first_rank:end_rank]):
                 ranges.append(HeadRange(heads, range(group, group + 1)))
         return ranges
@@ -82,6 +83,7 @@ class SplitDimension:
 
 
 def _split_range(items: range, n_units: int, shares: Sequence[int]) -> list[range]:
+    """Divide `items`, which consist of `n_units` equal units, into one range of whole units per share."""
     parts = apportion(n_units, shares, [n_units] * len(shares))
     step = len(items) // n_units
     assert parts is not None, "each rank needs a unit"
@@ -124,7 +126,7 @@ class TensorUnits(FrozenModel):
         return TensorSlice(*(Fraction(-(-n * share // self.total_share), n) for n in self._counts))
 
     def split(self, shares: Sequence[int]) -> list[TensorSlice]:
-        """Return each rank's slice. A rank that shares a unit is charged for all of it."""
+        """Return each rank's fraction of each kind of block. Ranks that share a unit are each charged all of it."""
         by_block = list[list[Fraction]]()
         for n_units in self._counts:
             if len(shares) <= n_units:

@@ -13,7 +13,7 @@ TEXT_HALF_KEY = "is_text_half"
 
 
 def is_text_half(config: Mapping[str, object]) -> bool:
-    """Return whether a config is the text half of a verified family, and needs the multimodal type."""
+    """Return whether a config is a text-only `TYPE_text` of a verified family that mlx-lm can only run as `TYPE`."""
     model_type = str(config.get("model_type"))
     family = find_family(model_type)
     if not model_type.endswith("_text") or not family.is_verified or model_type in family.architectures:
@@ -21,7 +21,7 @@ def is_text_half(config: Mapping[str, object]) -> bool:
     rules = family.limits.rules_by_type.get(model_type)
     if rules is None:
         return True
-    # mlx-lm has a separate text model, which is enough for some configs.
+    # mlx-lm has a separate text model for this type. `TYPE` is needed only if a setting breaks that model's rules.
     return any(config.get(key) is not None and not holds(config[key], dict(config)) for key, _, holds in rules)
 
 

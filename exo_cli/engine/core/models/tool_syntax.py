@@ -85,20 +85,24 @@ def create_function_syntax(tag: str, padding: str = "", *, has_python_values: bo
 
 
 def create_key_value_syntax(tag: str, section_header: str = "") -> ToolSyntax:
-    """Return a syntax of `arg_key` and `arg_value` elements, in which every tag name is substituted into `tag`.
+    """Return a syntax of `arg_key` and `arg_value` elements. `tag` is the format string for every tag name.
 
-    With a `section_header`, a section holds several calls, and that template follows the start tag of each.
+    With a `section_header`, one `tool_calls` element holds several calls, and that template follows each call's start
+    tag. Otherwise each `tool_call` element stands alone, and starts with the tool's name.
     """
-    section, call, key, value = map(tag.format, ("tool_calls", "tool_call", "arg_key", "arg_value"))
-    closing = f"</{call}>" if section_header else ""
-    arguments = ArgumentSyntax(f"<{key}>{KEY}</{key}>\n<{value}>", f"</{value}>", closing)
-    outer = section if section_header else call
-    header = f"<{call}>\n{section_header}" if section_header else NAME
-    return ToolSyntax(f"<{outer}>", f"</{outer}>", "arguments", header=header, arguments=arguments)
+    section_tag, call_tag, key_tag, value_tag = map(tag.format, ("tool_calls", "tool_call", "arg_key", "arg_value"))
+    closing = f"</{call_tag}>" if section_header else ""
+    arguments = ArgumentSyntax(f"<{key_tag}>{KEY}</{key_tag}>\n<{value_tag}>", f"</{value_tag}>", closing)
+    outer_tag = section_tag if section_header else call_tag
+    header = f"<{call_tag}>\n{section_header}" if section_header else NAME
+    return ToolSyntax(f"<{outer_tag}>", f"</{outer_tag}>", "arguments", header=header, arguments=arguments)
 
 
 def create_invoke_syntax(tag: str, namespace: str = "", *, marks_strings: bool = False) -> ToolSyntax:
-    """Return a syntax of `invoke` and `parameter` elements."""
+    """Return a syntax of `invoke` and `parameter` elements within `tag`, all prefixed with `namespace`.
+
+    With `marks_strings`, a parameter may have a `string` attribute that says whether its value is a string.
+    """
     attribute = f'$( string="{TYPE}"$)' if marks_strings else ""
     arguments = ArgumentSyntax(
         f'<{namespace}parameter name="{KEY}"{attribute}>',
@@ -117,7 +121,7 @@ def create_brace_syntax(start: str, end: str, quote: str) -> ToolSyntax:
 
 
 def create_section_syntax(markers: Sequence[str], name: str = r"(\S+?)", call_id: str = "") -> ToolSyntax:
-    """Return a syntax in which each call of a section has delimiters, and a header that the pattern `name` matches."""
+    """Return a syntax of a section of delimited calls. The regex `name` captures the tool's name in each header."""
     start, call_start, separator, call_end, end = markers
     header_pattern = rf"(?:\s*{re.escape(call_end)})?\s*{re.escape(call_start)}\s*{name}\s*{re.escape(separator)}"
     return ToolSyntax(

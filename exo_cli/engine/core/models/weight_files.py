@@ -40,9 +40,9 @@ def get_text_config(config: Mapping[str, object]) -> Mapping[str, object]:
 
 
 def has_native_weights(config: Mapping[str, object], has_file: Callable[[str], bool]) -> bool:
-    """Return whether the weights are unquantized or quantized by MLX. Other formats are left to mlx_lm.
+    """Return whether the weights are unquantized or quantized by MLX, and the activations are not quantized.
 
-    `has_file(name)` reports whether the model contains the named file.
+    Other formats are left to mlx_lm. `has_file(name)` reports whether the model contains the named file.
     """
     is_third_party = bool(get_text_config(config).get("quantization_config") or config.get("quantization_config"))
     # A conversion may keep the settings of its source. As in mlx_lm, `quantization` takes precedence over them.
@@ -77,10 +77,10 @@ def layers_by_file(weight_map: Mapping[str, str]) -> dict[str, list[int]]:
     """Return the layers that need each file, given a map from weight name to file name."""
     file_layers = dict[str, set[int]]()
     mtp_layers = {int(match[1]) for match in map(_MTP_LAYER_PATTERN.match, weight_map) if match}
-    for weight, file in weight_map.items():
-        file_layers.setdefault(file, set()).update(_dependent_layers(weight))
+    for weight_name, file in weight_map.items():
+        file_layers.setdefault(file, set()).update(_dependent_layers(weight_name))
     for layers in file_layers.values():
-        if layers & mtp_layers:
+        if layers & mtp_layers:  # Rank 0, which has layer 0, also runs the multi-token prediction head.
             layers.add(0)
     return {file: sorted(layers) for file, layers in sorted(file_layers.items())}
 
@@ -89,8 +89,9 @@ def to_layer_ranges(layers: Iterable[int]) -> LayerRanges:
     """Merge layer indexes into contiguous half-open ranges."""
     ranges = list[tuple[int, int]]()
     for layer in sorted(layers):
-        if ranges and ranges[-1][1] == layer:
-            ranges[-1] = (ranges[-1][0], layer + 1)
+        if ranges and ranges[-1][1] == layer:  # The last range ends just before this layer, so extend it.
+            start, _ = ranges.pop()
+            ranges.append((start, layer + 1))
         else:
             ranges.append((layer, layer + 1))
     return tuple(ranges)

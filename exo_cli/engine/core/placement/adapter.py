@@ -20,10 +20,11 @@ def validate_adapter(model: ModelCard, adapter: ModelCard, engine: str) -> str |
 
 
 def estimate_adapter_bytes(model: ModelCard, adapter: ModelCard, *, on_cpu: bool) -> int:
-    """Bound what an adapter adds to each rank: all of its weights, and the float32 updates to one MLP's activations."""
-    rank = adapter.lora.rank if adapter.lora else RANK_MULTIPLE
-    padded_rank = rank + -rank % RANK_MULTIPLE
+    """Return the most memory that an adapter adds to a rank: its weights, and one MLP's float32 activation updates."""
+    lora_rank = adapter.lora.rank if adapter.lora else RANK_MULTIPLE
+    padded_rank = lora_rank + -lora_rank % RANK_MULTIPLE  # Rounded up.
     # Weights of at least 16 bits become float32.
-    weight_bytes = 2 * adapter.storage_bytes * padded_rank // rank
+    weight_bytes = 2 * adapter.storage_bytes * padded_rank // lora_rank
     chunk_tokens = MIN_CHUNK_TOKENS if on_cpu else MAX_CHUNK_TOKENS
-    return weight_bytes + 8 * chunk_tokens * max(model.inner_size or 0, 4 * model.hidden_size)
+    mlp_width = max(model.inner_size or 0, 4 * model.hidden_size)
+    return weight_bytes + 8 * chunk_tokens * mlp_width

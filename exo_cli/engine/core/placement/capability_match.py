@@ -34,12 +34,14 @@ def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]
         return ENGINES[name].capabilities
     if name not in ENGINES:
         return _list_plugin_capabilities(card, name, nodes)
+    # Image input needs llama.cpp for a GGUF model, and the multimodal extra for any other.
     reads_images = name == "llamacpp" if card.source == "gguf" else any(map(has_multimodal, nodes))
-    served = filter(card.supports, ENGINES[name].capabilities)
-    return tuple(capability for capability in served if reads_images or capability != "vision")
+    supported = filter(card.supports, ENGINES[name].capabilities)
+    return tuple(capability for capability in supported if reads_images or capability != "vision")
 
 
 def _list_plugin_capabilities(card: ModelCard, name: str, nodes: Iterable[NodeFacts]) -> tuple[Capability, ...]:
+    """Return the model's capabilities that the nodes declare for a plugin engine, or text only if none declares any."""
     entries = {entry for node in nodes for entry in node.plugin_capabilities}
     declared = [capability for capability in CAPABILITY_LABELS if f"{name}:{capability}" in entries]
     if not declared:
@@ -52,8 +54,8 @@ def _list_plugin_capabilities(card: ModelCard, name: str, nodes: Iterable[NodeFa
 
 def instance_capabilities(state: State, instance: Instance) -> tuple[Capability, ...]:
     """Return what an instance can serve. If its rank 0 is lost, any node may replace it."""
-    first = state.nodes.get(instance.shards[0].node_id)
-    nodes = [first] if first else state.nodes.values()
+    rank0_node = state.nodes.get(instance.shards[0].node_id)
+    nodes = [rank0_node] if rank0_node else state.nodes.values()
     return served_capabilities(instance.model_card, instance.engine, (node.facts for node in nodes))
 
 

@@ -24,9 +24,10 @@ def place_params(command: PlaceInstance) -> dict[str, object]:
 
 
 def format_place_command(command: PlaceInstance, name: str | None = None, *, names_engine: bool = False) -> str:
-    """Format a placement command as an `exo place` command line, by default for its own card.
+    """Format a placement command as an `exo place` command line for the model `name`, by default the command's own.
 
-    A hint never repeats `--force`, and omits an engine that every install has unless `names_engine` is set.
+    The line is shown as a hint, so it omits `--force` and a default context. It also omits an engine that every install
+    has, unless `names_engine` is set.
     """
     params = place_params(command) | {"force": None}
     if command.is_default_context:
@@ -34,8 +35,8 @@ def format_place_command(command: PlaceInstance, name: str | None = None, *, nam
     if command.engine == AUTO or not (names_engine or engine_profile(command.engine).is_optional):
         del params["engine"]
     if command.layers is not None:
-        shares = [f"{name}={count}" for name, count in zip(command.nodes, command.layers, strict=True)]
-        params |= {"layers": shares, "nodes": None}
+        layers_by_node = [f"{node}={count}" for node, count in zip(command.nodes, command.layers, strict=True)]
+        params |= {"layers": layers_by_node, "nodes": None}
     options = options_of(PlacementOptions)
     arguments = list[str]()
     for key, value in params.items():

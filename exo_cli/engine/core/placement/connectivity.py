@@ -20,7 +20,7 @@ def find_broken_links(state: State, node_ids: Collection[str]) -> list[tuple[str
     members = {*node_ids}
     edges = state.edges.values()
     broken = {(edge.source, edge.sink) for edge in edges if not edge.carries_ring}
-    if broken:
+    if broken:  # A pair has an edge per address, and one working edge is enough.
         broken.difference_update((edge.source, edge.sink) for edge in edges if edge.carries_ring)
     return sorted(pair for pair in broken if members.issuperset(pair) and _has_advertised_edge(state, *pair))
 
@@ -45,14 +45,14 @@ def format_broken_link_suffix(state: State, node_ids: Collection[str]) -> str:
 
 
 def find_groups(node_ids: NodeSet, excluded_links: Iterable[tuple[str, str]]) -> list[NodeSet]:
-    """Return the largest sets of nodes that have none of these links between them, in the order of `node_ids`.
+    """Return the maximal sets of nodes that contain none of the `excluded_links`, each in the order of `node_ids`.
 
-    A ring of working links is not enough, because rank 0 also dials every other rank.
+    The sets are cliques. A ring of working links is not enough, because rank 0 also dials every other rank.
     """
-    pairs = [pair for pair in excluded_links if set(pair) <= set(node_ids)]
-    affected = sorted({node_id for pair in pairs for node_id in pair})
+    excluded_pairs = [pair for pair in excluded_links if set(pair) <= set(node_ids)]
+    affected = sorted({node_id for pair in excluded_pairs for node_id in pair})
     neighbors = {node_id: set(affected) - {node_id} for node_id in affected}
-    for source, sink in pairs:
+    for source, sink in excluded_pairs:
         neighbors[source].discard(sink)
         neighbors[sink].discard(source)
     unaffected = set(node_ids).difference(affected)
@@ -81,6 +81,7 @@ def _find_cliques(neighbors: Mapping[str, set[str]]) -> Iterator[set[str]]:
                 count += 1
                 yield clique
             continue
+        # Each maximal clique has the pivot or one of its non-neighbors, so only those start a branch.
         pivot = max(candidates, key=lambda node_id: len(neighbors[node_id].intersection(candidates)))
         remaining = list(candidates)
         excluded = set(excluded)

@@ -21,11 +21,14 @@ _SLACK_DIVISOR, _MAX_CUT_DIVISOR = 16, 8
 
 
 def default_context_plan(plan: Plan) -> Plan:
-    """Return the plan that the master will choose at the default context, unless the command has an explicit one."""
+    """Return the plan at the default context: extended as far as memory allows, then shortened to leave some slack.
+
+    The master will choose the same plan. A plan that has an explicit context, or does not fit, is returned as it is.
+    """
     if plan.problem.command.context_tokens or plan.missing_bytes:
         return plan
     plan = extend_context(plan)
-    context_tokens = _leave_slack(plan)
+    context_tokens = _shorten_for_slack(plan)
     if context_tokens == plan.context_tokens:
         return plan
     return _replan(plan, context_tokens) or plan
@@ -39,8 +42,11 @@ def _replan(plan: Plan, context_tokens: int) -> Plan | None:
     return other if isinstance(other, Plan) and not other.missing_bytes else None
 
 
-def _leave_slack(plan: Plan) -> int:
-    """Give up to 1/8 of a context that memory limits, so that the plan still fits with 1/16 less of that memory."""
+def _shorten_for_slack(plan: Plan) -> int:
+    """Return a context length with which the plan would still fit if its nodes had 1/16 less free memory.
+
+    The context shrinks by at most 1/8. One that has reached the model's limit or `AGENT_CONTEXT_TOKENS` is kept.
+    """
     problem = plan.problem
     longest = plan.context_tokens
     if longest >= min(AGENT_CONTEXT_TOKENS, problem.card.context_length):
@@ -58,44 +64,48 @@ def _leave_slack(plan: Plan) -> int:
 
 
 def extend_context(plan: Plan) -> Plan:
-    """Replan with the longest comfortable context.
+    """Replan with a longer default context, or return `plan` if its context is explicit or cannot grow.
 
     Up to `AGENT_CONTEXT_TOKENS`, the context only has to fit without adding nodes, leaving a GPU or changing precision.
-    Beyond that, the instance must also stay where it is, and leave half of each pool to other models and requests.
+    Beyond that, the instance must also keep its nodes, and leave half of each memory pool to other models and requests.
     """
-    limit = plan.problem.card.context_length
-    can_grow = plan.context_tokens == CONTEXT_DEFAULT and plan.context_tokens < limit
+    max_tokens = plan.problem.card.context_length
+    can_grow = plan.context_tokens == CONTEXT_DEFAULT and plan.context_tokens < max_tokens
     if plan.problem.command.context_tokens or plan.missing_bytes or not can_grow:
         return plan
-    roomy = _find_longest(plan, min(limit, AGENT_CONTEXT_TOKENS), lambda longer: _is_as_good(longer, plan))
-    if roomy.context_tokens < AGENT_CONTEXT_TOKENS:
-        return roomy
+    agent_plan = _find_longest(plan, min(max_tokens, AGENT_CONTEXT_TOKENS), lambda longer: _is_as_good(longer, plan))
+    if agent_plan.context_tokens < AGENT_CONTEXT_TOKENS:
+        return agent_plan
 
-    def is_comfortable(longer: Plan) -> bool:
-        return {*longer.node_ids} == {*roomy.node_ids} and _is_as_good(longer, roomy) and _leaves_room(longer)
+    def is_acceptable(longer: Plan) -> bool:
+        has_same_nodes = {*longer.node_ids} == {*agent_plan.node_ids}
+        return has_same_nodes and _is_as_good(longer, agent_plan) and _leaves_half_free(longer)
 
-    return _find_longest(roomy, limit, is_comfortable)
+    return _find_longest(agent_plan, max_tokens, is_acceptable)
 
 
 def _find_longest(plan: Plan, max_tokens: int, accepts: Callable[[Plan], bool]) -> Plan:
-    """Return the accepted plan with the longest context above that of `plan`, or else `plan`."""
+    """Bisect for the longest context up to `max_tokens` whose plan `accepts` allows. Return that plan, or `plan`."""
 
     @cache
-    def replan(context_tokens: int) -> Plan | None:
+    def try_length(context_tokens: int) -> Plan | None:
         longer = _replan(plan, min(context_tokens, max_tokens))
         return longer if longer and accepts(longer) else None
 
     lengths = range(plan.context_tokens + _STEP_TOKENS, max_tokens + _STEP_TOKENS, _STEP_TOKENS)
-    if lengths and (longest := replan(lengths[-1])):
+    if lengths and (longest := try_length(lengths[-1])):
         return longest
-    n_accepted = bisect_left(lengths, True, key=lambda length: replan(length) is None)
+    n_accepted = bisect_left(lengths, True, key=lambda length: try_length(length) is None)
     if n_accepted == 0:
         return plan
-    return replan(lengths[n_accepted - 1]) or plan
+    return try_length(lengths[n_accepted - 1]) or plan
 
 
 def _is_as_good(longer: Plan, plan: Plan) -> bool:
-    """Return whether `longer` keeps the layout and safeguards of `plan`, and its speed if `auto` has moved it."""
+    """Return whether the plan with a `longer` context has the same kind of layout as `plan`, and no new drawback.
+
+    If `--strategy auto` has moved it to other nodes, it must also be about as fast.
+    """
     if _summarize_layout(longer) != _summarize_layout(plan) or not keeps_safeguards(longer, plan):
         return False
     may_be_slower = not plan.problem.is_auto or {*longer.node_ids} == {*plan.node_ids}
@@ -108,12 +118,12 @@ def _summarize_layout(plan: Plan) -> tuple[bool, bool, Sequence[tuple[bool, str]
     return plan.uses_gpu, bool(plan.mapped_bytes), ranks
 
 
-def _leaves_room(plan: Plan) -> bool:
-    """Return whether a plan takes at most half of each pool, and would on llama.cpp give up nothing for its context."""
+def _leaves_half_free(plan: Plan) -> bool:
+    """Return whether a plan takes at most half of each memory pool, and llama.cpp sacrifices nothing to its context."""
     offload = plan.shards[0].offload
     ledger = plan.problem.ledger
     if offload is not None and (offload.n_slots == 1 or 0 < plan.gpu_fraction < 1):
-        return False
+        return False  # It has given up concurrency, or spills from the GPUs into RAM.
     for shard in plan.shards:
         budget = ledger.budget(shard.node_id)
         for pool, size in ledger.list_charges(shard.claim).items():

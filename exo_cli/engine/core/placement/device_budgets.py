@@ -7,7 +7,7 @@ from exo_cli.engine.core.state import State
 
 
 def device_items(state: State, node_id: str) -> list[rpc.Device]:
-    """Return a member's GPUs, with what it has reserved on each and what a new placement may."""
+    """Return a node's GPUs as JSON, each with the bytes that the node has reserved and that a new placement may use."""
     if not (devices := state.nodes[node_id].facts.devices):
         return []
     ledger = Ledger(state)

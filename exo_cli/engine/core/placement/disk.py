@@ -12,7 +12,7 @@ from exo_cli.engine.core.state import State
 def downloaded_fraction(state: State, node_id: str, card: ModelCard) -> float:
     """Return the fraction of a model that a node has downloaded. A failed download counts as 0."""
     progress = state.downloads.get(node_id, {}).get(card.model_id)
-    if progress is None and node_id == card.origin:
+    if progress is None and node_id == card.origin:  # The node that supplied a local model has all of it.
         return 1.0
     if progress is None or progress.kind == DownloadKind.FAILED:
         return 0.0
@@ -38,5 +38,5 @@ def storable_layers(state: State, node_id: str, card: ModelCard) -> int:
     if free_bytes is None:
         return card.n_layers
     model_bytes = max(1, card.storage_bytes + (card.projector_bytes or 0))
-    fraction = downloaded_fraction(state, node_id, card) + free_bytes / model_bytes
-    return min(card.n_layers, int(fraction * card.n_layers + 1e-9))
+    storable_fraction = downloaded_fraction(state, node_id, card) + free_bytes / model_bytes
+    return min(card.n_layers, int(storable_fraction * card.n_layers + 1e-9))  # 1e-9 absorbs rounding.

@@ -19,7 +19,7 @@ MTP_CONTEXT_TOKENS = 4096
 
 
 def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str | None:
-    """Return why an engine cannot speculate with `draft`, or None. Runners compare the tokens themselves."""
+    """Return why an engine cannot speculate with `draft`, or None. Only runners check that the tokenizers match."""
     if draft is None or draft == "none":
         return None
     if engine not in {"mlx", "llamacpp"}:
@@ -32,18 +32,19 @@ def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str |
 
 
 def estimate_mtp_bytes(card: ModelCard, *, on_cpu: bool, precision: Precision | None) -> int:
-    """Estimate what an MTP head adds to rank 0: a layer and a projection, often not quantized, and a cache."""
+    """Estimate the bytes that an MTP head adds to rank 0: one layer and a projection, unquantized, and a KV cache."""
     memory = RuntimeMemory(card, MTP_CONTEXT_TOKENS, on_cpu=on_cpu)
-    specs = memory.layout.specs
+    layer_specs = memory.layout.specs
     element_bytes = 4 if precision == "float32" else 2
-    layer_weights = max(spec.weight_bytes for spec in specs) * 8 / bits_per_weight(card)
-    projection_weights = 2 * card.hidden_size**2
-    cache_bytes = max(memory.cache_bytes(spec, MTP_CONTEXT_TOKENS + CACHE_GROWTH_TOKENS) for spec in specs)
+    n_layer_weights = max(spec.weight_bytes for spec in layer_specs) * 8 / bits_per_weight(card)
+    n_projection_weights = 2 * card.hidden_size**2
+    cache_bytes = max(memory.cache_bytes(spec, MTP_CONTEXT_TOKENS + CACHE_GROWTH_TOKENS) for spec in layer_specs)
     library_bytes = 0 if card.supports("vision") else LIBRARY_BYTES  # A vision model's estimate already has them.
-    return int(element_bytes * (layer_weights + projection_weights)) + cache_bytes + library_bytes
+    return int(element_bytes * (n_layer_weights + n_projection_weights)) + cache_bytes + library_bytes
 
 
 def _validate_mtp(target: ModelCard, engine: str) -> str | None:
+    """Return why an engine cannot draft with the model's own multi-token prediction head, or None."""
     if engine == "llamacpp":
         if find_draft_head(target, "mtp"):
             return None
@@ -56,6 +57,7 @@ def _validate_mtp(target: ModelCard, engine: str) -> str | None:
 
 
 def _validate_draft_model(target: ModelCard, draft: ModelCard, engine: str) -> str | None:
+    """Return why the model or draft head `draft` cannot draft for `target` on an engine, or None."""
     if draft.model_id == target.model_id:
         return f"{target.model_id} cannot be its own draft model"
     if abs(draft.vocab_size - target.vocab_size) > _MAX_VOCABULARY_PADDING:

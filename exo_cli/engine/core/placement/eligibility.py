@@ -60,13 +60,14 @@ def format_cordoned(node_ids: list[str]) -> str:
 
 def find_replacement(state: State, instance_id: str) -> Instance | None:
     """Return the instance placed to replace `instance_id`, if any."""
-    placement_id = None
-    for instance in state.instances.values():
-        # A replacement can itself be replaced and deleted first, so any later instance of the placement counts.
-        if instance.replaces == instance_id or (instance.replaces and instance.placement_id == placement_id):
+    replaced_placement_id = None
+    for instance in state.instances.values():  # In order of creation.
+        # A replacement can itself be replaced and deleted first, so any later replacement in the placement counts.
+        is_later_replacement = instance.replaces and instance.placement_id == replaced_placement_id
+        if instance.replaces == instance_id or is_later_replacement:
             return instance
         if instance.instance_id == instance_id:
-            placement_id = instance.placement_id
+            replaced_placement_id = instance.placement_id
     return None
 
 

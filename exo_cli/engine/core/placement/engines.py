@@ -170,9 +170,9 @@ def is_offloaded(engine: str, card: ModelCard) -> bool:
 
 
 def default_device(engine: str, node: NodeFacts) -> Device | None:
-    """Return the GPU that holds a whole shard of an engine on a node, or None if it stays in RAM.
+    """Return the GPU on which an engine would put a whole shard on a node, or None if the shard stays in RAM.
 
-    llama.cpp runs a shard that has no offload plan only on Metal, because no other GPU is known to hold it.
+    Without a plan of which layers to offload, llama.cpp uses only Metal: no other GPU is known to hold the shard.
     """
     if engine == "llamacpp":
         return next((device for device in node.devices if device.llamacpp_name and device.backend == "metal"), None)

@@ -20,8 +20,8 @@ def choose_plan_with_evictions(
 ) -> tuple[tuple[Instance, ...], Plan | Rejection]:
     """Return the instances to evict, least recently used first, and the outcome of `choose_plan` without them.
 
-    If evicting every idle instance is not enough, nothing is evicted. The plan then has the shortfall that would
-    remain, or with `--force` the one that there is.
+    If evicting every idle instance is not enough, nothing is evicted. The plan's `missing_bytes` are then what would
+    still be missing after evicting them all, or with `--force` what is missing now.
     """
     idle = least_recently_used(state, busy) if command.evict else []
     evicted, plan = _select_evictions(state, command, idle, Scope(memo={}))
@@ -31,29 +31,32 @@ def choose_plan_with_evictions(
 def _select_evictions(
     state: State, command: PlaceInstance, idle: Sequence[Instance], scope: Scope
 ) -> tuple[tuple[Instance, ...], Plan | Rejection]:
-    """Return the idle instances whose eviction clearly improves the plan, and the unfinished plan without them."""
-    current = choose_unfinished_plan(state, command, scope)
-    if not idle or isinstance(current, Rejection) or _is_ideal(current):
-        return (), current
-    best = choose_unfinished_plan(without_instances(state, idle), command, scope)
-    if isinstance(best, Rejection) or best.missing_bytes:
-        return (), (current if command.force else best)
+    """Return the idle instances whose eviction clearly improves the plan, and that plan, before `finish_plan`."""
+    plan_now = choose_unfinished_plan(state, command, scope)
+    if not idle or isinstance(plan_now, Rejection) or _is_ideal(plan_now):
+        return (), plan_now
+    plan_without_idle = choose_unfinished_plan(without_instances(state, idle), command, scope)
+    if isinstance(plan_without_idle, Rejection) or plan_without_idle.missing_bytes:
+        return (), (plan_now if command.force else plan_without_idle)
     # Fitting is not enough: a model could run from RAM, or with a few tokens of context.
-    if is_nearly_as_good(current, best):
-        return (), current
-    evicted = _find_needed_evictions(state, idle, best)
+    if is_nearly_as_good(plan_now, plan_without_idle):
+        return (), plan_now
+    evicted = _find_needed_evictions(state, idle, plan_without_idle)
     return evicted, choose_unfinished_plan(without_instances(state, evicted), command, scope)
 
 
 def _is_ideal(plan: Plan) -> bool:
-    has_context = plan.context_tokens == list_context_lengths(plan.problem.command)[-1]
-    return has_context and plan.gpu_fraction == 1 and not plan.missing_bytes
+    """Return whether a plan fits wholly on GPUs with the longest context, so that no eviction could improve it."""
+    has_longest_context = plan.context_tokens == list_context_lengths(plan.problem.command)[-1]
+    return has_longest_context and plan.gpu_fraction == 1 and not plan.missing_bytes
 
 
 def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -> tuple[Instance, ...]:
-    """Return the fewest idle instances without which a plan is about as good as `best`, the one without them all."""
+    """Return a minimal set of idle instances to evict for a plan nearly as good as `best`, which evicts them all."""
     command, scope = best.problem.command, best.problem.scope
-    if len(best.shards) > 1:  # Searching all splits again for every set of evictions would hold up the master.
+    # Searching all splits for every set of evictions would hold up the master. So keep the nodes and strategy of
+    # `best`, and consider only the instances on its hosts.
+    if len(best.shards) > 1:
         if not command.layers:
             command = copy_with(command, {"nodes": best.node_ids})
         scope = scope._replace(strategy=best.problem.strategy, n_nodes=len(best.shards))
@@ -62,7 +65,7 @@ def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -
         idle = [instance for instance in idle if not colocated_ids.isdisjoint(instance.node_ids)]
 
     def is_enough(evicted: Sequence[Instance]) -> bool:
-        if not evicted:
+        if not evicted:  # The caller has already planned with no eviction, and with all.
             return False
         if len(evicted) == len(idle):
             return True
@@ -82,6 +85,8 @@ def find_minimal_evictions(
     count = bisect_left(range(len(candidates) + 1), True, lo=1, key=lambda count: is_enough(candidates[:count]))
     if count > len(candidates):
         return None
+
+    # Then spare each earlier instance that turns out not to be needed.
     evicted = list(candidates[:count])
     for instance in reversed(candidates[: count - 1]):
         remaining = [other for other in evicted if other is not instance]

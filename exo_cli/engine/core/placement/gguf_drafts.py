@@ -15,10 +15,11 @@ _FEATURE_COPIES = 3
 
 
 def is_lookup_cheap(card: ModelCard, *, has_experts_in_ram: bool) -> bool:
-    """Return whether a wrong draft costs little. llama.cpp never backs off, and cannot skip drafts for a request.
+    """Return whether prompt lookup is safe as a default, because a rejected draft costs this model little.
 
-    It copies a recurrent state before each draft, and after a rejection restores it and runs the accepted tokens again.
-    Experts in RAM are read for each draft token. Recent builds take lookup beside an image for a missing draft model.
+    llama.cpp never backs off, and cannot skip drafts for a request. That rules out a recurrent model, whose state is
+    copied before each draft and restored and recomputed after a rejection, and experts in RAM, which are read for each
+    draft token. With an image projector, recent builds mistake lookup for a missing draft model.
     """
     layout = card.gguf_layout
     if layout is None or layout.pooling or card.projector_bytes or has_experts_in_ram:
@@ -27,7 +28,7 @@ def is_lookup_cheap(card: ModelCard, *, has_experts_in_ram: bool) -> bool:
 
 
 def find_draft_head(target: ModelCard, draft: Draft | None) -> DraftHead | None:
-    """Return the head that `draft` names: the model's own, or one in a file of its own."""
+    """Return the model's built-in head for `mtp`, the head in the file for a draft card, or None if there is none."""
     source = target if draft == "mtp" else draft
     if not isinstance(source, ModelCard) or source.gguf_layout is None:
         return None
@@ -42,9 +43,9 @@ def count_draft_tokens(head: DraftHead | None) -> int:
 
 
 def count_head_bytes(memory: GgufMemory, head: DraftHead) -> int:
-    """Return what a head adds on its device: the cache of MTP layers, and a compute buffer for the model's own."""
+    """Return a draft head's bytes on its device: its KV cache, its inputs and, if it is built in, a compute buffer."""
     unquantized = GgufMemory(memory.card, memory.cache_tokens, memory.n_slots, memory.batch_tokens)
-    size = unquantized.cache_bytes(GgufLayer(dense_bytes=0, kv_size=head.kv_size)) + _count_features(memory, head)
+    size = unquantized.cache_bytes(GgufLayer(dense_bytes=0, kv_size=head.kv_size)) + _count_input_bytes(memory, head)
     return size if head.is_whole_file else size + memory.compute_bytes(has_head=True)
 
 
@@ -53,9 +54,9 @@ def count_verification_bytes(memory: GgufMemory, head: DraftHead | None) -> int:
     state_bytes = 4 * sum(layer.state_size for layer in memory.layout.layers)
     size = memory.n_slots * (4 * LOOKUP_DRAFT_TOKENS * memory.card.vocab_size + state_bytes)
     if head is not None:
-        size += _FEATURE_COPIES * _count_features(memory, head) + memory.compute_bytes(has_head=False)
+        size += _FEATURE_COPIES * _count_input_bytes(memory, head) + memory.compute_bytes(has_head=False)
     return size
 
 
-def _count_features(memory: GgufMemory, head: DraftHead) -> int:
+def _count_input_bytes(memory: GgufMemory, head: DraftHead) -> int:
     return 4 * memory.batch_tokens * head.n_inputs * head.hidden_size

@@ -55,14 +55,15 @@ class GgufMemory:
         n_tokens = self.cache_tokens
         if layer.window is not None:
             n_tokens = min(n_tokens, self.n_slots * layer.window + self.batch_tokens)
-        n_tokens += -n_tokens % _CACHE_ALIGNMENT_TOKENS
-        return self._kv_bytes(layer, n_tokens) + 4 * self.n_slots * (1 + self.n_snapshots) * layer.state_size
+        n_tokens += -n_tokens % _CACHE_ALIGNMENT_TOKENS  # Round up.
+        n_states = self.n_slots * (1 + self.n_snapshots)
+        return self._kv_bytes(layer, n_tokens) + 4 * n_states * layer.state_size  # States are float32.
 
     def _kv_bytes(self, layer: GgufLayer, n_tokens: int) -> int:
         return n_tokens * layer.kv_size * _KV_BLOCK_BYTES[self.kv_bits] // _KV_BLOCK_VALUES
 
     def checkpoint_bytes(self, context_tokens: int) -> int:
-        """Return the size of one sequence's sliding windows and recurrent states, which cannot be rolled back."""
+        """Return a checkpoint's size: one sequence's sliding windows and recurrent states, which cannot be rewound."""
         size = 0
         for layer, count in self._count_layers():
             window_tokens = min(context_tokens, layer.window or 0)
@@ -70,7 +71,7 @@ class GgufMemory:
         return size
 
     def sequence_bytes(self, context_tokens: int) -> int:
-        """Return the size of all that one sequence keeps in the caches."""
+        """Return the size of one sequence's whole state: a checkpoint, plus the KV caches of full attention layers."""
         size = self.checkpoint_bytes(context_tokens)
         for layer, count in self._count_layers():
             if layer.window is None:
@@ -81,13 +82,16 @@ class GgufMemory:
         return [(self.layout.specs[index], count) for index, count in _count_pattern(self.layout.pattern)]
 
     def compute_bytes(self, *, has_head: bool) -> int:
-        """Return the size of a device's compute buffer. The logits reuse the space of the layers' activations."""
-        n_values = self.layout.activation_size
+        """Return the size of a device's compute buffer: a batch's float32 activations and attention mask.
+
+        With `has_head`, the device also computes the logits, which reuse the space of the layers' activations.
+        """
+        values_per_token = self.layout.activation_size
         if self.layout.pooling and not self.layout.has_cache:  # An encoder attends only within its batch.
-            return self.batch_tokens * (4 * n_values + _ENCODER_MASK_BYTES * self.batch_tokens)
+            return self.batch_tokens * (4 * values_per_token + _ENCODER_MASK_BYTES * self.batch_tokens)
         if has_head:
-            n_values = max(n_values, self.card.vocab_size + 2 * self.card.hidden_size)
-        return self.batch_tokens * (4 * n_values + _MASK_BYTES * self.cache_tokens)
+            values_per_token = max(values_per_token, self.card.vocab_size + 2 * self.card.hidden_size)
+        return self.batch_tokens * (4 * values_per_token + _MASK_BYTES * self.cache_tokens)
 
     def pooling_bytes(self) -> int:
         """Return the RAM for the outputs of an embedding or reranking model, with unused logits for every token."""

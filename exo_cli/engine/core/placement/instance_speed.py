@@ -49,7 +49,10 @@ def predict_rates(state: State, instance: Instance) -> InstanceRates | None:
 
 
 def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage: Usage) -> SpeedSample | None:
-    """Compare a text request that ran alone with its prediction. Return None if it says nothing about speed."""
+    """Return how much slower than predicted the prefill and decode of a request were, given that it ran alone.
+
+    Return None if the instance has lost a node or pages weights from disk, or if neither phase can be timed reliably.
+    """
     ranks = instance.shards
     has_lost_node = any(node_id not in state.nodes for node_id in instance.node_ids)
     reads_disk = any(rank.offload and rank.offload.mapped_bytes for rank in ranks)
@@ -57,26 +60,28 @@ def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage:
         return None
     n_prefilled = timing.prompt_tokens - timing.cached_tokens
     n_steps = usage.tokens - usage.accepted_draft_tokens - 1
-    has_prefill = n_prefilled >= _MIN_PREFILL_TOKENS and timing.prefill_seconds >= _MIN_SECONDS
-    has_decode = n_steps >= _MIN_DECODE_STEPS and timing.decode_seconds >= _MIN_SECONDS
-    has_decode = has_decode and usage.draft_tokens <= _MAX_DRAFTS_PER_STEP * n_steps
-    if not has_prefill and not has_decode:
+    can_time_prefill = n_prefilled >= _MIN_PREFILL_TOKENS and timing.prefill_seconds >= _MIN_SECONDS
+    can_time_decode = n_steps >= _MIN_DECODE_STEPS and timing.decode_seconds >= _MIN_SECONDS
+    can_time_decode = can_time_decode and usage.draft_tokens <= _MAX_DRAFTS_PER_STEP * n_steps
+    if not can_time_prefill and not can_time_decode:
         return None
+
+    # Predict from the same processor rates (the basis) as earlier samples, so that the slowdowns are comparable.
     model = create_speed_model(state, instance)
     basis = model.find_basis(ranks)
     model = model.with_basis(basis)
-    prefill = None
-    decode = None
-    if has_prefill:
+    prefill_slowdown = None
+    decode_slowdown = None
+    if can_time_prefill:
         mean_context = timing.cached_tokens + n_prefilled // 2
         token_seconds = model.prefill_seconds(ranks, context_tokens=mean_context)
-        prefill = _compute_slowdown(timing.prefill_seconds, n_prefilled * token_seconds)
-    if has_decode:
+        prefill_slowdown = _compute_slowdown(timing.prefill_seconds, n_prefilled * token_seconds)
+    if can_time_decode:
         step_seconds = model.step_seconds(ranks, n_positions=1 + usage.draft_tokens / n_steps)
         mean_context = timing.prompt_tokens + usage.tokens // 2
         step_seconds += model.attention_seconds(ranks, context_tokens=mean_context)
-        decode = _compute_slowdown(timing.decode_seconds, n_steps * step_seconds)
-    return SpeedSample(basis=basis, prefill=prefill, decode=decode)
+        decode_slowdown = _compute_slowdown(timing.decode_seconds, n_steps * step_seconds)
+    return SpeedSample(basis=basis, prefill=prefill_slowdown, decode=decode_slowdown)
 
 
 def _compute_slowdown(seconds: float, predicted_seconds: float) -> float:

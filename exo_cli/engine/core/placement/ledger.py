@@ -49,7 +49,7 @@ class NodeMemory:
         return max(0, self.free_bytes - self.margin_bytes - self.reserved_bytes)
 
     def limited_to(self, limit_bytes: int | None) -> "NodeMemory":
-        """Apply a limit on the node's reservations. Memory beyond the limit serves as headroom."""
+        """Return this budget with `free_bytes` capped at `limit_bytes`. What is cut off counts toward the headroom."""
         if limit_bytes is None or limit_bytes >= self.free_bytes:
             return self
         margin_bytes = max(0, self.margin_bytes - (self.free_bytes - limit_bytes))
@@ -123,24 +123,24 @@ class Ledger:
     # What a shard needs
 
     def read_claim(self, instance: Instance, shard: Shard) -> Claim:
-        """Return the reservation of a shard on a member, plus any excess that its engine has reported on the GPUs."""
+        """Return the memory that a placed shard takes: its reservation, plus any excess GPU use that was reported."""
         total_bytes = shard_bytes(instance, shard)
         devices = shard.devices
         device = default_device(instance.engine, self._facts[shard.node_id])
         if device and not devices and shard.offload is None:  # A shard from before format 5 names no device.
-            whole = DeviceReservation(device_id=device.device_id, memory_bytes=total_bytes, n_layers=0)
-            return Claim(shard.node_id, total_bytes, (whole,))
-        excesses = count_excess_bytes(self._state, shard)
-        if any(excesses):
-            total_bytes += sum(excesses)
+            whole_on_gpu = DeviceReservation(device_id=device.device_id, memory_bytes=total_bytes, n_layers=0)
+            return Claim(shard.node_id, total_bytes, (whole_on_gpu,))
+        excess_by_device = count_excess_bytes(self._state, shard)
+        if any(excess_by_device):
+            total_bytes += sum(excess_by_device)
             devices = tuple(
                 copy_with(reservation, {"memory_bytes": reservation.memory_bytes + excess})
-                for reservation, excess in zip(devices, excesses, strict=True)
+                for reservation, excess in zip(devices, excess_by_device, strict=True)
             )
         return Claim(shard.node_id, total_bytes, devices)
 
     def list_charges(self, claim: Claim) -> dict[str, int]:
-        """Return the bytes that a claim takes from each pool."""
+        """Return the bytes that a shard takes from each pool. What is on a discrete GPU is not charged to the RAM."""
         charges = {RAM: claim.memory_bytes, NODE_LIMIT: claim.memory_bytes}
         for reservation in claim.devices:
             charges[reservation.device_id] = reservation.memory_bytes
@@ -164,21 +164,21 @@ class Ledger:
         return self._get_accounts(node_id)[device.device_id].memory
 
     def list_pools(self, node_id: str, engine: str, card: ModelCard | None = None) -> list[str]:
-        """Return the RAM and the devices from which an engine's shard on a node can take memory."""
+        """Return the pools (`RAM` and device IDs) from which an engine's shard on a node can take memory."""
         facts = self._facts[node_id]
-        if card is not None and is_offloaded(engine, card):
+        if card is not None and is_offloaded(engine, card):  # llama.cpp can spread a shard over all of them.
             return [RAM, *(device.device_id for device in facts.devices if device.llamacpp_name)]
         if (device := default_device(engine, facts)) is None:
             return [RAM]
         return [device.device_id, RAM] if device.shares_ram else [device.device_id]
 
     def for_engine(self, node_id: str, engine: str, card: ModelCard | None = None) -> NodeMemory:
-        """Return a node's budget for one shard, over all the pools that `list_pools` names."""
+        """Return a node's budget for one shard of an engine, over the pools that `list_pools` names."""
         accounts = self._get_accounts(node_id)
         pools = self.list_pools(node_id, engine, card)
-        if card is None or not is_offloaded(engine, card):
+        if card is None or not is_offloaded(engine, card):  # The whole shard counts in each pool.
             return min((accounts[pool].memory for pool in pools), key=lambda memory: memory.usable_bytes)
-        # An offloaded shard spans its pools, so they add up. A GPU that shares the RAM adds nothing to it.
+        # llama.cpp spreads a shard over its pools, so they add up. A GPU that shares the RAM adds nothing to it.
         parts = [accounts[pool].memory for pool in pools if pool == RAM or not self._shares_ram(node_id, pool)]
         total = NodeMemory(
             free_bytes=sum(part.free_bytes for part in parts),
@@ -188,7 +188,7 @@ class Ledger:
         return self._apply_node_limit(node_id, total)
 
     def measure_pool(self, node_id: str, pool: str) -> int:
-        """Return what a node reports that runners could take from a pool, before any headroom or learned limit."""
+        """Return the bytes that a node reports as available to runners in a pool, before headroom or learned limits."""
         if pool == RAM:
             return self._measure_ram(node_id)
         device = next((device for device in self._facts[node_id].devices if device.device_id == pool), None)
@@ -197,32 +197,33 @@ class Ledger:
         return min(self._measure_device(node_id, device), device.max_memory_bytes or device.memory_bytes)
 
     def find_limit(self, node_id: str, pool: str) -> MemoryLimit | None:
-        """Return the lowest learned limit that still holds for a pool."""
-        holding = list[MemoryLimit]()
+        """Return the lowest limit on a pool that was learned from running out of memory and still applies, or None."""
+        applicable = list[MemoryLimit]()
         for limit in self._limits:
             is_for_pool = limit.node_id == node_id and (limit.device_id or RAM) == pool
             if is_for_pool and limit.holds_at(self.measure_pool(node_id, pool)):
-                holding.append(limit)
-        return min(holding, key=lambda limit: limit.limit_bytes, default=None)
+                applicable.append(limit)
+        return min(applicable, key=lambda limit: limit.limit_bytes, default=None)
 
     def _get_accounts(self, node_id: str) -> dict[str, _Account]:
+        """Return a node's view of its RAM and of each of its GPUs, by pool. The result is cached."""
         if node_id not in self._accounts:
             facts = self._facts[node_id]
-            accounts = {RAM: self._open_account(node_id, RAM, self._measure_ram(node_id), headroom_bytes(facts))}
+            accounts = {RAM: self._build_account(node_id, RAM, self._measure_ram(node_id), headroom_bytes(facts))}
             for device in facts.devices:
-                accounts[device.device_id] = self._open_device_account(node_id, device)
+                accounts[device.device_id] = self._build_device_account(node_id, device)
             self._accounts[node_id] = accounts
         return self._accounts[node_id]
 
     def _measure_ram(self, node_id: str) -> int:
         """Return the free RAM of a node's host, plus what the runners on that host hold."""
         facts = self._facts[node_id]
-        if facts.host is None:
+        if facts.host is None:  # An older node reports only its own figures.
             return facts.memory_available_bytes if facts.model_memory_bytes is None else facts.model_memory_bytes
         neighbors = [self._facts[other] for other in self.neighbors(node_id)]
         reports = [(neighbor.memory_bytes, neighbor.host) for neighbor in neighbors if neighbor.host]
         # Nodes report at different times. The lowest free figure is the one that has seen every load.
-        # A neighbor with less memory in all has been given a cgroup limit since it started, and reports only that.
+        # Skip a neighbor with less total memory: it was put under a cgroup limit, and reports only that cgroup.
         free_bytes = min(host.free_bytes for memory_bytes, host in reports if memory_bytes >= facts.memory_bytes)
         runner_bytes = sum(host.runner_bytes for _, host in reports)
         return min(free_bytes + runner_bytes, facts.memory_bytes)
@@ -238,20 +239,20 @@ class Ledger:
         runner_bytes = sum(report.runner_bytes for report in reports)
         return min(free_bytes + runner_bytes, device.memory_bytes)
 
-    def _open_device_account(self, node_id: str, device: Device) -> _Account:
+    def _build_device_account(self, node_id: str, device: Device) -> _Account:
         margin_bytes = headroom_bytes(self._facts[node_id]) if device.shares_ram else DEVICE_HEADROOM_BYTES
-        account = self._open_account(node_id, device.device_id, self._measure_device(node_id, device), margin_bytes)
+        account = self._build_account(node_id, device.device_id, self._measure_device(node_id, device), margin_bytes)
         return account._replace(memory=account.memory.limited_to(device.max_memory_bytes))
 
-    def _open_account(self, node_id: str, pool: str, size_bytes: int, margin_bytes: int) -> _Account:
+    def _build_account(self, node_id: str, pool: str, size_bytes: int, margin_bytes: int) -> _Account:
         """Build a node's view of a pool: its size under any learned limit, less what other nodes have reserved."""
         if self._limits and (limit := self.find_limit(node_id, pool)):
             size_bytes = min(size_bytes, limit.limit_bytes + margin_bytes)
-        own_bytes = self._reserved[node_id][pool]
-        all_bytes = self.count_reserved(node_id, pool)
-        free_bytes = max(0, size_bytes - (all_bytes - own_bytes))
-        memory = NodeMemory(free_bytes, margin_bytes, reserved_bytes=own_bytes)
-        unreserved_bytes = max(0, size_bytes - margin_bytes - all_bytes)
+        own_reserved = self._reserved[node_id][pool]
+        host_reserved = self.count_reserved(node_id, pool)
+        free_bytes = max(0, size_bytes - (host_reserved - own_reserved))
+        memory = NodeMemory(free_bytes, margin_bytes, reserved_bytes=own_reserved)
+        unreserved_bytes = max(0, size_bytes - margin_bytes - host_reserved)
         return _Account(self._apply_node_limit(node_id, memory), unreserved_bytes)
 
     def count_reserved(self, node_id: str, pool: str) -> int:
@@ -259,52 +260,54 @@ class Ledger:
         sharing = [node_id] if pool == NODE_LIMIT else self.neighbors(node_id)
         return sum(self._reserved[other][pool] for other in sharing)
 
-    def _find_allowance(self, node_id: str) -> int | None:
+    def _remaining_node_limit(self, node_id: str) -> int | None:
         """Return what `--max-memory` still lets a node reserve, which is negative after `--force`."""
         limit_bytes = self._facts[node_id].max_memory_bytes
         return limit_bytes - self._reserved[node_id][NODE_LIMIT] if limit_bytes else None
 
     def _apply_node_limit(self, node_id: str, memory: NodeMemory) -> NodeMemory:
-        allowance = self._find_allowance(node_id)
+        allowance = self._remaining_node_limit(node_id)
         return memory if allowance is None else memory.limited_to(allowance + memory.reserved_bytes)
 
     # What fits
 
     def budget(self, node_id: str, earlier: Iterable[Claim] = ()) -> Budget:
-        """Return what a shard may take on a node, after the `earlier` claims have taken their part."""
+        """Return the bytes that a new shard may take from each pool of a node, after the plan's `earlier` shards."""
         accounts = self._get_accounts(node_id)
         neighbors = self.neighbors(node_id)
-        if node_id not in self._budgets:
+        if node_id not in self._budgets:  # Cache the budget without earlier shards.
             usable = {pool: account.memory.usable_bytes for pool, account in accounts.items()}
-            if (allowance := self._find_allowance(node_id)) is not None:
+            if (allowance := self._remaining_node_limit(node_id)) is not None:
                 usable[NODE_LIMIT] = max(0, allowance)
             self._budgets[node_id] = usable
+
+        # Deduct the earlier shards that are on the same host.
         host_claims = [claim for claim in earlier if claim.node_id in neighbors]
         if not host_claims:
             return self._budgets[node_id]
         budget = dict(self._budgets[node_id])
-        taken = Counter[str]()
+        charged_on_host = Counter[str]()
         for claim in host_claims:
             charges = self.list_charges(claim)
-            taken.update(charges)
+            charged_on_host.update(charges)
             if claim.node_id == node_id:  # It also counts against the node's own limits.
                 budget = {pool: max(0, size - charges.get(pool, 0)) for pool, size in budget.items()}
         for pool, account in accounts.items():
-            budget[pool] = max(0, min(budget[pool], account.unreserved_bytes - taken[pool]))
+            budget[pool] = max(0, min(budget[pool], account.unreserved_bytes - charged_on_host[pool]))
         return budget
 
     def share(self, pools_by_node: Mapping[str, Collection[str]]) -> dict[str, Budget]:
-        """Return budgets that fit together, for ranks that use these pools.
+        """Return a budget for each node, given the pools that its rank uses, such that all ranks fit together.
 
-        Ranks on one host divide a pool equally. What one cannot use, because of its own limit, goes to the others.
+        Ranks on one host divide a pool equally. What a rank cannot use, because of its own limit, goes to the others.
         """
         budgets = {node_id: self.budget(node_id) for node_id in pools_by_node}
-        users = defaultdict[tuple[str, str], list[str]](list)
+        nodes_by_host_pool = defaultdict[tuple[str, str], list[str]](list)
         for node_id, pools in pools_by_node.items():
             if len(self.neighbors(node_id)) > 1:
                 for pool in pools:
-                    users[self.host_id(node_id), pool].append(node_id)
-        for (_, pool), node_ids in users.items():
+                    nodes_by_host_pool[self.host_id(node_id), pool].append(node_id)
+        for (_, pool), node_ids in nodes_by_host_pool.items():
             total_bytes = min(self._get_accounts(node_id)[pool].unreserved_bytes for node_id in node_ids)
             limits = [budgets[node_id][pool] for node_id in node_ids]
             sizes = water_fill(total_bytes, [1.0] * len(limits), limits)
@@ -313,7 +316,7 @@ class Ledger:
         return budgets
 
     def check(self, claims: Sequence[Claim]) -> list[list[Overcommitment]]:
-        """Return the pools that each claim would exceed after those before it. They fit if all the lists are empty."""
+        """Return for each shard the pools that it would exceed, after the shards before it. Empty lists mean a fit."""
         results = list[list[Overcommitment]]()
         for rank, claim in enumerate(claims):
             budget = self.budget(claim.node_id, claims[:rank])
@@ -329,24 +332,29 @@ class Ledger:
         return results
 
     def count_missing_bytes(self, exceeded: Iterable[Overcommitment]) -> int:
-        """Return how much more memory one claim needs. Bytes that count in two pools are missing only once."""
-        on_cards = 0
+        """Return how much more memory one shard needs, given the pools that it exceeds.
+
+        Shortfalls on discrete GPUs add up. The RAM, a GPU that shares it and `--max-memory` count the same bytes, so
+        there only the largest shortfall matters.
+        """
+        on_discrete_gpus = 0
         in_ram = 0
-        over_limit = 0
+        over_node_limit = 0
         for shortfall in exceeded:
             if shortfall.pool == NODE_LIMIT:
-                over_limit = shortfall.missing_bytes
+                over_node_limit = shortfall.missing_bytes
             elif self._shares_ram(shortfall.node_id, shortfall.pool):
                 in_ram = max(in_ram, shortfall.missing_bytes)
             else:
-                on_cards += shortfall.missing_bytes
-        return max(on_cards + in_ram, over_limit)
+                on_discrete_gpus += shortfall.missing_bytes
+        return max(on_discrete_gpus + in_ram, over_node_limit)
 
 
 def find_overcommitments(state: State, instance: Instance) -> list[Overcommitment]:
     """Return the pools that a new instance would exceed, beside the reservations in `state`.
 
-    Learned limits are left out. They steer new plans, but must not keep an instance from restarting or resuming.
+    Limits learned from running out of memory are ignored. They steer new plans, but must not keep an instance from
+    restarting or resuming.
     """
     ledger = Ledger(replace(state, memory_limits=()) if state.memory_limits else state)
     claims = [ledger.read_claim(instance, shard) for shard in instance.shards if shard.node_id in state.nodes]
@@ -354,7 +362,7 @@ def find_overcommitments(state: State, instance: Instance) -> list[Overcommitmen
 
 
 def count_excess_bytes(state: State, shard: Shard) -> list[int]:
-    """Return by how much the engine's buffers exceed the reservation on each of a shard's GPUs, if it has said."""
+    """Return by how much the engine's buffers exceed the reservation on each of a shard's GPUs; empty if unreported."""
     runner = state.runners.get(shard.runner_id)
     if runner is None or runner.device_bytes is None or len(runner.device_bytes) != len(shard.devices):
         return []
@@ -370,8 +378,8 @@ def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
 def spare_cache_bytes(state: State, instance: Instance) -> tuple[int, ...]:
     """Return how much memory each rank's prefix cache may use beyond its reservation.
 
-    A host's runners share half of what is neither reserved nor used by other programs. The other half absorbs changes
-    that are not yet in the state. A budget includes what the runners hold, so placement sees this as free.
+    A host's runners equally share half of the memory that is neither reserved nor used by other programs. The other
+    half absorbs changes that are not yet in the state. Placement still counts the borrowed memory as free.
     """
     ledger = Ledger(state, instance.model_card.model_id)
     n_runners = Counter(shard.node_id for _, shard in _reserved_shards(state))

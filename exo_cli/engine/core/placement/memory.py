@@ -12,7 +12,7 @@ from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
-from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, engine_profile
+from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, EngineProfile, engine_profile
 from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
 from exo_cli.engine.core.placement_options import EngineOptions
 
@@ -40,22 +40,23 @@ class MemoryCost:
         return self.runner_bytes + is_first * self.embedding_bytes + layers_bytes
 
     def max_layers(self, capacity_bytes: int, *, is_first: bool) -> int:
-        """Return how many consecutive layers fit in `capacity_bytes`: from layer 0 on rank 0, else from any layer.
+        """Return how many consecutive layers fit in `capacity_bytes`.
 
-        Assuming the most expensive range makes a node's capacity independent of the other nodes.
+        Rank 0 (`is_first`) starts at layer 0. Any other rank is assumed to get the most expensive range of layers,
+        which makes its capacity independent of the other nodes.
         """
         spare_bytes = capacity_bytes - self.runner_bytes - is_first * self.embedding_bytes
-        sums = self.cumulative_bytes
-        if not sums:
+        prefix_sums = self.cumulative_bytes
+        if not prefix_sums:  # All layers cost the same.
             return max(0, spare_bytes // max(1, self.layer_bytes))
 
-        def count_range_bytes(n_layers: int) -> int:
+        def worst_range_bytes(n_layers: int) -> int:
             if is_first:
-                return sums[n_layers]
-            range_bytes: Iterator[int] = map(sub, sums[n_layers:], sums)  # One for each range of this length.
+                return prefix_sums[n_layers]
+            range_bytes: Iterator[int] = map(sub, prefix_sums[n_layers:], prefix_sums)  # Each range of this length.
             return max(range_bytes)
 
-        return bisect_right(range(1, len(sums)), spare_bytes, key=count_range_bytes)
+        return bisect_right(range(1, len(prefix_sums)), spare_bytes, key=worst_range_bytes)
 
 
 def estimate_memory(
@@ -80,8 +81,8 @@ def estimate_memory(
             options=options,
             fast_kernels=fast_kernels,
         )
-        is_native = gguf_kernels and on_cpu and tensor_slice == WHOLE
-        return _estimate_from_layout(card, runtime, on_cpu=on_cpu, precision=precision, is_native=is_native)
+        keeps_gguf_blocks = gguf_kernels and on_cpu and tensor_slice == WHOLE
+        return _estimate_from_layout(card, runtime, on_cpu=on_cpu, precision=precision, is_native=keeps_gguf_blocks)
     if engine == "mlx-embedding":
         return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)
     if engine == "mlx-diffusion" and card.supports("image"):
@@ -98,21 +99,22 @@ def _estimate_uniform(
     on_cpu: bool,
     precision: Precision | None,
 ) -> MemoryCost:
-    """Assume equal layers with full attention, for a plugin engine or a card that has no layout."""
+    """Estimate the cost of equal layers with full attention, for a plugin engine or a card that has no layout."""
     profile = engine_profile(engine)
     embedding_bytes = card.embedding_bytes
-    layers_bytes = card.storage_bytes - card.embedding_bytes
+    all_layers_bytes = card.storage_bytes - card.embedding_bytes
     dequantize_bytes = 0
     if precision == "float32":
         embedding_bytes = 4 * _embedding_elements(card)
-        layers_bytes = 4 * int(layers_bytes * 8 / bits_per_weight(card))
-        dequantize_bytes = layers_bytes // card.n_layers if _is_quantized(card) else 0
+        all_layers_bytes = 4 * int(all_layers_bytes * 8 / bits_per_weight(card))
+        dequantize_bytes = all_layers_bytes // card.n_layers if _is_quantized(card) else 0
     is_tied = _embedding_elements(card) == card.vocab_size * card.hidden_size
     if engine == "llamacpp" and is_tied:
         # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
         embedding_bytes *= 2
     embedding_bytes += profile.vocab_token_bytes * card.vocab_size
 
+    # The runner's process and workspace.
     cache_tokens = profile.n_contexts * context_tokens
     runner_bytes = profile.runner_bytes
     if on_cpu:
@@ -125,9 +127,10 @@ def _estimate_uniform(
         activations = card.vocab_size + 3 * (card.inner_size or 4 * card.hidden_size) + cache_tokens
         runner_bytes += dequantize_bytes + 4 * profile.gpu_batch_tokens * activations
 
+    # One layer's weights and KV cache.
     element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
     cache_bytes = card.kv_bytes(cache_tokens, 1, element_bytes)
-    weight_bytes = -(-layers_bytes // card.n_layers)
+    weight_bytes = -(-all_layers_bytes // card.n_layers)
     layer_bytes = math.ceil(weight_bytes * tensor_slice.mlp + cache_bytes * tensor_slice.attention)
     return MemoryCost(runner_bytes, embedding_bytes, layer_bytes)
 
@@ -144,30 +147,38 @@ def estimate_draft_bytes(
     """Estimate the weights, KV cache and workspace that a draft model adds to a runner process."""
     profile = engine_profile(engine)
     cost = estimate_memory(card, engine, context_tokens, on_cpu=on_cpu, precision=precision, gguf_kernels=gguf_kernels)
-    return cost.total_bytes(card.n_layers, is_first=True) - profile.runner_bytes - on_cpu * profile.cpu_overhead_bytes
+    return cost.total_bytes(card.n_layers, is_first=True) - _process_bytes(profile, on_cpu=on_cpu)
+
+
+def _process_bytes(profile: EngineProfile, *, on_cpu: bool) -> int:
+    return profile.runner_bytes + (profile.cpu_overhead_bytes if on_cpu else 0)
 
 
 def _estimate_embedding(card: ModelCard, context_tokens: int, *, on_cpu: bool) -> MemoryCost:
-    """Count the weights and one layer's float32 activations for a batch. There is no KV cache."""
+    """Estimate an embedding model's cost: its weights, and one layer's float32 activations. It has no KV cache."""
     profile = engine_profile("mlx-embedding")
     batch_tokens = max(context_tokens, EMBEDDING_CPU_BATCH_TOKENS if on_cpu else profile.gpu_batch_tokens)
     # Per token: hidden states, MLP activations and attention masks, with their temporary copies.
     activations = 12 * card.hidden_size + 6 * (card.inner_size or 4 * card.hidden_size) + 4 * context_tokens
-    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + 4 * batch_tokens * activations
-    return MemoryCost(runner, card.embedding_bytes + profile.vocab_token_bytes * card.vocab_size, card.layer_bytes)
+    runner_bytes = _process_bytes(profile, on_cpu=on_cpu) + 4 * batch_tokens * activations
+    embedding_bytes = card.embedding_bytes + profile.vocab_token_bytes * card.vocab_size
+    return MemoryCost(runner_bytes, embedding_bytes, card.layer_bytes)
 
 
 def _estimate_diffusion(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> MemoryCost:
     profile = engine_profile("mlx-diffusion")
     workspace = diffusion_workspace_bytes(card, image_tokens, on_cpu=on_cpu)
-    runner = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + workspace
-    return MemoryCost(runner, profile.vocab_token_bytes * card.vocab_size, card.layer_bytes)
+    runner_bytes = _process_bytes(profile, on_cpu=on_cpu) + workspace
+    return MemoryCost(runner_bytes, profile.vocab_token_bytes * card.vocab_size, card.layer_bytes)
 
 
 def _estimate_from_layout(
     card: ModelCard, runtime: RuntimeMemory, *, on_cpu: bool, precision: Precision | None, is_native: bool
 ) -> MemoryCost:
-    """Estimate each layer's cost on MLX. With `is_native`, GGUF blocks stay as they are, and have other sizes."""
+    """Estimate the cost on MLX from the card's distinct layer types (`specs`) and their order (`pattern`).
+
+    With `is_native`, a GGUF file's quantized blocks are used without conversion, and have the card's `native_bytes`.
+    """
     profile = engine_profile("mlx")
     specs = runtime.layout.specs
     pattern = runtime.layout.pattern
@@ -177,27 +188,29 @@ def _estimate_from_layout(
         *weight_bytes, embedding_bytes = card.native_bytes
         specs = tuple(runtime.layout.layers)
         pattern = tuple(range(card.n_layers))
-    # A layer that needs conversion is read whole before it is sliced. That memory is free again by the first step.
+
+    # Slicing and converting each hold a copy of one whole layer while loading. It is freed before the first step.
     is_sliced = runtime.tensor_slice != WHOLE
     is_converted = bool(card.loaded_bytes)
-    load_bytes = max(spec.weight_bytes for spec in specs) * (is_sliced + is_converted)
+    load_peak_bytes = max(spec.weight_bytes for spec in specs) * (int(is_sliced) + int(is_converted))
     vision = VISION_FAMILIES.get(card.family) if card.supports("vision") else None
     if precision == "float32":
         encoder_bytes = max(0, embedding_bytes - card.embedding_bytes) if vision else 0
         embedding_bytes = 4 * _embedding_elements(card) + encoder_bytes
         weight_bytes = [int(size * 32 / bits_per_weight(card)) for size in weight_bytes]
-        load_bytes += max(weight_bytes)
+        load_peak_bytes += max(weight_bytes)
     if vision:  # Images are encoded between forward passes, so they can use the same workspace.
         embedding_bytes += LIBRARY_BYTES + max(0, vision.workspace_bytes - runtime.workspace_bytes)
-    process_bytes = profile.runner_bytes + on_cpu * profile.cpu_overhead_bytes + RUNNER_MARGIN_BYTES
-    costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weight_bytes, specs, strict=True)]
+
+    process_bytes = _process_bytes(profile, on_cpu=on_cpu) + RUNNER_MARGIN_BYTES
+    spec_costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weight_bytes, specs, strict=True)]
     cumulative_bytes: tuple[int, ...] = ()
-    if len(costs) > 1:
-        cumulative_bytes = tuple(accumulate((costs[index] for index in pattern), initial=0))
+    if len(spec_costs) > 1:
+        cumulative_bytes = tuple(accumulate((spec_costs[index] for index in pattern), initial=0))
     return MemoryCost(
-        runner_bytes=process_bytes + max(runtime.workspace_bytes, load_bytes),
+        runner_bytes=process_bytes + max(runtime.workspace_bytes, load_peak_bytes),
         embedding_bytes=embedding_bytes + profile.vocab_token_bytes * card.vocab_size,
-        layer_bytes=max(costs),
+        layer_bytes=max(spec_costs),
         cumulative_bytes=cumulative_bytes,
     )
 
@@ -222,11 +235,11 @@ def _embedding_elements(card: ModelCard) -> int:
     GGUF quantizes embeddings less than layers: in a 4-bit model, one matrix takes up to 8.5 bits per element and two
     take 9 or more.
     """
-    size = card.vocab_size * card.hidden_size
+    matrix_elements = card.vocab_size * card.hidden_size
     embedding_bits = 16 if card.loaded_bytes else card.bits or 16
     min_untied_bits = 9 if card.source == "gguf" and _is_quantized(card) else 2 * embedding_bits
-    is_untied = card.embedding_bytes * 8 >= min_untied_bits * size
-    return 2 * size if is_untied else size
+    is_untied = card.embedding_bytes * 8 >= min_untied_bits * matrix_elements
+    return 2 * matrix_elements if is_untied else matrix_elements
 
 
 def shard_bytes(instance: Instance, shard: Shard) -> int:

@@ -46,14 +46,16 @@ def check_capabilities(state: State, command: PlaceInstance, required: str | Non
     for capability in CAPABILITY_LABELS:
         if capability == required and capability not in served:
             raise missing_capability_error(card, command.engine, served, capability)
+
+    # These two engines support only some architectures.
     if command.engine == "mlx-diffusion" and card.family not in FAMILY_BY_PIPELINE.values():
         reason = f"{card.model_id} has diffusion pipeline {card.family!a}; only FLUX.2 klein and Z-Image are supported"
         raise InfeasibleError(reason, f"exo place {EXAMPLE_MODELS['image']}", code="unsupported_model")
-    families = ENCODER_MODULES if card.supports("rerank") else EMBEDDING_MODULES
-    if command.engine == "mlx-embedding" and card.family not in families:
+    embedding_families = ENCODER_MODULES if card.supports("rerank") else EMBEDDING_MODULES
+    if command.engine == "mlx-embedding" and card.family not in embedding_families:
         reason = (
             f"{card.model_id} has architecture {card.family!a}, which is not supported for "
-            f"{format_capabilities(served)} (supported: {', '.join(sorted(families))})"
+            f"{format_capabilities(served)} (supported: {', '.join(sorted(embedding_families))})"
         )
         raise InfeasibleError(reason, f"exo place {EXAMPLE_MODELS[served[0]]}", code="unsupported_model")
 

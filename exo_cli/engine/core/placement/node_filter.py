@@ -15,7 +15,7 @@ from exo_cli.engine.core.state import State
 def filter_nodes(state: State, command: PlaceInstance) -> NodeSet | Rejection:
     """Return the requested nodes (default: all) that can run the model, or why none can.
 
-    `--layers` needs every node that it names.
+    With `--layers`, every named node is needed, so one unsuitable node rejects the command.
     """
     if unknown := [name for name in command.nodes if name not in state.nodes]:
         return Rejection("not_found", f"node {unknown[0]!a} not found", "exo node list", ExitCode.NOT_FOUND)
@@ -30,6 +30,7 @@ def filter_nodes(state: State, command: PlaceInstance) -> NodeSet | Rejection:
 
 
 _Unsuitable = tuple[Sequence[str], Rejection] | None
+"""The nodes that fail a check, and the rejection to give if they are needed. None if all nodes pass."""
 
 
 def _find_clients(state: State, _command: PlaceInstance, node_ids: NodeSet) -> _Unsuitable:
@@ -47,7 +48,7 @@ def _find_cordoned(state: State, _command: PlaceInstance, node_ids: NodeSet) -> 
 
 
 def _find_untrusting(state: State, command: PlaceInstance, node_ids: NodeSet) -> _Unsuitable:
-    """Each node refuses remote code itself. Filtering only avoids placements that it would reject."""
+    """Find the nodes that would refuse the model's remote code. Each node also enforces that itself."""
     untrusting = [node_id for node_id in node_ids if not state.nodes[node_id].facts.trusts_code]
     if not (untrusting and command.model_card.own_code):
         return None
@@ -59,13 +60,13 @@ def _find_without_engine(state: State, command: PlaceInstance, node_ids: NodeSet
     lacking = [node_id for node_id in node_ids if not runs_on(command.engine, state.nodes[node_id].facts)]
     if not lacking:
         return None
-    subject = "no node has" if len(lacking) == len(node_ids) else f"node {lacking[0]} does not have"
+    who_lacks = "no node has" if len(lacking) == len(node_ids) else f"node {lacking[0]} does not have"
     name = engine_name(command.engine)
     if name not in ENGINES:
-        return lacking, reject_infeasible(f"unknown engine {name!a}: {subject} it", "exo place --help")
+        return lacking, reject_infeasible(f"unknown engine {name!a}: {who_lacks} it", "exo place --help")
     if extra := engine_profile(name).extra:
-        return lacking, reject_infeasible(f"{subject} the {name} engine", install_hint(extra))
-    return lacking, reject_infeasible(f"{subject} a backend for the {command.engine} engine", install_hint("cpu"))
+        return lacking, reject_infeasible(f"{who_lacks} the {name} engine", install_hint(extra))
+    return lacking, reject_infeasible(f"{who_lacks} a backend for the {command.engine} engine", install_hint("cpu"))
 
 
 def reject_too_few_nodes(state: State, command: PlaceInstance, n_requested: int, n_suitable: int) -> Rejection:

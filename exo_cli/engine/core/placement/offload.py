@@ -149,7 +149,11 @@ class _Assignment(NamedTuple):
 
 
 class _Planner:
-    """Plans for one choice of settings. Layers count from the stage's first. A head on a GPU is one more layer."""
+    """Fits a stage to one machine with one choice of settings.
+
+    Layers count from the stage's first, and an output head on a GPU is one more layer, so `_end` is after the head.
+    Each `_*_sums[n]` is the size of the first n layers.
+    """
 
     def __init__(
         self,
@@ -170,8 +174,9 @@ class _Planner:
         draft = command.draft
         self._draft = draft if isinstance(draft, ModelCard) and draft.gguf_layout else None
         self._draft_head = find_draft_head(card, command.draft)
-        self._on_gpu = self._size_model(card, on_gpu=True)
-        self._layout = layout = self._on_gpu.layout
+
+        self._gpu_memory = self._size_model(card, on_gpu=True)
+        self._layout = layout = self._gpu_memory.layout
         # In a split, the head is moved to rank 0 by its name, which a tied head shares with the embeddings.
         self._has_gpu_head = stage is None or (stage.is_first and not layout.is_tied)
         pattern = layout.pattern[stage.layers.start : stage.layers.stop] if stage else layout.pattern
@@ -184,14 +189,14 @@ class _Planner:
             return list(accumulate([*layer_bytes, head_bytes], initial=0))
 
         dense_bytes = [spec.dense_bytes for spec in layout.specs]
-        resident_bytes = [spec.dense_bytes + self._on_gpu.cache_bytes(spec) for spec in layout.specs]
+        dense_and_cache_bytes = [spec.dense_bytes + self._gpu_memory.cache_bytes(spec) for spec in layout.specs]
         self._dense_sums = prefix_sums(dense_bytes, layout.output_bytes)
-        self._resident_sums = prefix_sums(resident_bytes, layout.output_bytes)
+        self._dense_and_cache_sums = prefix_sums(dense_and_cache_bytes, layout.output_bytes)
         self._expert_sums = prefix_sums([spec.expert_bytes for spec in layout.specs])
         self._graph_bytes = 0
         if not self._is_first:
             self._graph_bytes = prefix_sums([count_rpc_graph_bytes(spec) for spec in layout.specs])[-1]
-        self._cpu_only = _Assignment(self._end, self._end)
+        self._cpu_only = _Assignment(first_layer=self._end, first_expert_layer=self._end)
 
     def _size_model(self, card: ModelCard, *, on_gpu: bool) -> GgufMemory:
         """Choose the batch and cache sizes for the model or its draft model, and return its memory with those."""
@@ -199,56 +204,59 @@ class _Planner:
         needs_large_batch = on_gpu or self._card.projector_bytes or (self._stage and self._stage.group_has_gpu)
         batch_tokens = self._settings.gpu_batch_tokens if needs_large_batch else self._settings.cpu_batch_tokens
         count_image_tokens = find_family(self._card.family).count_image_batch_tokens
-        # llama.cpp scales an image down to the batch, which is better than losing a layer, a cache or a second slot.
+        # Only the roomy settings (over two slots) fit a full-size image. Otherwise llama.cpp scales it down to the
+        # batch, which is better than losing a layer, a cache or a second slot.
         if self._card.projector_bytes and count_image_tokens and self._settings.n_slots > 2:
             batch_tokens = max(batch_tokens, count_image_tokens(self._card.hidden_size))
         batch_tokens = self._command.batch_tokens or batch_tokens
         layout = card.gguf_layout
-        if layout and layout.pooling:
+        if layout and layout.pooling:  # An embedding or reranking model may need its whole input in one batch.
             can_split_input = layout.pooling == "last" and layout.has_cache
             if not can_split_input:
                 batch_tokens = self._context_tokens
+
         cache_tokens = self._settings.n_contexts * self._context_tokens
         kv_bits = self._command.kv_bits if card is self._card else None  # A draft model's cache is not quantized.
         n_snapshots = count_draft_tokens(self._draft_head) if self._draft_head else 0
         return GgufMemory(card, cache_tokens, self._settings.n_slots, batch_tokens, kv_bits, n_snapshots)
 
     def plan(self) -> Offload:
-        """Put as much as fits on the GPUs. If that exceeds the budget, also try them without experts, and the CPU."""
+        """Return the plan that puts the most on the GPUs, or else the alternative that exceeds the budget least."""
         devices = self._select_devices()
-        preferred = self._reserve(self._use_expert_cache(self._assign(devices)))
-        options = [preferred]
+        most_on_gpus = self._reserve(self._use_expert_cache(self._assign(devices)))
+        options = [most_on_gpus]
         # Metal would wire the whole span of a mapped file in which it has tensors, including the experts between them.
-        can_map = all(device.backend != "metal" for device, _ in devices)
-        if preferred.excess_bytes or (preferred.plan.mapped_bytes and not can_map):
-            # A GPU needs larger buffers and cannot page its experts, which matters if it shares the RAM or a limit.
+        can_mmap_experts = all(device.backend != "metal" for device, _ in devices)
+        if most_on_gpus.excess_bytes or (most_on_gpus.plan.mapped_bytes and not can_mmap_experts):
+            # Using a GPU less can save memory if it shares the RAM or a limit: it has larger buffers, and cannot page.
             options.append(self._reserve(self._assign(devices, with_experts=False)))
             options.append(self._reserve(self._cpu_only))
-        if not can_map:
+        if not can_mmap_experts:
             options = [option for option in options if not (option.devices and option.plan.mapped_bytes)]
         return min(options, key=lambda option: option.excess_bytes)
 
     def _select_devices(self) -> list[tuple[Device, int]]:
-        """Return the GPUs to use, largest first. An integrated GPU would slow down a card."""
-        cards = [(device, size) for device, size in self._budget.devices if not device.shares_ram]
-        return sorted(cards or self._budget.devices, key=lambda entry: -entry[1])
+        """Return the GPUs to use with their budgets, largest first. An integrated GPU would slow a discrete one."""
+        discrete = [(device, size) for device, size in self._budget.devices if not device.shares_ram]
+        return sorted(discrete or self._budget.devices, key=lambda entry: -entry[1])
 
     def _assign(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool = True) -> _Assignment:
-        """Put the most on the fewest GPUs. They keep llama.cpp's order, which the wheel cannot change."""
+        """Return the assignment with the most weights on GPUs, using the fewest `devices` (largest first) for that."""
         options = [self._cpu_only]
         for count in range(1, len(devices) + 1):
+            # Layers follow llama.cpp's own device order, which its Python wheel cannot change.
             ordered = sorted(devices[:count], key=lambda entry: _split_name(entry[0].llamacpp_name or ""))
             options += self._list_assignments(ordered, with_experts=with_experts)
-        return max(options, key=self._count_gpu_weights)
+        return max(options, key=self._count_gpu_dense_and_expert_bytes)
 
     def _use_expert_cache(self, assignment: _Assignment) -> _Assignment:
-        """On request, turn the room of a card's experts into a cache."""
+        """If an expert cache is requested and possible, move all experts to RAM and cache them in the freed VRAM."""
         if not self._command.expert_cache or self._stage is not None:
             return assignment
         if not can_cache_experts(self._layout, len(assignment.devices), assignment.first_expert_layer):
             return assignment
-        _, room_bytes = self._count_gpu_weights(assignment)
-        return assignment._replace(first_expert_layer=self._n_layers, expert_cache_bytes=room_bytes)
+        _, gpu_expert_bytes = self._count_gpu_dense_and_expert_bytes(assignment)
+        return assignment._replace(first_expert_layer=self._n_layers, expert_cache_bytes=gpu_expert_bytes)
 
     def _list_assignments(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool) -> Iterator[_Assignment]:
         """Yield the assignments that use all of `devices`: without experts, and with as many as fit."""
@@ -256,35 +264,39 @@ class _Planner:
         def holds_all_layers(first_expert_layer: int) -> bool:
             return self._fill(devices, first_expert_layer).first_layer == 0
 
-        # A later rank of a split keeps each layer on one device, so its experts always go with it.
-        options = [self._fill(devices, self._n_layers if self._is_first else 0)]
-        if with_experts and self._is_first and options[0].first_layer == 0:
+        # Rank 0 starts with no experts on the GPUs. A later rank keeps each layer on one device, with its experts.
+        base = self._fill(devices, first_expert_layer=self._n_layers if self._is_first else 0)
+        options = [base]
+        if with_experts and self._is_first and base.first_layer == 0:  # All layers fit, so experts get the rest.
             first_expert_layer = bisect_left(range(self._n_layers), True, key=holds_all_layers)
             options.append(self._fill(devices, first_expert_layer))
         yield from (option for option in options if len(option.devices) == len(devices))
 
     def _fill(self, devices: Sequence[tuple[Device, int]], first_expert_layer: int) -> _Assignment:
-        """Fill the GPUs from the last layer backwards. If weights stay in RAM, rank 0 leaves room to stage them."""
-        unstaged = self._fill_around(devices, first_expert_layer, staging_bytes=0)
-        has_weights_in_ram = unstaged.first_layer != 0 or self._expert_sums[first_expert_layer] != 0
-        if not self._is_first or not has_weights_in_ram:
-            return unstaged
-        return self._fill_around(devices, first_expert_layer, self._layout.largest_tensor_bytes)
+        """Assign as many of the last layers to the GPUs as fit, with their experts from `first_expert_layer` on.
 
-    def _fill_around(
+        If any weights stay in RAM, rank 0 also needs a staging buffer, through which prefill copies them to a GPU.
+        """
+        without_staging = self._fill_with_staging(devices, first_expert_layer, staging_bytes=0)
+        has_weights_in_ram = without_staging.first_layer != 0 or self._expert_sums[first_expert_layer] != 0
+        if not self._is_first or not has_weights_in_ram:
+            return without_staging
+        return self._fill_with_staging(devices, first_expert_layer, self._layout.largest_tensor_bytes)
+
+    def _fill_with_staging(
         self, devices: Sequence[tuple[Device, int]], first_expert_layer: int, staging_bytes: int
     ) -> _Assignment:
-        """Fill the GPUs, but leave `staging_bytes` on the first for the weights that prefill copies from RAM."""
+        """Fill the GPUs backwards, from the last layer on the last GPU, leaving `staging_bytes` free on the first."""
         end = self._end
         parts = list[_GpuPart]()
         for position, (device, usable_bytes) in reversed(list(enumerate(devices))):
             is_last_gpu = not parts
-            fixed_bytes = self._on_gpu.compute_bytes(has_head=self._has_gpu_head and is_last_gpu)
+            fixed_bytes = self._gpu_memory.compute_bytes(has_head=self._has_gpu_head and is_last_gpu)
             fixed_bytes += 0 if device.shares_ram else DEVICE_MARGIN_BYTES
             if position == 0 and self._is_first:
-                fixed_bytes += staging_bytes + self._count_companions(on_gpu=True)
+                fixed_bytes += staging_bytes + self._count_draft_and_projector_bytes(on_gpu=True)
             if is_last_gpu:
-                fixed_bytes += self._count_own_head(on_gpu=True)
+                fixed_bytes += self._count_builtin_mtp_bytes(on_gpu=True)
             count_bytes = partial(self._count_gpu_bytes, end, first_expert_layer)
             n_layers = bisect_right(range(1, end + 1), usable_bytes - fixed_bytes, key=count_bytes)
             if n_layers:
@@ -297,13 +309,13 @@ class _Planner:
         start = end - n_layers
         expert_start = min(end, max(start, first_expert_layer))
         expert_bytes = self._expert_sums[end] - self._expert_sums[expert_start]
-        return self._resident_sums[end] - self._resident_sums[start] + expert_bytes
+        return self._dense_and_cache_sums[end] - self._dense_and_cache_sums[start] + expert_bytes
 
-    def _count_gpu_weights(self, assignment: _Assignment) -> tuple[int, int]:
+    def _count_gpu_dense_and_expert_bytes(self, assignment: _Assignment) -> tuple[int, int]:
         dense_bytes = self._dense_sums[self._end] - self._dense_sums[assignment.first_layer]
         return dense_bytes, self._expert_sums[self._end] - self._expert_sums[assignment.first_expert_layer]
 
-    def _count_companions(self, *, on_gpu: bool) -> int:
+    def _count_draft_and_projector_bytes(self, *, on_gpu: bool) -> int:
         """Return the size of any draft model and image encoder. They go on the first GPU, or else in RAM."""
         size = self._card.projector_bytes + PROJECTOR_WORKSPACE_BYTES if self._card.projector_bytes else 0
         if self._draft is not None:
@@ -312,7 +324,7 @@ class _Planner:
             size += count_head_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
         return size
 
-    def _count_own_head(self, *, on_gpu: bool) -> int:
+    def _count_builtin_mtp_bytes(self, *, on_gpu: bool) -> int:
         """Return the buffers of the model's own MTP head, if it drafts. They go on the last GPU, or else in RAM."""
         if self._draft_head is None or self._draft_head.is_whole_file:
             return 0
@@ -329,37 +341,40 @@ class _Planner:
         return is_lookup_cheap(self._card, has_experts_in_ram=has_experts_in_ram)
 
     def _count_speculation_ram(self, plan: OffloadPlan, *, on_gpu: bool) -> int:
-        """Return the RAM for drafting and verifying, besides the layers of a draft model."""
+        """Return the RAM for drafting and verifying, except for a draft model's layers, or 0 without speculation."""
         if self._command.draft in (None, "none") and not plan.defaults_to_lookup:
             return 0
         size = count_verification_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
         size += self._draft.embedding_bytes if self._draft else 0
-        return size if on_gpu else size + self._count_own_head(on_gpu=False)
+        return size if on_gpu else size + self._count_builtin_mtp_bytes(on_gpu=False)
 
     def _count_ram(self, assignment: _Assignment, plan: OffloadPlan, checkpoint_bytes: int) -> int:
-        """Return the RAM that the CPU's part of the model needs."""
+        """Return the RAM that a stage needs besides its GPUs' memory: the process, the CPU's weights, and buffers."""
         card = self._card
         profile = engine_profile("llamacpp")
         on_gpu = bool(assignment.devices)
-        size = profile.runner_bytes + HOST_MARGIN_BYTES + (GPU_LIBRARY_BYTES if on_gpu else 0)
-        size += self._resident_sums[assignment.first_layer] + self._expert_sums[assignment.first_expert_layer]
+        ram_bytes = profile.runner_bytes + HOST_MARGIN_BYTES + (GPU_LIBRARY_BYTES if on_gpu else 0)
+        ram_bytes += self._dense_and_cache_sums[assignment.first_layer]
+        ram_bytes += self._expert_sums[assignment.first_expert_layer]
         if self._stage:  # The sender of a tensor holds it twice, and the receiver once more than it keeps.
-            size += TUNNEL_BYTES + (2 if self._is_first else 1) * self._layout.largest_tensor_bytes
+            ram_bytes += TUNNEL_BYTES + (2 if self._is_first else 1) * self._layout.largest_tensor_bytes
         memory = self._size_model(card, on_gpu=on_gpu)
         if not self._is_first:
             has_cpu_layers = assignment.first_layer > 0
             if has_cpu_layers:
-                size += memory.compute_bytes(has_head=False)
-            return size + self._graph_bytes
-        size += (profile.vocab_token_bytes + 4 * plan.n_slots) * card.vocab_size
+                ram_bytes += memory.compute_bytes(has_head=False)
+            return ram_bytes + self._graph_bytes
+
+        # Only rank 0 runs the server, with its tokenizer, logits, saved states and embeddings.
+        ram_bytes += (profile.vocab_token_bytes + 4 * plan.n_slots) * card.vocab_size
         if not on_gpu:
-            size += self._count_companions(on_gpu=False)
-        size += self._count_speculation_ram(plan, on_gpu=on_gpu) + memory.pooling_bytes()
-        size += memory.compute_bytes(has_head=not (on_gpu and self._has_gpu_head))
-        size += plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
+            ram_bytes += self._count_draft_and_projector_bytes(on_gpu=False)
+        ram_bytes += self._count_speculation_ram(plan, on_gpu=on_gpu) + memory.pooling_bytes()
+        ram_bytes += memory.compute_bytes(has_head=not (on_gpu and self._has_gpu_head))
+        ram_bytes += plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
         if not self._has_gpu_head:
-            size += self._layout.output_bytes
-        return size + self._layout.input_bytes
+            ram_bytes += self._layout.output_bytes
+        return ram_bytes + self._layout.input_bytes
 
     def _reserve(self, assignment: _Assignment) -> Offload:
         """Turn an assignment into a plan with its memory. With `--mmap-experts`, experts over budget stay on disk."""
@@ -367,27 +382,29 @@ class _Planner:
         budget = self._budget
         memory = self._size_model(self._card, on_gpu=bool(assignment.devices))
         checkpoint_bytes = memory.checkpoint_bytes(self._context_tokens)
-        conversation_bytes = 0
+        prompt_cache_bytes = 0
         if settings.has_prompt_cache and not self._layout.pooling:
-            conversation_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
-        split_layers = range(assignment.first_layer, assignment.first_expert_layer)
+            prompt_cache_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
+        gpu_layers_without_experts = range(assignment.first_layer, assignment.first_expert_layer)
         expert_sums = self._expert_sums
-        cpu_expert_layers = tuple(index for index in split_layers if expert_sums[index + 1] > expert_sums[index])
+        cpu_expert_layers = tuple(i for i in gpu_layers_without_experts if expert_sums[i + 1] > expert_sums[i])
         plan = OffloadPlan(
             cache_tokens=memory.cache_tokens,
             n_slots=memory.n_slots,
             batch_tokens=memory.batch_tokens,
-            prompt_cache_bytes=conversation_bytes,
+            prompt_cache_bytes=prompt_cache_bytes,
             n_checkpoints=settings.n_checkpoints,
             cpu_expert_layers=cpu_expert_layers,
             expert_cache_bytes=assignment.expert_cache_bytes,
             has_gpu_head=self._has_gpu_head,
             defaults_to_lookup=self._defaults_to_lookup(assignment),
         )
-        card_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
+
+        # The GPUs were filled within their budgets, so only the RAM or the node's total can be exceeded.
+        vram_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
         total_bytes = self._count_ram(assignment, plan, checkpoint_bytes)
         total_bytes += sum(part.memory_bytes for part in assignment.devices)
-        excess_bytes = max(0, total_bytes - card_bytes - budget.ram_bytes)
+        excess_bytes = max(0, total_bytes - vram_bytes - budget.ram_bytes)
         if budget.total_bytes is not None:
             excess_bytes = max(excess_bytes, total_bytes - budget.total_bytes)
         mapped_bytes = 0

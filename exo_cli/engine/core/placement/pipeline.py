@@ -25,7 +25,7 @@ def choose_plan(state: State, command: PlaceInstance, scope: Scope = Scope()) ->
 
 
 def choose_unfinished_plan(state: State, command: PlaceInstance, scope: Scope) -> Plan | Rejection:
-    """Like `choose_plan`, but leave out the step that spends spare memory, which changes no comparison."""
+    """Like `choose_plan`, but skip `finish_plan`, which only spends spare memory and changes no comparison."""
     searches = _start_searches(state, command, scope)
     if isinstance(searches, Rejection):
         return searches
@@ -34,7 +34,7 @@ def choose_unfinished_plan(state: State, command: PlaceInstance, scope: Scope) -
 
 
 def finish_plan(plan: Plan) -> Plan:
-    """Let the engine spend the spare memory of a chosen plan. A given or former split keeps its layers."""
+    """Let the engine spend a plan's spare memory. Layers stay put with `--layers`, or when replacing an instance."""
     problem = plan.problem
     return create_proposer(problem).finish(plan, may_move_layers=not (problem.command.layers or problem.scope.former))
 
@@ -44,10 +44,11 @@ def can_fit(state: State, command: PlaceInstance, scope: Scope) -> bool:
     searches = _start_searches(state, command, scope)
     if isinstance(searches, Rejection):
         return False
-    shortest = list_context_lengths(command)[0]
-    if any(_list_fitting(searches, shortest)):
+    shortest_context = list_context_lengths(command)[0]
+    if any(_list_fitting(searches, shortest_context)):
         return True
-    return any(not plan.missing_bytes for search in searches for plan in search.list_overcommitted(shortest))
+    # The fallback candidates divide the layers differently, so one of them may fit after all.
+    return any(not plan.missing_bytes for search in searches for plan in search.list_overcommitted(shortest_context))
 
 
 def list_context_lengths(command: PlaceInstance) -> list[int]:
@@ -59,7 +60,7 @@ def list_context_lengths(command: PlaceInstance) -> list[int]:
 
 
 def _start_searches(state: State, command: PlaceInstance, scope: Scope) -> list[Search] | Rejection:
-    """Return a search for each strategy that has candidates, or else why the first has none."""
+    """Return a search for each strategy that has candidates. If none has any, return the first one's rejection."""
     node_ids = filter_nodes(state, command)
     if isinstance(node_ids, Rejection):
         return node_ids
@@ -80,9 +81,10 @@ def _list_fitting(searches: Sequence[Search], context_tokens: int) -> Iterator[P
 
 
 def _list_plans(searches: Sequence[Search], lengths: Sequence[int]) -> list[Plan]:
-    """Return the plans at the longest context at which any fits, or else the nearest misses at the shortest.
+    """Return the plans to compare: those that fit at the longest of the ascending context `lengths` that has any.
 
-    If all of them run on CPUs, add those at the longest context that would leave room on a GPU.
+    If nothing fits, return the nearest misses at the shortest length. If the plans leave every GPU unused, add those at
+    the longest shorter length that lets the model rely on a GPU.
     """
     plans = list(_list_fitting(searches, lengths[-1]))
     if not plans:
@@ -97,7 +99,7 @@ def _list_plans(searches: Sequence[Search], lengths: Sequence[int]) -> list[Plan
 
 
 def _list_longest(searches: Sequence[Search], lengths: Sequence[int], accepts: Callable[[Plan], bool]) -> list[Plan]:
-    """Return the accepted plans at the longest of `lengths` that has any."""
+    """Bisect the ascending `lengths` for the longest with fitting plans that `accepts` allows, and return those."""
 
     def is_too_long(context_tokens: int) -> bool:
         return not any(map(accepts, _list_fitting(searches, context_tokens)))

@@ -1,4 +1,8 @@
-"""A placement problem, and the plans that engines propose for it."""
+"""A placement problem, and the plans that engines propose for it.
+
+A pool is a host's RAM or one of its GPUs. `is_offloaded` means that llama.cpp runs the model, and may spread a shard
+over several pools. Ranks are sliced if each holds a part of every layer (tensor parallelism).
+"""
 
 import math
 from collections.abc import Sequence
@@ -62,7 +66,7 @@ class PlacementProblem:
         self.speed = SpeedModel(state, command, ledger)
         self.memory = {node_id: ledger.for_engine(node_id, command.engine, self.card) for node_id in node_ids}
         self.pools = {node_id: self._list_pools(node_id) for node_id in node_ids}
-        self.node_ids = node_ids if command.nodes else tuple(sorted(node_ids, key=self._rate_node))
+        self.node_ids = node_ids if command.nodes else tuple(sorted(node_ids, key=self._node_sort_key))
         self.positions = {node_id: position for position, node_id in enumerate(self.node_ids)}
         self._replicas = ReplicaCounter(state, command, ledger) if command.new else None
 
@@ -70,7 +74,7 @@ class PlacementProblem:
         unused = {device.device_id for device in self.speed.list_unwanted_gpus(node_id)}
         return [pool for pool in self.ledger.list_pools(node_id, self.command.engine, self.card) if pool not in unused]
 
-    def _rate_node(self, node_id: str) -> tuple[float, int, int]:
+    def _node_sort_key(self, node_id: str) -> tuple[float, int, int]:
         memory_bucket = int(_BUCKETS_PER_DOUBLING * math.log2(1 + self.memory[node_id].usable_bytes))
         link_megabits = self.state.nodes[node_id].facts.link_megabits or 0
         return -downloaded_fraction(self.state, node_id, self.card), -memory_bucket, -link_megabits
@@ -195,9 +199,10 @@ class Plan:
         return self.shards
 
     def _list_former_layers(self, node_id: str, *, needs_file: bool) -> list[range]:
-        """Return the layers that a node had for a replaced instance. The state forgets the files of a lost node.
+        """Return the layers that a node held for the replaced instances, whose files it should still have.
 
-        With llama.cpp, `needs_file` selects the whole file that it had as rank 0, or else what it cached as another.
+        The state itself forgets the files of a lost node. With llama.cpp, only a former rank 0 has the model file, and
+        other ranks cached just their layers: `needs_file` selects the first case, or else the second.
         """
         former = [shard for shards in self.problem.scope.former for shard in shards if shard.node_id == node_id]
         if not self.problem.is_offloaded:
@@ -211,14 +216,14 @@ class Plan:
         """The shards whose files are not known to be on their nodes, and would not fit there."""
         state = self.problem.state
         card = self.problem.card
-        lacking = list[PlannedShard]()
+        without_disk = list[PlannedShard]()
         for shard in self.file_shards:
             if len(shard.layers) <= storable_layers(state, shard.node_id, card):
                 continue
             had_files = shard.layers in self._list_former_layers(shard.node_id, needs_file=True)
             if not had_files or has_full_disk(state, shard.node_id, card):
-                lacking.append(shard)
-        return lacking
+                without_disk.append(shard)
+        return without_disk
 
     @cached_property
     def download_fraction(self) -> float:
@@ -235,7 +240,7 @@ class Plan:
         return int(self.download_fraction * self.problem.card.storage_bytes)
 
     def _count_missing_layers(self, shard: PlannedShard) -> float:
-        """Return how many of a shard's layers its node must fetch. Without a list of its layers, this is prorated."""
+        """Return how many of a shard's layers its node must fetch, prorated if only the downloaded bytes are known."""
         state = self.problem.state
         card = self.problem.card
         former_layers = self._list_former_layers(shard.node_id, needs_file=True)
@@ -249,7 +254,7 @@ class Plan:
     # The instance
 
     def to_instance(self, command_id: str, predecessor: Instance | None = None) -> Instance:
-        """Create the instance for this plan, with IDs from `command_id`. It is encrypted if its `predecessor` was."""
+        """Create this plan's instance, with IDs from `command_id`. `predecessor` is the instance that it replaces."""
         instance_id = derive_instance_id(command_id)
         card = self.problem.card
         shards = tuple(
@@ -283,7 +288,7 @@ class Plan:
         )
 
     def _select_threads(self, predecessor: Instance | None) -> int | None:
-        """Drop a thread count that was chosen for other nodes, if one of these has fewer cores."""
+        """Return the command's thread count, or None (the default) if the instance moves to a node with fewer cores."""
         threads = self.problem.command.threads
         nodes = self.problem.state.nodes
         if threads is None or predecessor is None or predecessor.node_ids == self.node_ids:
@@ -292,8 +297,12 @@ class Plan:
         return threads if has_enough_cores else None
 
     def _defaults_to_tls(self, predecessor: Instance | None) -> bool:
-        """Encrypt a tensor split on CPUs, where that costs little. A GPU would have to stop for each all-reduce."""
+        """Return whether a tensor split on MLX is encrypted although the command names no transport.
+
+        It is on CPUs, where that costs little, or if its predecessor was. A GPU would have to stop for each all-reduce.
+        """
         command = self.problem.command
-        if not self.shares or command.transport is not None or command.engine != "mlx":
+        is_tensor_split = bool(self.shares)
+        if not is_tensor_split or command.transport is not None or command.engine != "mlx":
             return False
         return not self.uses_gpu or (predecessor is not None and predecessor.prefers_tls)

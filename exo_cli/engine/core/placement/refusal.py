@@ -38,12 +38,13 @@ def reject_insufficient_memory(plan: Plan) -> Rejection:
     command = plan.problem.command
     fit = explain_plan(plan)
     # Suggest --force only if freeing memory could make the model fit.
-    could_fit = all(
+    fits_empty_nodes = all(
         _total_bytes(state.nodes[shard.node_id].facts, shard) >= shard.memory_bytes for shard in plan.shards
     )
-    hint = f"{format_place_command(command)} --force" if could_fit else "exo node list"
+    hint = f"{format_place_command(command)} --force" if fits_empty_nodes else "exo node list"
+    summary, *node_lines = fit.lines
     suffix = format_cordon_suffix(state, command) + format_broken_link_suffix(state, plan.problem.node_ids)
-    lines = [fit.lines[0] + suffix, *fit.lines[1:], *explain_gpu_limits(state, fit)]
+    lines = [summary + suffix, *node_lines, *explain_gpu_limits(state, fit)]
     lines += describe_memory_limits(state, command.model_card.model_id, plan.problem.node_ids)
     return Rejection("infeasible", "\n".join(lines), hint, ExitCode.INFEASIBLE, fit.json_fields)
 
@@ -51,10 +52,10 @@ def reject_insufficient_memory(plan: Plan) -> Rejection:
 def _total_bytes(facts: NodeFacts, shard: PlannedShard) -> int:
     """Return the size of the memory that a shard could use on an otherwise empty node."""
     used_ids = {reservation.device_id for reservation in shard.devices}
-    card_bytes = sum(gpu.memory_bytes for gpu in facts.devices if gpu.device_id in used_ids and not gpu.shares_ram)
-    if card_bytes and not shard.offload:
-        return card_bytes
-    return card_bytes + facts.memory_bytes
+    vram_bytes = sum(gpu.memory_bytes for gpu in facts.devices if gpu.device_id in used_ids and not gpu.shares_ram)
+    if vram_bytes and not shard.offload:  # Only llama.cpp can spill from a GPU into RAM.
+        return vram_bytes
+    return vram_bytes + facts.memory_bytes
 
 
 def add_blocking_instances(rejection: Rejection, blockers: Sequence[Instance]) -> Rejection:
@@ -88,7 +89,7 @@ def check_restart_memory(state: State, instance: Instance) -> Rejection | None:
     if not has_failed_permanently(state, instance):
         return None
     for exceeded in find_overcommitments(state, instance):
-        # An instance placed with --force never fit, and may still restart.
+        # Refuse only if others' reservations explain the shortfall. An instance placed with --force never fit.
         if exceeded.missing_bytes <= exceeded.reserved_bytes:
             return reject_overcommitment(instance, exceeded, f"exo delete {instance.instance_id}")
     return None

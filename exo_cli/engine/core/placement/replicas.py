@@ -31,6 +31,7 @@ def satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
 
 
 def _has_options(instance: Instance, command: PlaceInstance) -> bool:
+    """Return whether an instance has every option that a command sets, and no adapter unless the command names one."""
     if command.adapter is None and instance.adapter is not None:
         return False
     requested = option_values(command, InstanceOptions).items()
@@ -57,7 +58,7 @@ class ReplicaCounter:
 
     def __init__(self, state: State, command: PlaceInstance, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._matching = Counter[str]()
+        self._matching_by_host = Counter[str]()  # Only the replicas that satisfy the command.
         self._by_host = Counter[str]()
         self._by_node = Counter[str]()
         for instance in state.instances.values():
@@ -67,15 +68,15 @@ class ReplicaCounter:
                 continue
             host_ids = {ledger.host_id(node_id) for node_id in instance.node_ids if node_id in state.nodes}
             if satisfies_command(instance, command):
-                self._matching.update(host_ids)
+                self._matching_by_host.update(host_ids)
             self._by_host.update(host_ids)
             self._by_node.update(instance.node_ids)
 
     def measure_sharing(self, node_ids: Sequence[str]) -> Sharing:
-        """Return what an instance on `node_ids` would share with the replicas."""
+        """Count the replicas with which an instance on `node_ids` would share a host or a node."""
         host_ids = [self._ledger.host_id(node_id) for node_id in node_ids]
         return Sharing(
-            matching=sum(self._matching[host_id] for host_id in host_ids),
+            matching=sum(self._matching_by_host[host_id] for host_id in host_ids),
             hosts=sum(self._by_host[host_id] for host_id in host_ids),
             nodes=sum(self._by_node[node_id] for node_id in node_ids),
         )

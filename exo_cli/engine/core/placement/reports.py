@@ -90,6 +90,7 @@ class Fit(FrozenModel):
 
     @property
     def lines(self) -> list[str]:
+        """The report as text: a summary, then a line for each node, and for each memory pool if it uses several."""
         assigned = [node for node in self.memory if node.needed_bytes is not None]
         node_count = "one node" if len(assigned) == 1 else f"{len(assigned)} nodes"
         missing = f", {format_bytes(self.missing_bytes)} more than available" if self.missing_bytes else ""
@@ -127,20 +128,21 @@ def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:
     """Yield a line for each node whose shard does not fit and whose budget is capped by `--max-memory` or macOS."""
     for node in fit.memory[:_MAX_NODE_LINES]:
         facts = state.nodes[node.node_id].facts
-        limit = facts.gpu_limit_bytes
+        gpu_limit = facts.gpu_limit_bytes
         if (node.needed_bytes or 0) <= node.usable_bytes:
             continue
+        # A limit is what caps the budget if the two are equal.
         if facts.max_memory_bytes == node.free_bytes:
             yield f"{_format_node_name(node)}: started with --max-memory, which allows {format_bytes(node.free_bytes)}"
-        elif limit and limit == facts.model_memory_bytes:
+        elif gpu_limit and gpu_limit == facts.model_memory_bytes:
             yield (
-                f"{_format_node_name(node)}: macOS limits the GPU to {format_bytes(limit)} of"
+                f"{_format_node_name(node)}: macOS limits the GPU to {format_bytes(gpu_limit)} of"
                 f" {format_bytes(facts.memory_bytes)}; raise it with: sudo sysctl iogpu.wired_limit_mb=N"
             )
 
 
 def describe_memory_limits(state: State, model_id: str, node_ids: Iterable[str]) -> Iterator[str]:
-    """Yield a line for each learned limit that applies to a model on these nodes."""
+    """Yield a line for each limit on these nodes that was learned from running out of memory and applies to a model."""
     ledger = Ledger(state, model_id)
     for node_id in node_ids:
         if node_id not in state.nodes:
@@ -203,15 +205,15 @@ def _build_node_fits(state: State, ledger: Ledger, instance: Instance, others: I
 
 
 def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Shard) -> Iterator[PoolFit]:
-    """Yield the GPUs in layer order, and then the RAM if llama.cpp runs the shard."""
+    """Yield a shard's memory and layers on each of its GPUs, in layer order, and then in RAM if llama.cpp runs it."""
     layout = instance.model_card.gguf_layout
     devices = state.nodes[shard.node_id].facts.devices
     layer_specs = layout.layers if layout else ()
-    with_experts = {index for index, layer in enumerate(layer_specs) if layer.expert_bytes}
-    cpu_layers, *gpu_layers = shard.split_layers_by_device()
+    moe_layers = {index for index, layer in enumerate(layer_specs) if layer.expert_bytes}
+    cpu_layers, *layers_by_gpu = shard.split_layers_by_device()
     cpu_expert_layers = shard.offload.cpu_expert_layers if shard.offload else ()
-    in_ram = with_experts & {*cpu_layers, *cpu_expert_layers}
-    for reservation, layers in zip(shard.devices, gpu_layers, strict=True):
+    moe_layers_in_ram = moe_layers & {*cpu_layers, *cpu_expert_layers}
+    for reservation, layers in zip(shard.devices, layers_by_gpu, strict=True):
         device = next((device for device in devices if device.device_id == reservation.device_id), None)
         yield PoolFit(
             device_id=reservation.device_id,
@@ -219,7 +221,7 @@ def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Sh
             needed_bytes=reservation.memory_bytes,
             usable_bytes=ledger.device(shard.node_id, device).usable_bytes if device else 0,
             n_layers=len(layers),
-            n_expert_layers=len(with_experts.intersection(layers) - in_ram),
+            n_expert_layers=len(moe_layers.intersection(layers) - moe_layers_in_ram),
         )
     if shard.offload is not None:
         yield PoolFit(
@@ -228,7 +230,7 @@ def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Sh
             needed_bytes=ledger.list_charges(ledger.read_claim(instance, shard))[RAM],
             usable_bytes=ledger.ram(shard.node_id).usable_bytes,
             n_layers=len(cpu_layers),
-            n_expert_layers=len(in_ram),
+            n_expert_layers=len(moe_layers_in_ram),
         )
 
 
@@ -238,7 +240,7 @@ def explain_speed(state: State, instance: Instance) -> dict[str, object]:
 
 
 def describe_speed(model: SpeedModel, ranks: Sequence[Rank]) -> dict[str, object]:
-    """Return the rate of some ranks, what it rests on, and their measured links."""
+    """Return as JSON values the ranks' predicted decode rate, its kind of evidence, and their measured links."""
     rate = model.tokens_per_second(ranks)
     edges = model.list_edges([rank.node_id for rank in ranks])
     return {

@@ -57,29 +57,33 @@ class RuntimeMemory:
         # To reject a draft, a recurrent model returns to a snapshot, which is as large as a checkpoint.
         speculates = options is None or options.draft != "none"
         needs_snapshot = speculates and any(spec.state_size for spec in self.layout.specs)
-        self._n_checkpoints = MAX_CHECKPOINTS + needs_snapshot
-        is_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tensor_slice != WHOLE)
-        self._element_bytes = 4 if is_float32 else 2
-        is_fast = on_cpu and fast_kernels and card.layout is not None
-        self._kv_bytes = 2 if is_fast else self._element_bytes
-        # MLX computes the scores of architectures that do so by hand.
-        self._streams_scores = is_fast and card.family in ARCHITECTURES
-        self.chunk_tokens = self._size_chunk()
+        self._n_checkpoints = MAX_CHECKPOINTS + int(needs_snapshot)
+
+        computes_in_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tensor_slice != WHOLE)
+        self._element_bytes = 4 if computes_in_float32 else 2
+        uses_fast_kernels = on_cpu and fast_kernels and card.layout is not None
+        self._kv_bytes = 2 if uses_fast_kernels else self._element_bytes
+        # The fast kernels never store attention scores. An unlisted architecture may bypass them with its own code.
+        self._has_fused_cpu_attention = uses_fast_kernels and card.family in ARCHITECTURES
+        self.chunk_tokens = self._choose_chunk_tokens()
         # Until the next step, each sliding window and convolution state also keeps the whole chunk alive.
         self._retained_bytes_per_token = sum(
-            count * self._retained_bytes(self.layout.specs[index])
+            count * self._layer_retained_bytes(self.layout.specs[index])
             for index, count in Counter(self.layout.pattern).items()
         )
         self.workspace_bytes = self._size_workspace(card)
 
-    def _size_chunk(self) -> int:
-        if not self._streams_scores:
+    def _choose_chunk_tokens(self) -> int:
+        if not self._has_fused_cpu_attention:
             return MIN_CHUNK_TOKENS if self._on_cpu else MAX_CHUNK_TOKENS
         has_experts = any(spec.inactive_bytes for spec in self.layout.specs)
         return MOE_CPU_CHUNK_TOKENS if has_experts else DENSE_CPU_CHUNK_TOKENS
 
     def _size_workspace(self, card: ModelCard) -> int:
-        """Return the memory to reserve for prefill. On a GPU, what large chunks add to it is capped."""
+        """Return the memory to reserve for prefill: enough for the largest chunk at the end of the context.
+
+        On a GPU, that may exceed the need of the smallest chunk only by a cap that grows with the model's size.
+        """
         context_tokens = self._context_tokens
         if self._on_cpu:
             kv_len = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
@@ -132,53 +136,57 @@ class RuntimeMemory:
         if (attention := spec.attention) is None:
             return 0
         # A rank holds whole heads, so a latent cache is replicated.
-        size = math.ceil(attention.n_kv_heads * self.tensor_slice.attention) * attention.kv_size
+        n_elements = math.ceil(attention.n_kv_heads * self.tensor_slice.attention) * attention.kv_size
         if self._kv_bits and attention.kv_group_size:
-            return size * self._kv_bits // 8 + 2 * size // KV_GROUP_SIZE
-        return size * self._kv_bytes
+            scale_bytes = 2 * n_elements // KV_GROUP_SIZE
+            return n_elements * self._kv_bits // 8 + scale_bytes
+        return n_elements * self._kv_bytes
 
-    def _retained_bytes(self, spec: LayerSpec) -> int:
+    def _layer_retained_bytes(self, spec: LayerSpec) -> int:
+        """Return the bytes per prefill token that a layer's sliding window or convolution state keeps alive."""
         if spec.attention and spec.attention.window:
             return self._position_bytes(spec)
-        return int(self._element_bytes * spec.conv_size // 3 * self.tensor_slice.recurrent)  # It has three positions.
+        # A convolution state has three positions.
+        return int(self._element_bytes * spec.conv_size // 3 * self.tensor_slice.recurrent)
 
     def _scan_bytes(self, spec: LayerSpec) -> int:
-        # A CPU has a kernel for this, or else uses the smallest chunks.
+        """Return the bytes per token of a recurrent layer's chunked scan. A CPU has a kernel, or tiny chunks."""
         return 0 if self._on_cpu else math.ceil(4 * spec.scan_size * self.tensor_slice.recurrent)
 
     def _attention_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
         """Return the temporary memory of a layer's attention over one chunk: its scores and its mask."""
         if (attention := spec.attention) is None:
             return 0
-        kv_len = min(kv_len, (attention.window or kv_len) + chunk_tokens)
+        if attention.window:
+            kv_len = min(kv_len, attention.window + chunk_tokens)
         n_heads = math.ceil(attention.n_heads * self.tensor_slice.attention)
         is_latent = bool(attention.expanded_size)
-        if self._streams_scores:
+        if self._has_fused_cpu_attention:
             # Latent attention widens each query and result to the size of the cache. A mask takes three steps to build.
             widened_bytes = 16 * n_heads * attention.kv_size if is_latent else 0
             return chunk_tokens * (widened_bytes + 3 * kv_len)
-        gpu_copies = 0 if attention.is_fused else _GPU_SCORE_COPIES
-        copies = _CPU_SCORE_COPIES if self._on_cpu else gpu_copies
+        gpu_score_copies = 0 if attention.is_fused else _GPU_SCORE_COPIES
+        score_copies = _CPU_SCORE_COPIES if self._on_cpu else gpu_score_copies
         # Latent attention computes the scores of the rotary dimensions separately.
-        per_head = (copies + is_latent) * chunk_tokens + attention.expanded_size
+        values_per_head_and_key = (score_copies + int(is_latent)) * chunk_tokens + attention.expanded_size
         mask_bytes = chunk_tokens * kv_len
-        return self._element_bytes * n_heads * per_head * kv_len + mask_bytes
+        return self._element_bytes * n_heads * values_per_head_and_key * kv_len + mask_bytes
 
     def _quantization_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
         """Return what MLX's operations need to quantize a chunk, and to dequantize the layer's cache for attention."""
-        if self._streams_scores:
+        if self._has_fused_cpu_attention:
             return 0
         if not (self._kv_bits and spec.attention and spec.attention.kv_group_size):
             return 0
-        size = math.ceil(spec.attention.n_kv_heads * self.tensor_slice.attention) * spec.attention.kv_size
-        return size * (4 * _QUANTIZATION_COPIES * chunk_tokens + self._element_bytes * kv_len)
+        kv_width = math.ceil(spec.attention.n_kv_heads * self.tensor_slice.attention) * spec.attention.kv_size
+        return kv_width * (4 * _QUANTIZATION_COPIES * chunk_tokens + self._element_bytes * kv_len)
 
 
 class CacheBudget:
     """The cache reservations of all ranks. Their layers differ, so any of them may fill up first."""
 
     def __init__(self, memory: RuntimeMemory, shards: Iterable[range], followers: Sequence[RuntimeMemory] = ()) -> None:
-        """Rank i holds the layers `shards[i]`. `memory` describes rank 0, and without `followers` also the others."""
+        """Rank i holds the layers `shards[i]`. `memory` describes rank 0, or all ranks if `followers` is empty."""
         self.memory = memory
         self._memories = (memory, *followers)
         layers = memory.layout.layers
@@ -208,11 +216,11 @@ class CacheBudget:
 
         Each rank has its reservation and, if given, its `spare_bytes`.
         """
-        sizes = [self._cached_sequence_bytes(length + CACHE_GROWTH_TOKENS) for length in lengths]
-        limits = map(sum, zip_longest(self.reserved_bytes, spare_bytes, fillvalue=0))
+        sequence_sizes = [self._cached_sequence_bytes(length + CACHE_GROWTH_TOKENS) for length in lengths]
+        rank_limits = map(sum, zip_longest(self.reserved_bytes, spare_bytes, fillvalue=0))
         excess = 0
-        for rank, limit_bytes in enumerate(limits):
-            used_bytes = sum(size[rank] for size in sizes) + n_checkpoints * self._checkpoint_bytes[rank]
+        for rank, limit_bytes in enumerate(rank_limits):
+            used_bytes = sum(by_rank[rank] for by_rank in sequence_sizes) + n_checkpoints * self._checkpoint_bytes[rank]
             excess = max(excess, used_bytes - limit_bytes)
         return excess
 

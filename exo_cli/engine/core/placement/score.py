@@ -66,9 +66,9 @@ def _has_tiny_context(candidate: Candidate) -> bool:
 
 
 def _loses_image_input(candidate: Candidate) -> bool:
-    """Return whether rank 0 lacks the extra that encodes images, although another node has it."""
+    """Return whether rank 0 lacks the multimodal extra that a vision model needs, although another node has it."""
     plan = candidate.plan
-    problem = candidate.plan.problem
+    problem = plan.problem
     if problem.card.source == "gguf" or not problem.card.supports("vision"):
         return False
     multimodal_ids = [node_id for node_id in problem.node_ids if has_multimodal(problem.state.nodes[node_id].facts)]
@@ -92,50 +92,53 @@ def _delays_recovery(candidate: Candidate) -> bool:
 
 
 def _measure_change(candidate: Candidate) -> tuple[float, bool]:
-    """Return what a replacement must download, and whether it differs from every instance that it replaces."""
+    """Return a sort key for a replacement: its download, then whether its layout differs from all that it replaces."""
     plan = candidate.plan
-    former = candidate.plan.problem.scope.former
-    if not former:
+    replaced_instances = candidate.plan.problem.scope.former
+    if not replaced_instances:
         return 0, False
     layout = [(shard.node_id, shard.layers, shard.share) for shard in plan.shards]
-    is_same = any(layout == [(shard.node_id, shard.layers, shard.share) for shard in shards] for shards in former)
-    return plan.download_fraction, not is_same
+    old_layouts = ([(shard.node_id, shard.layers, shard.share) for shard in shards] for shards in replaced_instances)
+    return plan.download_fraction, layout not in old_layouts
 
 
-def _create_timer(candidates: Sequence[Candidate]) -> Callable[[Candidate], float]:
-    """Return the function by which these candidates' times per token are compared.
+def _create_time_key(candidates: Sequence[Candidate]) -> Callable[[Candidate], float]:
+    """Return a function that gives a candidate's seconds per token, adjusted for a fair comparison among these.
 
-    A plan that has run must not lose to one that has not, only because predictions are optimistic for both. The
-    others are therefore assumed to share the smallest error that was observed, within a limit.
+    A plan whose speed was observed must not lose to an untried one only because predictions are optimistic. So an
+    untried plan is assumed to be slower than predicted by the smallest observed factor, up to `MAX_SHARED_ERROR`.
     """
     plans = (candidate.plan for candidate in candidates if candidate.plan.problem.speed.has_observations)
-    errors = [plan.expected_seconds / plan.unobserved_seconds for plan in plans if plan.speed_source == "observed"]
-    shared_error = min([*errors, MAX_SHARED_ERROR])
+    slowdowns = [plan.expected_seconds / plan.unobserved_seconds for plan in plans if plan.speed_source == "observed"]
+    assumed_slowdown = min([*slowdowns, MAX_SHARED_ERROR])
 
-    def time(candidate: Candidate) -> float:
+    def token_seconds(candidate: Candidate) -> float:
         plan = candidate.plan
-        if not errors or plan.speed_source == "observed":
+        if not slowdowns or plan.speed_source == "observed":
             return plan.expected_seconds
-        return max(plan.expected_seconds, shared_error * plan.unobserved_seconds)
+        return max(plan.expected_seconds, assumed_slowdown * plan.unobserved_seconds)
 
-    return time
+    return token_seconds
 
 
 def _select_relying_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep the plans that rely on GPUs, unless each of them is slower than one on fewer nodes that does not."""
+    """Keep only the plans that rely on GPUs, if one of them beats every CPU-bound plan that uses fewer nodes."""
     on_gpus = [candidate for candidate in candidates if candidate.plan.relies_on_gpus]
-    others = [candidate for candidate in candidates if not candidate.plan.relies_on_gpus]
-    time = _create_timer(candidates)
+    on_cpus = [candidate for candidate in candidates if not candidate.plan.relies_on_gpus]
+    token_seconds = _create_time_key(candidates)
 
     def is_worthwhile(candidate: Candidate) -> bool:
-        smaller = (other for other in others if len(other.plan.shards) < len(candidate.plan.shards))
-        return all(time(candidate) < time(other) for other in smaller)
+        on_fewer_nodes = (other for other in on_cpus if len(other.plan.shards) < len(candidate.plan.shards))
+        return all(token_seconds(candidate) < token_seconds(other) for other in on_fewer_nodes)
 
     return on_gpus if any(map(is_worthwhile, on_gpus)) else list(candidates)
 
 
 def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep the plans with the longest context. Only twice the context is worth downloading another format."""
+    """Keep the plans with the longest context, counting up to `CONTEXT_DEFAULT`.
+
+    If that is less than twice the longest context of an already downloaded format, that context is enough.
+    """
     lengths = [min(candidate.plan.context_tokens, CONTEXT_DEFAULT) for candidate in candidates]
     pairs = list(zip(candidates, lengths, strict=True))
     longest = max(lengths)
@@ -145,15 +148,15 @@ def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
     return [candidate for candidate, length in pairs if length >= min_length]
 
 
-def _select_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep the plans that are wholly on GPUs, unless all of them are far slower than one that is not.
+def _select_wholly_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep only the plans that are wholly on GPUs, unless all of them are far slower than the fastest plan.
 
-    Plans are compared by decode time, and prefill suffers more from any part that is left to a CPU.
+    They get this margin because only decode times are compared, and prefill suffers more from any part left to a CPU.
     """
-    whole = [candidate for candidate in candidates if candidate.plan.gpu_fraction == 1]
-    time = _create_timer(candidates)
-    if whole and min(map(time, whole)) <= _MAX_GPU_SLOWDOWN * min(map(time, candidates)):
-        return whole
+    on_gpus = [candidate for candidate in candidates if candidate.plan.gpu_fraction == 1]
+    token_seconds = _create_time_key(candidates)
+    if on_gpus and min(map(token_seconds, on_gpus)) <= _MAX_GPU_SLOWDOWN * min(map(token_seconds, candidates)):
+        return on_gpus
     return list(candidates)
 
 
@@ -164,14 +167,14 @@ def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
     the size of their formats, which the catalog only estimates.
     """
     is_auto = candidates[0].plan.problem.is_auto
-    time = _create_timer(candidates)
+    token_seconds = _create_time_key(candidates)
     tolerance = AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO
-    limit_seconds = tolerance * min(map(time, candidates))
-    fast = [candidate for candidate in candidates if time(candidate) <= limit_seconds]
+    limit_seconds = tolerance * min(map(token_seconds, candidates))
+    fast = [candidate for candidate in candidates if token_seconds(candidate) <= limit_seconds]
     if is_auto:
         return fast
-    hardware = {_identify_hardware(candidate.plan) for candidate in fast}
-    return [candidate for candidate in candidates if _identify_hardware(candidate.plan) in hardware]
+    fast_hardware = {_identify_hardware(candidate.plan) for candidate in fast}
+    return [candidate for candidate in candidates if _identify_hardware(candidate.plan) in fast_hardware]
 
 
 def _identify_hardware(plan: Plan) -> tuple[frozenset[tuple[str, ...]], float]:
@@ -180,19 +183,19 @@ def _identify_hardware(plan: Plan) -> tuple[frozenset[tuple[str, ...]], float]:
 
 
 def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Drop the plans on few nodes if more nodes are clearly faster.
+    """Drop the plans that use fewer nodes than the smallest plan that is not clearly slower than the fastest.
 
     Unless the strategy is `auto`, a plan on more nodes counts only if it also puts more of the model on GPUs.
     """
     n_fewest = min(len(candidate.plan.shards) for candidate in candidates)
-    fewest = [candidate for candidate in candidates if len(candidate.plan.shards) == n_fewest]
+    on_fewest_nodes = [candidate for candidate in candidates if len(candidate.plan.shards) == n_fewest]
     contenders = candidates
     if not candidates[0].plan.problem.is_auto:
-        gpu_fraction = max(candidate.plan.gpu_fraction for candidate in fewest)
+        gpu_fraction = max(candidate.plan.gpu_fraction for candidate in on_fewest_nodes)
         more_on_gpus = [candidate for candidate in candidates if candidate.plan.gpu_fraction > gpu_fraction]
-        contenders = fewest + more_on_gpus
-    n_nodes = min(len(candidate.plan.shards) for candidate in _select_fast(contenders))
-    return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_nodes]
+        contenders = on_fewest_nodes + more_on_gpus
+    min_nodes = min(len(candidate.plan.shards) for candidate in _select_fast(contenders))
+    return [candidate for candidate in candidates if len(candidate.plan.shards) >= min_nodes]
 
 
 def _list_requested_positions(candidate: Candidate) -> list[int]:
@@ -202,7 +205,7 @@ def _list_requested_positions(candidate: Candidate) -> list[int]:
     return sorted(map(problem.command.nodes.index, candidate.plan.node_ids))
 
 
-def _count_files(candidate: Candidate) -> tuple[bool, float]:
+def _download_sort_key(candidate: Candidate) -> tuple[bool, float]:
     """Return a sort key that is smaller for a plan whose nodes have more of the files."""
     plan = candidate.plan
     fractions = (
@@ -212,9 +215,9 @@ def _count_files(candidate: Candidate) -> tuple[bool, float]:
 
 
 def _converts_weights(candidate: Candidate) -> bool:
-    """Return whether MLX would run a GGUF file at a loss, or convert it on one node, where llama.cpp need not.
+    """Return whether MLX would run a GGUF file with a loss of quality, or convert it to run it on a single node.
 
-    In a split, converting pays: MLX overlaps the stages, and each rank reads only its own weights.
+    llama.cpp needs neither. In a split, converting pays: MLX overlaps the stages, and each rank reads only its weights.
     """
     plan = candidate.plan
     if plan.problem.command.engine != "mlx" or plan.problem.card.source != "gguf":
@@ -229,16 +232,16 @@ def reads_gguf_natively(plan: Plan) -> bool:
 
 
 def _select_fast_links(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep the splits whose slowest link is not much slower than that of another. Prefill depends on it."""
+    """Keep the splits whose slowest link is not far slower than the best split's. Prefill depends on that link."""
     if len(candidates[0].plan.shards) == 1:
         return list(candidates)
-    bandwidths = list[float]()
+    bottlenecks = list[float]()
     for candidate in candidates:
         speed = candidate.plan.problem.speed
         hops = speed.list_hops(candidate.plan.node_ids)
-        bandwidths.append(min(speed.link(*hop).bytes_per_second for hop in hops))
-    limit = max(bandwidths) / _FASTER_LINK_RATIO
-    return [candidate for candidate, bandwidth in zip(candidates, bandwidths, strict=True) if bandwidth > limit]
+        bottlenecks.append(min(speed.link(*hop).bytes_per_second for hop in hops))
+    threshold = max(bottlenecks) / _FASTER_LINK_RATIO
+    return [candidate for candidate, bandwidth in zip(candidates, bottlenecks, strict=True) if bandwidth > threshold]
 
 
 def _list_positions(candidate: Candidate) -> list[int]:
@@ -260,14 +263,14 @@ CRITERIA = (
     *_SAFEGUARDS,
     Criterion("runs mostly on CPUs", _select_relying_on_gpus),
     Criterion("has a shorter context", _select_long_contexts),
-    Criterion("runs partly on CPUs", _select_on_gpus),
+    Criterion("runs partly on CPUs", _select_wholly_on_gpus),
     Criterion("changes more of the former layout", _least(_measure_change)),
     Criterion("is slower", _select_enough_nodes),
     Criterion("uses more nodes for little gain", _least(lambda each: len(each.plan.shards))),
     Criterion("comes later in --nodes", _least(_list_requested_positions)),
     Criterion("is slower", _select_fast),
     Criterion("uses no GPU", _least(lambda each: not each.plan.uses_gpu)),
-    Criterion("has more to download", _least(_count_files)),
+    Criterion("has more to download", _least(_download_sort_key)),
     Criterion("converts the weights", _least(_converts_weights)),
     Criterion("has a slower link", _select_fast_links),
     Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
@@ -293,13 +296,13 @@ def explain_loss(loser: Candidate, winner: Candidate) -> str:
 
 
 def keeps_safeguards(plan: Plan, baseline: Plan) -> bool:
-    """Return whether a plan fits, and has none of the lasting drawbacks that `baseline` avoids."""
+    """Return whether a plan fits, and is no worse than `baseline` by any criterion in `_SAFEGUARDS`."""
     candidate = Candidate(plan)
     if plan.missing_bytes:
         return False
     for criterion in _SAFEGUARDS:
         kept = criterion.select([Candidate(baseline), candidate])
-        if kept[-1] is not candidate:
+        if not any(each is candidate for each in kept):
             return False
     return True
 

@@ -1,7 +1,7 @@
 """The search for candidates: the sets of nodes for which an engine is asked to propose plans.
 
 Among a few connected nodes, every set is tried. Among more, sets grow along several orders of the nodes. One of those
-has the largest first, so a fit is found if there is one.
+has the largest first, so a fit is found if there is one. A group is a set of nodes that can all work together.
 """
 
 import math
@@ -34,25 +34,30 @@ class Search:
         self.proposer = create_proposer(problem)
         command = problem.command
         n_suitable = len(problem.node_ids)
-        self._min_nodes = problem.scope.n_nodes or (len(command.nodes) if command.layers else command.min_nodes)
-        self._max_nodes = self._min_nodes if command.layers or problem.scope.n_nodes else n_suitable
+        if problem.scope.n_nodes:
+            self._min_nodes = self._max_nodes = problem.scope.n_nodes
+        elif command.layers:
+            self._min_nodes = self._max_nodes = len(command.nodes)
+        else:
+            self._min_nodes = command.min_nodes
+            self._max_nodes = n_suitable
         sizes = range(self._min_nodes, self._max_nodes + 1)
-        self._sizes = [size for size in sizes if self.proposer.check_node_count(size) is None]
+        self._node_counts = [size for size in sizes if self.proposer.check_node_count(size) is None]
 
     def check(self) -> Rejection | None:
         """Return why the problem has no candidates however much memory there is, or None if it has some."""
         problem = self.problem
         # With several nodes available, explain why two fail: the error for one node is uninformative.
         n_nodes = max(self._min_nodes, min(2, self._max_nodes))
-        if not self._sizes and (reason := self.proposer.check_node_count(n_nodes)):
+        if not self._node_counts and (reason := self.proposer.check_node_count(n_nodes)):
             return reject_infeasible(reason, "exo node list")
         if problem.command.layers:
             return self._check_explicit_layers(problem.command.layers)
         if len(problem.node_ids) < self._min_nodes:
             return reject_too_few_nodes(problem.state, problem.command, self._min_nodes, len(problem.node_ids))
-        if 1 in self._sizes or self._groups:
+        if 1 in self._node_counts or self._groups:
             return None
-        return self._reject_nodes(problem.node_ids, f"no {self._sizes[0]} nodes can reach each other")
+        return self._reject_nodes(problem.node_ids, f"no {self._node_counts[0]} nodes can reach each other")
 
     def _reject_nodes(self, node_ids: NodeSet, reason: str) -> Rejection:
         return self.proposer.reject_nodes(node_ids) or reject_unreachable(self.problem.state, node_ids, reason)
@@ -67,20 +72,20 @@ class Search:
 
     @cached_property
     def _groups(self) -> list[NodeSet]:
-        """The sets of nodes from which the ranks of a split can be drawn. Those without an impaired link come first."""
+        """The sets of connected, compatible nodes from which a split can be drawn, first those with healthy links."""
         state = self.problem.state
         node_ids = self.problem.node_ids
-        min_size = next((size for size in self._sizes if size > 1), None)
-        if min_size is None:
+        min_split_size = next((size for size in self._node_counts if size > 1), None)
+        if min_split_size is None:
             return []
-        broken = find_broken_links(state, node_ids)
+        broken_links = find_broken_links(state, node_ids)
         conditions = list_impairments(state, node_ids)
-        impaired = [(condition.peer_id, condition.node_id) for condition in conditions if condition.peer_id]
-        connected = find_groups(node_ids, broken)
-        if impaired:
-            connected = [*find_groups(node_ids, [*broken, *impaired]), *connected]
+        impaired_links = [(condition.peer_id, condition.node_id) for condition in conditions if condition.peer_id]
+        connected = find_groups(node_ids, broken_links)
+        if impaired_links:
+            connected = [*find_groups(node_ids, [*broken_links, *impaired_links]), *connected]
         groups = (part for group in connected for part in self.proposer.divide_group(group))
-        return [group for group in dict.fromkeys(groups) if len(group) >= min_size]
+        return [group for group in dict.fromkeys(groups) if len(group) >= min_split_size]
 
     def _is_connected(self, node_ids: NodeSet) -> bool:
         members = {*node_ids}
@@ -92,42 +97,42 @@ class Search:
 
     @cached_property
     def _layouts(self) -> list[Layout]:
-        """The split that `--layers` gives, or else those of the instances that this one replaces."""
+        """The fixed layouts to try: the one that `--layers` gives, or else those of the instances being replaced."""
         problem = self.problem
         counts = self.problem.command.layers
-        if counts and problem.is_sliced(len(counts)):
+        if counts and problem.is_sliced(len(counts)):  # With tensor parallelism, the counts are shares of each layer.
             return [Layout(problem.command.nodes, [range(problem.card.n_layers)] * len(counts), counts)]
         if counts:
             return [Layout(problem.command.nodes, to_ranges(counts))]
         layouts = list[Layout]()
         for shards in problem.scope.former:
-            for layout in self._adapt_former(shards):
-                if len(layout.node_ids) in self._sizes and self._is_connected(layout.node_ids):
+            for layout in self._adapt_replaced_layout(shards):
+                if len(layout.node_ids) in self._node_counts and self._is_connected(layout.node_ids):
                     layouts.append(layout)
         return layouts
 
-    def _adapt_former(self, shards: Sequence[Shard]) -> Iterator[Layout]:
-        """Yield a former split as it was, or if it has lost one node, with each other node in that one's place."""
+    def _adapt_replaced_layout(self, shards: Sequence[Shard]) -> Iterator[Layout]:
+        """Yield a replaced instance's layout unchanged, or if one of its nodes is gone, once with each substitute."""
         problem = self.problem
         node_ids = tuple(shard.node_id for shard in shards)
-        was_sliced = len(shards) > 1 and shards[0].partial_layers is None
-        if was_sliced != problem.is_sliced(len(shards)):  # With `auto`, the strategy may have been another.
+        was_tensor_parallel = len(shards) > 1 and shards[0].partial_layers is None
+        if was_tensor_parallel != problem.is_sliced(len(shards)):  # With `auto`, the strategy may have been another.
             return
-        shares = [shard.share for shard in shards] if was_sliced else []
+        shares = [shard.share for shard in shards] if was_tensor_parallel else []
         layout = Layout(node_ids, [shard.layers for shard in shards], shares)
-        absent = [node_id for node_id in node_ids if node_id not in problem.positions]
-        if not absent:
+        gone = [node_id for node_id in node_ids if node_id not in problem.positions]
+        if not gone:
             yield layout
-        elif len(absent) == 1:
-            for spare in problem.node_ids:
-                if spare not in node_ids:
-                    substituted = tuple(spare if node_id in absent else node_id for node_id in node_ids)
-                    yield layout._replace(node_ids=substituted)
+        elif len(gone) == 1:
+            for substitute in problem.node_ids:
+                if substitute not in node_ids:
+                    new_node_ids = tuple(substitute if node_id in gone else node_id for node_id in node_ids)
+                    yield layout._replace(node_ids=new_node_ids)
 
     # Candidates
 
     def list_fitting(self, context_tokens: int) -> Iterator[Plan]:
-        """Yield the candidates that the ledger accepts."""
+        """Yield the plans that fit in memory: from fixed layouts, from small node sets, then from large groups."""
         for layout in self._layouts:
             plan = self.proposer.build(layout, context_tokens)
             if not plan.missing_bytes:
@@ -141,7 +146,7 @@ class Search:
             yield from self._grow(order, context_tokens, tried)
 
     def list_overcommitted(self, context_tokens: int) -> Iterator[Plan]:
-        """Yield the candidates that come closest to fitting."""
+        """Yield the plans that come closest to fitting: each fixed layout, each single node, and a split per group."""
         yield from (self.proposer.build(layout, context_tokens) for layout in self._layouts)
         if self.problem.command.layers:
             return
@@ -151,36 +156,37 @@ class Search:
             yield self.proposer.overcommit(group, self._list_split_sizes(group), context_tokens)
 
     def _list_single_nodes(self) -> list[str]:
-        if 1 not in self._sizes:
+        if 1 not in self._node_counts:
             return []
         return [node_id for node_id in self.problem.node_ids if self.problem.scope.node_id in (None, node_id)]
 
     def _list_split_sizes(self, group: NodeSet) -> list[int]:
-        return [size for size in self._sizes if 1 < size <= len(group)]
+        return [size for size in self._node_counts if 1 < size <= len(group)]
 
-    def _has_few_sets(self, group: NodeSet) -> bool:
+    def _can_try_all_subsets(self, group: NodeSet) -> bool:
         return len(group) <= MAX_EXHAUSTIVE_NODES or self._list_split_sizes(group) == [len(group)]
 
     def _list_small_sets(self) -> list[NodeSet]:
         """Return each single node, and every subset of the groups that are small enough to search exhaustively."""
         sets: list[NodeSet] = [(node_id,) for node_id in self._list_single_nodes()]
         for group in self._groups:
-            if self._has_few_sets(group):
+            if self._can_try_all_subsets(group):
                 for size in self._list_split_sizes(group):
                     sets += combinations(group, size)
         return list(dict.fromkeys(sets))
 
     def _try_set(self, node_ids: NodeSet, context_tokens: int, tried: dict[frozenset[str], list[Plan]]) -> list[Plan]:
-        """Return the fitting plans that use all of these nodes."""
+        """Return the fitting plans that use all of these nodes. `tried` caches the result for each set."""
         problem = self.problem
-        key = frozenset(node_ids)
-        if len(key) > 1 and sum(problem.memory[node_id].usable_bytes for node_id in key) < self.proposer.min_bytes:
+        node_set = frozenset(node_ids)
+        usable_bytes = (problem.memory[node_id].usable_bytes for node_id in node_set)
+        if len(node_set) > 1 and sum(usable_bytes) < self.proposer.min_bytes:
             return []
-        if key not in tried:
-            by_preference = tuple(sorted(key, key=problem.positions.__getitem__))
+        if node_set not in tried:
+            by_preference = tuple(sorted(node_set, key=problem.positions.__getitem__))
             plans = self.proposer.propose(by_preference, context_tokens)
-            tried[key] = [plan for plan in plans if not plan.missing_bytes]
-        return tried[key]
+            tried[node_set] = [plan for plan in plans if not plan.missing_bytes]
+        return tried[node_set]
 
     def _grow(self, order: NodeSet, context_tokens: int, tried: dict[frozenset[str], list[Plan]]) -> Iterator[Plan]:
         """Add the nodes of `order` one by one until the model fits, and then for as long as each makes it faster."""
@@ -196,33 +202,34 @@ class Search:
 
     @cached_property
     def _orders(self) -> list[NodeSet]:
-        """The orders in which to draw nodes from each group that is too large to try every set."""
+        """The orders in which to add nodes, for each group that is too large to try every subset."""
         orders = list[NodeSet]()
         for group in self._groups:
-            if self._has_few_sets(group):
+            if self._can_try_all_subsets(group):
                 continue
-            largest = sorted(group, key=lambda node_id: -self.problem.memory[node_id].usable_bytes)
-            largest_gpus = sorted(largest, key=lambda node_id: -self._count_gpu_bytes(node_id))
-            fastest = sorted(largest_gpus, key=lambda node_id: -self.problem.speed.best_rate(node_id).bytes_per_second)
-            orders += [tuple(largest), self._defer_neighbors(largest), self._defer_neighbors(largest_gpus)]
-            best_linked = sorted(group, key=self._rate_links)
-            for order in (group, largest, largest_gpus, fastest, best_linked):
-                orders.append(tuple(sorted(order, key=self._rate_drawbacks)))
+            by_memory = sorted(group, key=lambda node_id: -self.problem.memory[node_id].usable_bytes)
+            by_vram = sorted(by_memory, key=lambda node_id: -self._count_gpu_bytes(node_id))
+            by_speed = sorted(by_vram, key=lambda node_id: -self.problem.speed.best_rate(node_id).bytes_per_second)
+            orders += [tuple(by_memory), self._defer_pool_sharers(by_memory), self._defer_pool_sharers(by_vram)]
+            by_link = sorted(group, key=self._link_sort_key)
+            # A stable sort keeps each order, but puts the nodes that have drawbacks last.
+            for order in (group, by_memory, by_vram, by_speed, by_link):
+                orders.append(tuple(sorted(order, key=self._drawback_sort_key)))
         return list(dict.fromkeys(orders))
 
-    def _defer_neighbors(self, node_ids: Sequence[str]) -> NodeSet:
-        """Move the nodes that share a pool with an earlier one to the end, since they may add no memory."""
+    def _defer_pool_sharers(self, node_ids: Sequence[str]) -> NodeSet:
+        """Move to the end each node whose RAM and GPUs earlier nodes of its host use too, as it may add no memory."""
         problem = self.problem
-        seen = set[tuple[str, str]]()
+        used_pools = set[tuple[str, str]]()
         deferred = set[str]()
         for node_id in node_ids:
             pools = {(problem.ledger.host_id(node_id), pool) for pool in problem.pools[node_id]}
-            if pools <= seen:
+            if pools <= used_pools:
                 deferred.add(node_id)
-            seen |= pools
+            used_pools |= pools
         return tuple(sorted(node_ids, key=deferred.__contains__))
 
-    def _rate_drawbacks(self, node_id: str) -> tuple[bool, int, Sharing]:
+    def _drawback_sort_key(self, node_id: str) -> tuple[bool, int, Sharing]:
         problem = self.problem
         lacks_disk = storable_layers(problem.state, node_id, problem.card) < problem.card.n_layers
         return lacks_disk, len(list_impairments(problem.state, [node_id])), problem.measure_sharing([node_id])
@@ -231,7 +238,7 @@ class Search:
         budget = self.problem.ledger.budget(node_id)
         return sum(budget[pool] for pool in self.problem.pools[node_id] if pool != RAM)
 
-    def _rate_links(self, node_id: str) -> int:
+    def _link_sort_key(self, node_id: str) -> int:
         """Rank a node by the order of magnitude of its best link, which tells a cable from Wi-Fi."""
         return -round(math.log10(self.problem.speed.find_best_bandwidth(node_id)))
 
@@ -240,7 +247,7 @@ def _validate_layer_counts(problem: PlacementProblem, counts: Sequence[int]) -> 
     """Return why the counts of `--layers` are invalid, or None. With tensor parallelism, they are shares."""
     card = problem.card
     names = problem.command.nodes
-    if not len(counts) == len(names) == len({*names}):
+    if len(counts) != len(names) or len({*names}) != len(names):
         return "list each node once, with its layer count"
     if problem.is_sliced(len(names)):
         is_uneven = len({*counts}) > 1 and card.tensor_units is None
@@ -248,7 +255,7 @@ def _validate_layer_counts(problem: PlacementProblem, counts: Sequence[int]) -> 
     if sum(counts) != card.n_layers:
         breakdown = f" ({' + '.join(map(str, counts))})" if len(counts) > 1 else ""
         return f"{sum(counts)} layers{breakdown}, but {card.model_id} has {card.n_layers}"
-    if problem.cuts is None:
+    if problem.cuts is None:  # The model can be cut after any layer.
         return None
     invalid_cuts = set(accumulate(counts[:-1])) - set(problem.cuts)
     if not invalid_cuts:

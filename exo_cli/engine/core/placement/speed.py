@@ -4,7 +4,9 @@ A token reads every active weight once (Pope et al., "Efficiently Scaling Transf
 costs latency plus size over bandwidth. Pipeline stages and hops add up. Tensor-parallel ranks wait for the slowest rank
 and link. Other load is ignored.
 
-A processor's rate is observed in finished requests, else measured on synthetic weights, else estimated.
+A processor is a CPU or GPU. Its rate is observed in finished requests, else measured on synthetic weights, else
+estimated. An observation is a slowdown relative to the prediction from its basis: the processors and their assumed
+rates. `_is_offloaded` means that llama.cpp runs the model, and sliced ranks are tensor-parallel.
 """
 
 from collections.abc import Sequence
@@ -121,10 +123,11 @@ class _Reads(NamedTuple):
 
 
 def weights_per_second(facts: NodeFacts, card: ModelCard) -> float:
-    """Return how fast MLX multiplies weights in the model's format on a node, or 0 if the node is unmeasured."""
+    """Return how many weights in the model's format MLX multiplies per second on a node, or 0 if it is unmeasured."""
     if (speed := facts.speed) is None:
         return 0.0
-    bits = 32 if facts.widens and not has_gpu(facts) else max(1, card.bits or 16)
+    upcasts_to_float32 = facts.widens and not has_gpu(facts)
+    bits = 32 if upcasts_to_float32 else max(1, card.bits or 16)
     if bits >= 16:
         return speed.float16 * 16 / bits
     if bits == 4:
@@ -145,31 +148,32 @@ class SpeedModel:
         # `_active_bytes[n]` is what a token reads in the first n layers, and `_expert_bytes[i]` of layer i's experts.
         if self._is_offloaded and (layout := card.gguf_layout):
             self._expert_bytes = [layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
-            sizes = [layer.dense_bytes + layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
+            bytes_per_layer = [layer.dense_bytes + layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
             self._head_bytes = float(layout.output_bytes)
             self._has_experts = layout.has_experts
         else:
-            sizes = [spec.active_bytes for spec in card.layout.layers] if card.layout else []
+            bytes_per_layer = [spec.active_bytes for spec in card.layout.layers] if card.layout else []
             self._head_bytes = card.vocab_size * card.hidden_size * bits_per_weight(card) / 8
             self._has_experts = card.layout is not None and any(spec.inactive_bytes for spec in card.layout.specs)
-        if not sizes:
-            sizes = [card.layer_bytes] * card.n_layers
-        self._active_bytes = list(accumulate(sizes, initial=0))
+        if not bytes_per_layer:
+            bytes_per_layer = [card.layer_bytes] * card.n_layers
+        self._active_bytes = list(accumulate(bytes_per_layer, initial=0))
         self._observed = [speed for speed in state.speeds if speed.basis.model_class == self._model_class]
         self._known_rates = self._find_observed_rates()
 
     # Observations
 
     def _find_observed_rates(self) -> dict[tuple[str, str | None], Rate]:
-        """Return the rate of each processor that has served requests alone, by node and device."""
+        """Return the rate of each processor that has run a whole model by itself, by node ID and device ID."""
         rates = dict[tuple[str, str | None], Rate]()
         for observed in self._observed:
-            processor, *others = observed.basis.processors
-            if others:
+            processor, *other_processors = observed.basis.processors
+            if other_processors:
                 continue
             slowdown = observed.decode.value
             if slowdown and self._is_current(processor):
-                rate = Rate(observed.basis.bytes_per_second[0] / slowdown, "observed", overhead=slowdown)
+                assumed_rate = observed.basis.bytes_per_second[0]
+                rate = Rate(assumed_rate / slowdown, "observed", overhead=slowdown)
                 rates[processor.node_id, processor.device_id] = rate
         return rates
 
@@ -184,7 +188,7 @@ class SpeedModel:
             has_expert_cache=bool(self._command.expert_cache),
         )
 
-    def _identify(self, node_id: str, device: Device | None) -> Processor:
+    def _to_processor(self, node_id: str, device: Device | None) -> Processor:
         if device is None:
             return Processor(node_id=node_id, threads=self._command.threads or self._state.nodes[node_id].facts.threads)
         return Processor(node_id=node_id, device_id=device.device_id, backend=device.backend)
@@ -197,20 +201,20 @@ class SpeedModel:
         """Return whether a processor is in the cluster, and would run with the same backend or threads."""
         if processor.node_id not in self._state.nodes:
             return False
-        return processor == self._identify(processor.node_id, self._find_device(processor))
+        return processor == self._to_processor(processor.node_id, self._find_device(processor))
 
     def _list_processors(self, ranks: Sequence[Rank]) -> tuple[Processor, ...]:
-        """Return the processors that read any weights, whatever the order of the ranks."""
+        """Return the GPUs and CPUs that read any weights, sorted by node so that the rank order does not matter."""
         processors = list[Processor]()
         for index, rank in enumerate(ranks):
             devices = self._list_devices(rank)
-            processors += (self._identify(rank.node_id, device) for device in devices)
+            processors += (self._to_processor(rank.node_id, device) for device in devices)
             if not devices or self._count_reads(rank, has_head=index == 0).cpu_bytes:
-                processors.append(self._identify(rank.node_id, None))
+                processors.append(self._to_processor(rank.node_id, None))
         return tuple(sorted(processors, key=lambda processor: processor.node_id))
 
     def _find_observed(self, ranks: Sequence[Rank]) -> ObservedSpeed | None:
-        """Return what requests have shown on exactly the processors of these ranks."""
+        """Return the speed observed on exactly these ranks' processors with the same kind of split, or None."""
         if not self._observed:
             return None
         processors = self._list_processors(ranks)
@@ -226,7 +230,7 @@ class SpeedModel:
         return bool(self._observed)
 
     def find_basis(self, ranks: Sequence[Rank]) -> SpeedBasis:
-        """Return the basis of the earlier samples on these ranks, or else a new one with the current rates."""
+        """Return the processors and rates to compare a request with: those of earlier samples, or else current ones."""
         if observed := self._find_observed(ranks):
             return observed.basis
         processors = self._list_processors(ranks)
@@ -257,19 +261,19 @@ class SpeedModel:
         """Return the rate of a node's CPU."""
         if known := self._known_rates.get((node_id, None)):
             return known
-        if has_gpu(self._state.nodes[node_id].facts):
+        if has_gpu(self._state.nodes[node_id].facts):  # The node's measurements are then of its GPU.
             return Rate(_RAM_BYTES_PER_SECOND)
         return self._get_mlx_rate(node_id, on_gpu=False)
 
     def gpu_rate(self, node_id: str, device: Device) -> Rate:
-        """Return the rate of one of a node's GPUs."""
+        """Return the rate of one of a node's GPUs: as observed, else as MLX runs on it, else assumed from its kind."""
         if known := self._known_rates.get((node_id, device.device_id)):
             return known
         if device.runs_mlx:
             return self._get_mlx_rate(node_id, on_gpu=True)
         if device.backend == "metal":
             return Rate(_METAL_BYTES_PER_SECOND)
-        if device.shares_ram:
+        if device.shares_ram:  # An integrated GPU reads the same RAM as the CPU. A basic one is slower.
             cpu = self.cpu_rate(node_id)
             slowdown = _BASIC_GPU_SLOWDOWN if device.is_basic else 1
             return Rate(cpu.bytes_per_second / slowdown, overhead=cpu.overhead * slowdown)
@@ -288,7 +292,7 @@ class SpeedModel:
         return self.gpu_rate(node_id, device) if device else self._get_mlx_rate(node_id, on_gpu=True)
 
     def list_unwanted_gpus(self, node_id: str) -> list[Device]:
-        """Return the GPUs that llama.cpp could use on a node, but is to leave idle."""
+        """Return the GPUs that llama.cpp must leave idle: all if the CPU was requested, else slow integrated ones."""
         if not self._is_offloaded or self._command.processor == "gpu":
             return []
         devices = [device for device in self._state.nodes[node_id].facts.devices if device.llamacpp_name]
@@ -297,14 +301,17 @@ class SpeedModel:
         return [device for device in devices if device.is_integrated and not self._beats_cpu(node_id, device)]
 
     def _beats_cpu(self, node_id: str, device: Device) -> bool:
-        """Judge an integrated GPU by the requests that it has served, or else by its name."""
+        """Return whether an integrated GPU would serve a typical request faster than the node's CPU.
+
+        Until the GPU has served requests, it is assumed to, unless its name marks it as a basic model.
+        """
         if self.gpu_rate(node_id, device).source != "observed":
             return not device.is_basic
         on_cpu = _WholeModel(node_id, range(self._card.n_layers))
         on_gpu = on_cpu._replace(devices=[DeviceReservation(device_id=device.device_id, memory_bytes=0, n_layers=0)])
         cpu_seconds = self._request_seconds([on_cpu])
         if self.cpu_rate(node_id).source != "observed" and not device.is_basic:
-            cpu_seconds *= MAX_SHARED_ERROR
+            cpu_seconds *= MAX_SHARED_ERROR  # Unlike the GPU's time, this is a prediction, and may be optimistic.
         return self._request_seconds([on_gpu]) < cpu_seconds
 
     def _request_seconds(self, ranks: Sequence[Rank]) -> float:
@@ -335,12 +342,12 @@ class SpeedModel:
         """Return the rate of the processor that MLX uses: measured, else from its memory bandwidth, else assumed."""
         facts = self._state.nodes[node_id].facts
         bits = bits_per_weight(self._card)
-        if measured := weights_per_second(facts, self._card):
-            return Rate(measured * bits / 8, "measured")
+        if weight_rate := weights_per_second(facts, self._card):
+            return Rate(weight_rate * bits / 8, "measured")
         if on_gpu:
-            assumed = _METAL_BYTES_PER_SECOND if "mlx_metal" in facts.backends else _CARD_BYTES_PER_SECOND
-            return Rate(facts.bytes_per_second or assumed)
-        # Nodes on one host read the same RAM, and other load only ever lowers a reading.
+            assumed_bandwidth = _METAL_BYTES_PER_SECOND if "mlx_metal" in facts.backends else _CARD_BYTES_PER_SECOND
+            return Rate(facts.bytes_per_second or assumed_bandwidth)
+        # Take the best bandwidth on the host: its nodes read the same RAM, and other load only lowers a measurement.
         nodes = self._state.all_nodes()
         neighbors = (nodes[other].facts for other in self._ledger.neighbors(node_id))
         bandwidth = max((neighbor.bytes_per_second or 0 for neighbor in neighbors if not has_gpu(neighbor)), default=0)
@@ -352,16 +359,19 @@ class SpeedModel:
     def _count_reads(self, rank: Rank, *, has_head: bool) -> _Reads:
         """Divide the weights that one token reads on a rank between its GPUs and its CPU."""
         layers = rank.layers
-        sums = self._active_bytes
-        total_bytes = sums[layers.stop] - sums[layers.start] + has_head * self._head_bytes
-        if rank.offload is None:
+        prefix_sums = self._active_bytes
+        total_bytes = prefix_sums[layers.stop] - prefix_sums[layers.start] + (self._head_bytes if has_head else 0.0)
+        if rank.offload is None:  # The whole shard is on one processor.
             if rank.devices or self._runs_on_gpu(rank.node_id):
                 return _Reads(gpu_bytes=total_bytes, cpu_bytes=0, n_gpu_layers=len(layers))
             return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
         if not rank.devices:
             return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
-        n_gpu_layers = sum(device.n_layers for device in rank.devices) - rank.offload.has_gpu_head
-        gpu_bytes = sums[layers.stop] - sums[layers.stop - n_gpu_layers] + rank.offload.has_gpu_head * self._head_bytes
+
+        # The GPUs hold the last layers. Their `n_layers` count the output head as one more.
+        n_gpu_heads = int(rank.offload.has_gpu_head)
+        n_gpu_layers = sum(device.n_layers for device in rank.devices) - n_gpu_heads
+        gpu_bytes = prefix_sums[layers.stop] - prefix_sums[layers.stop - n_gpu_layers] + n_gpu_heads * self._head_bytes
         gpu_bytes -= sum(self._expert_bytes[layer] for layer in rank.offload.cpu_expert_layers)
         if rank.offload.expert_cache_bytes and (layout := self._card.gguf_layout):
             # At worst, all experts are equally likely to be used.
@@ -384,22 +394,23 @@ class SpeedModel:
         return self._find_gpu_rate(rank) if 2 * n_gpu_layers > len(rank.layers) else self.cpu_rate(rank.node_id)
 
     def stage_seconds(self, rank: Rank, *, has_head: bool = False, n_positions: float = 1) -> float:
-        """Return the time that a rank computes for one step of whole layers."""
+        """Return a pipeline rank's compute time for one step over `n_positions`: reading weights, plus fixed costs."""
         reads = self._count_reads(rank, has_head=has_head)
         cpu = self.cpu_rate(rank.node_id)
-        seconds = reads.cpu_bytes / cpu.bytes_per_second
+        read_seconds = reads.cpu_bytes / cpu.bytes_per_second
         launch_seconds = (len(rank.layers) - reads.n_gpu_layers) * _CPU_LAYER_SECONDS * cpu.overhead
         if reads.gpu_bytes:
             gpu = self._find_gpu_rate(rank)
-            seconds += reads.gpu_bytes / gpu.bytes_per_second
+            read_seconds += reads.gpu_bytes / gpu.bytes_per_second
             launch_seconds += reads.n_gpu_layers * _GPU_LAYER_SECONDS * gpu.overhead
-        return seconds * self._find_position_factor(n_positions) + launch_seconds
+        return read_seconds * self._multi_token_factor(n_positions) + launch_seconds
 
-    def _find_position_factor(self, n_positions: float) -> float:
+    def _multi_token_factor(self, n_positions: float) -> float:
         return 1 + (n_positions - 1) * (_MOE_POSITION_COST if self._has_experts else DENSE_POSITION_COST)
 
     @cached_property
     def _layers(self) -> list[_Layer]:
+        """Each layer's KV cache bytes per position and its sliding window, from whichever layout the card has."""
         card = self._card
         if self._is_offloaded and card.gguf_layout:
             return [_Layer(2 * layer.kv_size, layer.window) for layer in card.gguf_layout.layers]
@@ -419,18 +430,19 @@ class SpeedModel:
         return size_bytes / self._find_main_rate(rank).bytes_per_second
 
     def _prefill_stage_seconds(self, rank: Rank, context_tokens: int) -> float:
-        """Return a rank's time per prompt token. Multiplying by a cached value costs as much as by a weight."""
+        """Return a rank's time per prompt token: its time to decode one, divided by the gain from batching."""
         reads = self._count_reads(rank, has_head=False)
         seconds = reads.cpu_bytes / self.cpu_rate(rank.node_id).bytes_per_second
-        gain = _CPU_PREFILL_GAIN
+        batch_gain = _CPU_PREFILL_GAIN
         if reads.gpu_bytes:
             seconds += reads.gpu_bytes / self._find_gpu_rate(rank).bytes_per_second
-            has_card = any(not device.shares_ram for device in self._list_devices(rank))
-            gain = _CARD_PREFILL_GAIN if has_card else _SHARED_GPU_PREFILL_GAIN
-        uses_per_value = self._card.n_heads / self._card.n_kv_heads
-        weight_ratio = bits_per_weight(self._card) / 16
-        seconds += self._read_cache_seconds(rank, context_tokens) * uses_per_value * weight_ratio
-        return max(seconds / gain, _MIN_PREFILL_SECONDS)
+            has_discrete_gpu = any(not device.shares_ram for device in self._list_devices(rank))
+            batch_gain = _CARD_PREFILL_GAIN if has_discrete_gpu else _SHARED_GPU_PREFILL_GAIN
+        # Multiplying by a cached value costs as much as by a weight, once for each query head that uses it.
+        queries_per_kv_head = self._card.n_heads / self._card.n_kv_heads
+        weight_to_cache_bits = bits_per_weight(self._card) / 16
+        seconds += self._read_cache_seconds(rank, context_tokens) * queries_per_kv_head * weight_to_cache_bits
+        return max(seconds / batch_gain, _MIN_PREFILL_SECONDS)
 
     # Links
 
@@ -469,9 +481,9 @@ class SpeedModel:
 
     def _transfer_seconds(self, source: str, sink: str, n_states: float) -> float:
         link = self.link(source, sink)
-        return link.rtt_seconds / 2 + n_states * self._count_state_bytes(source) / link.bytes_per_second
+        return link.rtt_seconds / 2 + n_states * self._hidden_state_bytes(source) / link.bytes_per_second
 
-    def _count_state_bytes(self, node_id: str) -> int:
+    def _hidden_state_bytes(self, node_id: str) -> int:
         """Return the size of a hidden state, which is float32 unless MLX computes it on a GPU."""
         return self._card.hidden_size * (2 if self._runs_on_gpu(node_id) else 4)
 
@@ -485,7 +497,7 @@ class SpeedModel:
         return gpu_bytes / max(1, gpu_bytes + cpu_bytes)
 
     def find_source(self, ranks: Sequence[Rank]) -> SpeedSource:
-        """Return the weakest evidence that the decode time of these ranks rests on."""
+        """Return the weakest kind of evidence (observed, measured or estimated) behind these ranks' decode time."""
         if (observed := self._find_observed(ranks)) and observed.decode.value:
             return "observed"
         for index, rank in enumerate(ranks):
@@ -510,20 +522,20 @@ class SpeedModel:
         return float(f"{1 / self.step_seconds(ranks):.3g}")
 
     def prefill_seconds(self, ranks: Sequence[Rank], context_tokens: int = _SHORT_CONTEXT_TOKENS) -> float:
-        """Return the time per token of a long prompt. The ranks work at once, except with llama.cpp."""
+        """Return the time per token of a long prompt. llama.cpp's ranks take turns, and others work in parallel."""
         observed = self._find_observed(ranks)
         if observed and (slowdown := observed.prefill.value or observed.decode.value):
             return slowdown * self.with_basis(observed.basis).prefill_seconds(ranks, context_tokens)
-        stages = [self._prefill_stage_seconds(rank, context_tokens) for rank in ranks]
+        stage_times = [self._prefill_stage_seconds(rank, context_tokens) for rank in ranks]
         hops = self.list_hops([rank.node_id for rank in ranks])
-        transfers = [
-            self._count_state_bytes(source) / self.link(source, sink).bytes_per_second for source, sink in hops
+        transfer_times = [
+            self._hidden_state_bytes(source) / self.link(source, sink).bytes_per_second for source, sink in hops
         ]
         if self._is_offloaded:
-            return sum(stages) + sum(transfers)
-        if self._is_sliced(ranks):
-            return max(stages) / len(ranks) + 2 * self._card.n_layers * max(transfers)
-        return max(stages + transfers)
+            return sum(stage_times) + sum(transfer_times)
+        if self._is_sliced(ranks):  # Each layer has two all-reduces.
+            return max(stage_times) / len(ranks) + 2 * self._card.n_layers * max(transfer_times)
+        return max(stage_times + transfer_times)  # A full pipeline runs at the pace of its slowest part.
 
     def attention_seconds(self, ranks: Sequence[Rank], context_tokens: int) -> float:
         """Return what reading the cache adds to a step. Predictions leave it out, and so must samples."""
@@ -538,21 +550,25 @@ class SpeedModel:
         hop_seconds = [_HOP_SECONDS + self._transfer_seconds(*hop, n_positions) for hop in hops]
         starts_on_gpu = ranks[0].devices or self._runs_on_gpu(ranks[0].node_id)
         seconds = _GPU_TOKEN_SECONDS if starts_on_gpu else _CPU_TOKEN_SECONDS
-        if self._is_sliced(ranks):
-            return seconds + sum(hop_seconds[:-1]) + self._sliced_seconds(ranks, n_positions)
+        if self._is_sliced(ranks):  # Nothing returns to rank 0, so the ring's last hop is not taken.
+            return seconds + sum(hop_seconds[:-1]) + self._tensor_parallel_seconds(ranks, n_positions)
         for index, rank in enumerate(ranks):
             seconds += self.stage_seconds(rank, has_head=index == 0, n_positions=n_positions)
         return seconds + sum(hop_seconds)
 
     def speculative_seconds(self, ranks: Sequence[Rank]) -> float:
-        """Return the mean time per token with the placement's speculation, which pays each latency less often."""
+        """Return the mean time per token with speculative decoding, which pays each latency less often.
+
+        It assumes that `COPIED_FRACTION` of the output is copied from the prompt, and that the rest is new text.
+        """
         if (observed := self._find_observed(ranks)) and observed.decode.value:
             return observed.decode.value * self.with_basis(observed.basis).speculative_seconds(ranks)
         new_token_seconds = self.step_seconds(ranks)
         draft = self._command.draft or "lookup"
         if draft == "none" or self._command.engine != "mlx":
             return new_token_seconds
-        # Copied text is verified in windows. The first takes `latency`, and each later one `interval` more.
+
+        # Copied text is verified in windows of drafts. The first takes `latency`, and each later one `interval` more.
         latency = self.step_seconds(ranks, _WINDOW_POSITIONS)
         interval = latency
         if not self._is_sliced(ranks):  # Windows follow one another through a pipeline.
@@ -560,7 +576,8 @@ class SpeedModel:
             later_stages = (self.stage_seconds(rank, n_positions=_WINDOW_POSITIONS) for rank in ranks[1:])
             interval = max(first_stage, *later_stages, latency / _WINDOWS_PER_COPY)
         copy_seconds = latency + (_WINDOWS_PER_COPY - 1) * interval
-        tokens_per_copy = (_WINDOWS_PER_COPY - 0.5) * _WINDOW_POSITIONS
+        tokens_per_copy = (_WINDOWS_PER_COPY - 0.5) * _WINDOW_POSITIONS  # The last window is half used.
+
         if draft != "lookup":  # A model drafts new text too.
             new_token_seconds = min(new_token_seconds, self.step_seconds(ranks, 2) / (1 + _MODEL_ACCEPTANCE))
         copied_token_seconds = min(new_token_seconds, copy_seconds / tokens_per_copy)
@@ -575,19 +592,20 @@ class SpeedModel:
         layout = self._card.layout
         return layout.count_block_bytes() if layout else (0, 0, self._active_bytes[-1])
 
-    def _sliced_seconds(self, ranks: Sequence[Rank], n_positions: float) -> float:
-        """Return the time of a tensor-parallel step. Each block ends in an all-reduce, so its slowest rank counts."""
+    def _tensor_parallel_seconds(self, ranks: Sequence[Rank], n_positions: float) -> float:
+        """Return the time of a tensor-parallel step. Each attention, recurrent or MLP block awaits its slowest rank."""
         node_ids = [rank.node_id for rank in ranks]
         rates = [self.best_rate(node_id).bytes_per_second for node_id in node_ids]
         replicated_bytes = self._active_bytes[-1] - sum(self._block_bytes)
+        # Only rank 0 reads the output head. Every rank reads the replicated weights.
         seconds = self._head_bytes / rates[0] + replicated_bytes / min(rates)
-        by_block = zip(*self._card.tensor_slices([rank.share for rank in ranks]), strict=True)
-        for size_bytes, fractions in zip(self._block_bytes, by_block, strict=True):
-            seconds += size_bytes * float(max(map(truediv, fractions, rates)))
+        fractions_by_block = zip(*self._card.tensor_slices([rank.share for rank in ranks]), strict=True)
+        for size_bytes, rank_fractions in zip(self._block_bytes, fractions_by_block, strict=True):
+            seconds += size_bytes * float(max(map(truediv, rank_fractions, rates)))  # The largest share / rate.
         on_gpu = self._runs_on_gpu(node_ids[0])
-        layer_seconds = _GPU_LAYER_SECONDS if on_gpu else _CPU_LAYER_SECONDS
-        layer_seconds += 2 * self._all_reduce_seconds(node_ids, n_positions, on_gpu=on_gpu)
-        return seconds * self._find_position_factor(n_positions) + self._card.n_layers * layer_seconds
+        overhead_per_layer = _GPU_LAYER_SECONDS if on_gpu else _CPU_LAYER_SECONDS
+        overhead_per_layer += 2 * self._all_reduce_seconds(node_ids, n_positions, on_gpu=on_gpu)
+        return seconds * self._multi_token_factor(n_positions) + self._card.n_layers * overhead_per_layer
 
     def _all_reduce_seconds(self, node_ids: Sequence[str], n_positions: float, *, on_gpu: bool) -> float:
         """Return the time of one all-reduce.

@@ -5,10 +5,14 @@ from itertools import pairwise
 
 
 def align_to_cuts(layers: Sequence[range], cuts: Sequence[int] | None, limits: Sequence[int]) -> list[range] | None:
-    """Move the boundaries of a split to the nearest `cuts` that keep each rank within its limit, or return None."""
+    """Move the ranks' layer boundaries to the nearest `cuts`, where a stage may start (None: anywhere).
+
+    Return None if no choice of cuts gives each rank between one layer and its limit.
+    """
     if cuts is None:
         return list(layers)
-    # Dynamic programming over the ranks. By last boundary: the least squared distance, and all boundaries so far.
+    # Dynamic programming over the ranks. `best[end]` is the cheapest way for the ranks so far to end at that layer:
+    # the sum of the squared shifts of their boundaries, and those boundaries.
     best: dict[int, tuple[int, list[int]]] = {0: (0, [0])}
     for rank, (wanted, limit) in enumerate(zip(layers, limits, strict=True)):
         previous = best
@@ -16,10 +20,10 @@ def align_to_cuts(layers: Sequence[range], cuts: Sequence[int] | None, limits: S
         is_last = rank == len(layers) - 1
         ends = [wanted.stop] if is_last else cuts
         for end in ends:
-            options = [option for start, option in previous.items() if 0 < end - start <= limit]
-            if options:
-                distance, boundaries = min(options)
-                best[end] = distance + (end - wanted.stop) ** 2, [*boundaries, end]
+            predecessors = [option for start, option in previous.items() if 0 < end - start <= limit]
+            if predecessors:
+                cost, boundaries = min(predecessors)
+                best[end] = cost + (end - wanted.stop) ** 2, [*boundaries, end]
     if not best:
         return None
     [(_, boundaries)] = best.values()  # The last rank has only one possible end.

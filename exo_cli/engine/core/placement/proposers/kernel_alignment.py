@@ -16,7 +16,7 @@ Penalties = Mapping[int, float]
 
 
 def list_penalties(card: ModelCard, backends: Sequence[str]) -> Penalties:
-    """Return a node's penalties for a model.
+    """Return by alignment the relative time that a node's GPU loses on a quantized slice that is not so aligned.
 
     The alignments are those of MLX 0.32's `backend/metal/quantized.cpp` and `backend/cuda/quantized/qmm/qmm.cu`. The
     penalties are unmeasured estimates.
@@ -24,11 +24,11 @@ def list_penalties(card: ModelCard, backends: Sequence[str]) -> Penalties:
     if card.bits is None or card.bits > 8:
         return {}
     if "mlx_metal" in backends:
-        # Decode's `qmv_fast`, and the tiles of prefill.
+        # Decode needs its alignment for the `qmv_fast` kernel, and prefill needs 64 for its tiles.
         decode_alignment = 256 if card.bits in (6, 8) else 512
         return {decode_alignment: 0.1, 64: 0.1}
     if "mlx_cuda" in backends:
-        # The fastest prefill kernel exists for two bit widths. Without any tiled kernel, prefill uses that of decode.
+        # The fastest prefill kernel needs 128, and 4 or 8 bits. Without 64, prefill falls back to the decode kernel.
         return {128: 0.2, 64: 1.0} if card.bits in (4, 8) else {64: 1.0}
     return {}
 
@@ -40,7 +40,7 @@ def align_shares(
     limits: Sequence[Fraction | int],
     penalties: Sequence[Penalties],
 ) -> Sequence[int]:
-    """Return coarser shares that miss fewer kernels, if they fit and gain more than their imbalance costs.
+    """Return coarser tensor shares whose slices suit more fast kernels, if they fit and are predicted to be faster.
 
     Otherwise return `shares`. `limits` has the fraction of a layer that each rank can hold.
     """
@@ -51,30 +51,31 @@ def align_shares(
     widths = units.widths
     block_bytes = layout.count_block_bytes()
 
-    def estimate(candidate: Sequence[int]) -> tuple[float, float]:
+    def estimate_time_and_penalty(candidate: Sequence[int]) -> tuple[float, float]:
         """Return the relative time of a layer, in which each block waits for its slowest rank, and the penalties."""
         time = 0.0
         total_penalty = 0.0
         for width, size_bytes, *fractions in zip(widths, block_bytes, *units.split(candidate), strict=True):
-            losses = [
+            slowdowns = [
                 _sum_penalties(width * fraction, rank_penalties)
                 for fraction, rank_penalties in zip(fractions, penalties, strict=True)
             ]
-            ranks = zip(fractions, losses, speeds, strict=True)
+            ranks = zip(fractions, slowdowns, speeds, strict=True)
             time += size_bytes * max(fraction * (1 + loss) / speed for fraction, loss, speed in ranks)
-            total_penalty += size_bytes * sum(losses)
+            total_penalty += size_bytes * sum(slowdowns)
         return time, total_penalty
 
     best = shares
-    best_time, unaligned_penalty = estimate(shares)
+    best_time, unaligned_penalty = estimate_time_and_penalty(shares)
     alignments = {alignment for rank_penalties in penalties for alignment in rank_penalties}
-    for total in _list_totals(widths, (units.attention, units.recurrent, units.mlp), alignments, len(shares)):
-        capacities = [int(total * limit) for limit in limits]
-        parts = apportion(total, water_fill(total, speeds, capacities), capacities)
+    n_units = (units.attention, units.recurrent, units.mlp)
+    for share_total in _list_share_totals(widths, n_units, alignments, len(shares)):
+        capacities = [int(share_total * limit) for limit in limits]
+        parts = apportion(share_total, water_fill(share_total, speeds, capacities), capacities)
         if not parts:
             continue
         candidate = [len(part) for part in parts]
-        time, penalty = estimate(candidate)
+        time, penalty = estimate_time_and_penalty(candidate)
         if penalty < unaligned_penalty and time < best_time:
             best = candidate
             best_time = time
@@ -86,15 +87,19 @@ def _sum_penalties(width: Fraction | int, penalties: Penalties) -> float:
     return sum(penalty for alignment, penalty in penalties.items() if width % alignment != 0)
 
 
-def _list_totals(widths: Sequence[int], n_units: Sequence[int], alignments: set[int], n_ranks: int) -> list[int]:
-    """Return the sums of shares that align the slices of one kind of block, or of all that are wide enough."""
+def _list_share_totals(widths: Sequence[int], n_units: Sequence[int], alignments: set[int], n_ranks: int) -> list[int]:
+    """Return the sums of shares to try: numbers of equal parts into which a block divides with aligned widths.
+
+    There is a number for each alignment and each kind of block that has a part for every rank, and one (their GCD) that
+    suits all those kinds at once.
+    """
     totals = set[int]()
     for alignment in alignments:
-        counts = list[int]()
+        part_counts = list[int]()
         for block_units, width in zip(n_units, widths, strict=True):
             n_aligned_parts = math.gcd(block_units, width // alignment)
             if width % alignment == 0 and n_aligned_parts >= n_ranks:
-                counts.append(n_aligned_parts)
-        totals.update(counts)
-        totals.add(math.gcd(*counts))
+                part_counts.append(n_aligned_parts)
+        totals.update(part_counts)
+        totals.add(math.gcd(*part_counts))
     return sorted(total for total in totals if n_ranks <= total <= MAX_SHARE)

@@ -22,6 +22,7 @@ from exo_cli.engine.core.placement.proposers.rpc_stages import StagePlanner
 MAX_DEVICES = 15
 """llama.cpp's scheduler takes 16 backends, one of which is rank 0's CPU."""
 _MAX_NODES = MAX_DEVICES // 2
+_SMALLEST_SETTINGS = SETTINGS[-1]
 
 
 class LlamaCppProposer:
@@ -34,6 +35,7 @@ class LlamaCppProposer:
         self.min_bytes = count_weight_bytes(self._card, range(self._card.n_layers))
 
     def check_node_count(self, n_nodes: int) -> str | None:
+        """Return why llama.cpp cannot run the model on this many nodes, or None if it can."""
         problem = self._problem
         if n_nodes > 1 and (problem.strategy != "pipeline" or problem.command.transport in {"tcp", "rdma"}):
             return "the llamacpp engine splits a model only as an encrypted pipeline"
@@ -52,12 +54,13 @@ class LlamaCppProposer:
         return reject_rpc_nodes(self._problem.state, node_ids)
 
     def propose(self, node_ids: NodeSet, context_tokens: int) -> Iterator[Plan]:
+        """Yield the plans on all of these nodes, one for each choice of rank 0, with the smallest settings."""
         if len(node_ids) == 1:
             yield self.build(Layout(node_ids, [range(self._card.n_layers)]), context_tokens)
         elif self._count_backends(node_ids) <= MAX_DEVICES:
             for first in self._list_first_ranks(node_ids):
                 order = (first, *(node_id for node_id in node_ids if node_id != first))
-                if layers := self._stages.divide(order, context_tokens, SETTINGS[-1]):
+                if layers := self._stages.divide(order, context_tokens, _SMALLEST_SETTINGS):
                     yield self.build(Layout(order, layers), context_tokens)
 
     def _count_backends(self, node_ids: NodeSet) -> int:
@@ -65,22 +68,25 @@ class LlamaCppProposer:
         return sum(len(self._problem.pools[node_id]) for node_id in node_ids) - 1
 
     def _list_first_ranks(self, node_ids: NodeSet) -> list[str]:
-        """Return the nodes to try as rank 0, which needs the whole file and the most memory."""
+        """Return the nodes to try as rank 0, which needs the whole file and the most memory.
+
+        These are the node that is best placed to have the file (or both of a pair), and the node with the most memory.
+        """
         problem = self._problem
         card = self._card
 
-        def rate_files(node_id: str) -> tuple[bool, float]:
+        def file_sort_key(node_id: str) -> tuple[bool, float]:
             lacks_disk = storable_layers(problem.state, node_id, card) < card.n_layers
             downloaded = 0 if problem.command.nodes else downloaded_fraction(problem.state, node_id, card)
             return lacks_disk, -downloaded
 
         n_preferred = 2 if len(node_ids) == 2 else 1
-        preferred = sorted(node_ids, key=rate_files)[:n_preferred]
+        preferred = sorted(node_ids, key=file_sort_key)[:n_preferred]
         largest = max(node_ids, key=lambda node_id: problem.memory[node_id].usable_bytes)
         return preferred if largest in preferred else [*preferred, largest]
 
     def overcommit(self, group: NodeSet, sizes: Sequence[int], context_tokens: int) -> Plan:
-        """Split in proportion to memory over as many nodes as allowed."""
+        """Return the nearest miss: a split in proportion to memory, over as many of the largest nodes as allowed."""
         n_layers = self._card.n_layers
         memory = self._problem.memory
         largest_first = sorted(group, key=lambda node_id: -memory[node_id].usable_bytes)
@@ -91,8 +97,8 @@ class LlamaCppProposer:
         return self.build(Layout(node_ids, layers), context_tokens)
 
     def build(self, layout: Layout, context_tokens: int) -> Plan:
-        plan = self._stages.fit(layout, context_tokens, SETTINGS[-1])
-        return self._stages.enlarge_batch(plan, layout, SETTINGS[-1])
+        plan = self._stages.fit(layout, context_tokens, _SMALLEST_SETTINGS)
+        return self._stages.enlarge_batch(plan, layout, _SMALLEST_SETTINGS)
 
     def finish(self, plan: Plan, *, may_move_layers: bool) -> Plan:
         """Return the plan with the most useful settings that fit and move no weights off the GPUs."""
@@ -101,27 +107,31 @@ class LlamaCppProposer:
         best, settings = self._select_settings(plan, may_move_layers=may_move_layers)
         if any(shard.devices for shard in best.shards) or not self._card.supports("completion"):
             return best
+        # A text model that runs only on CPUs also gets the full prefill batch, if that still fits.
         layout = Layout(best.node_ids, [shard.layers for shard in best.shards])
-        return self._stages.improve(best, layout, settings._replace(cpu_batch_tokens=FULL_CPU_BATCH_TOKENS)) or best
+        with_full_batch = self._stages.improve(best, layout, settings._replace(cpu_batch_tokens=FULL_CPU_BATCH_TOKENS))
+        return with_full_batch or best
 
     def _select_settings(self, plan: Plan, *, may_move_layers: bool) -> tuple[Plan, Settings]:
         """Return the plan with the most useful `SETTINGS` that fit, and those settings."""
         layout = Layout(plan.node_ids, [shard.layers for shard in plan.shards])
         too_large = list[Settings]()
-        best = plan, SETTINGS[-1]
-        for settings in SETTINGS[:-1]:
-            if roomier := self._stages.improve(plan, layout, settings):
-                best = roomier, settings
+        best = plan, _SMALLEST_SETTINGS
+        for settings in SETTINGS[:-1]:  # The most useful first.
+            if upgraded := self._stages.improve(plan, layout, settings):
+                best = upgraded, settings
                 break
             too_large.append(settings)
         if not may_move_layers or len(plan.shards) == 1:
             return best
-        for settings in reversed(too_large):  # Another division may leave every rank the room for more.
+
+        # Settings that were too large may fit if the layers are divided anew. Try them from the smallest up.
+        for settings in reversed(too_large):
             layers = self._stages.divide(plan.node_ids, plan.context_tokens, settings)
             if not layers:
                 break
-            roomier = self._stages.improve(plan, Layout(plan.node_ids, layers), settings)
-            if not roomier:
+            upgraded = self._stages.improve(plan, Layout(plan.node_ids, layers), settings)
+            if not upgraded:
                 break
-            best = roomier, settings
+            best = upgraded, settings
         return best

@@ -13,18 +13,18 @@ from exo_cli.engine.core.topology import UNKNOWN_BUILD, shorten_node_name
 
 
 def group_by_build(state: State, node_ids: NodeSet) -> list[NodeSet]:
-    """Return the sets of nodes that have the same build and may run it."""
+    """Group the nodes by their llama.cpp build, leaving out those whose RPC server cannot be used."""
     by_build = defaultdict[str, list[str]](list)
     for node_id in node_ids:
         rpc = state.nodes[node_id].facts.llama_rpc
         if rpc is not None and reject_rpc_nodes(state, [node_id]) is None:
-            by_build[_name_build(state, rpc.build)].append(node_id)
+            by_build[_resolve_build(state, rpc.build)].append(node_id)
     return [tuple(members) for members in by_build.values()]
 
 
 def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
     """Return why llama.cpp cannot split a model over all of these nodes, or None if it can."""
-    builds = dict[str, str]()  # By build, the name of the first node that has it.
+    node_by_build = dict[str, str]()  # The name of the first node that has each build.
     for node_id in node_ids:
         facts = state.nodes[node_id].facts
         name = shorten_node_name(facts.name)
@@ -42,22 +42,26 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
             reason = f"the llama.cpp of {name} does not report its build, so it may not match the others"
             hint = llamacpp_install_hint(name)
         else:
-            builds.setdefault(_name_build(state, rpc.build), name)
+            node_by_build.setdefault(_resolve_build(state, rpc.build), name)
             continue
         return reject_infeasible(f"llama.cpp cannot split the model: {reason}", hint)
-    if len(builds) < 2:
+
+    # Every node is usable by itself. They must also have the same build.
+    if len(node_by_build) < 2:
         return None
-    oldest, *_, newest = sorted(builds, key=_build_number)
+    oldest, *_, newest = sorted(node_by_build, key=_build_number)
+    oldest_node = node_by_build[oldest]
+    newest_node = node_by_build[newest]
     if _build_number(oldest):
-        reason = f"upgrade it on {builds[oldest]}, which has build {oldest}, while {builds[newest]} has {newest}"
-        hint = llamacpp_install_hint(builds[oldest], f"--release {newest}")
+        reason = f"upgrade it on {oldest_node}, which has build {oldest}, while {newest_node} has {newest}"
+        hint = llamacpp_install_hint(oldest_node, f"--release {newest}")
     else:  # A commit does not tell which is older.
-        reason = f"the builds must match, but {builds[oldest]} has {oldest} and {builds[newest]} has {newest}"
-        hint = llamacpp_install_hint(f"{builds[oldest]} and {builds[newest]}")
+        reason = f"the builds must match, but {oldest_node} has {oldest} and {newest_node} has {newest}"
+        hint = llamacpp_install_hint(f"{oldest_node} and {newest_node}")
     return reject_infeasible(f"llama.cpp cannot split the model: {reason}", hint)
 
 
-def _name_build(state: State, build: str) -> str:
+def _resolve_build(state: State, build: str) -> str:
     """Give a build that reports only its commit the number that another node reports for that commit."""
     reports = (node.facts.llama_rpc for node in state.nodes.values())
     return next((rpc.build for rpc in reports if rpc is not None and rpc.commit == build), build)

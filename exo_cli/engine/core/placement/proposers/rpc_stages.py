@@ -32,7 +32,7 @@ _MAX_RAM_READ_GROWTH = 1.25
 
 
 class _Room(NamedTuple):
-    """More layers that a rank can take, each at the same cost."""
+    """A rank's room for `n_layers` more layers in one kind of memory, each adding `layer_seconds` to a token."""
 
     layer_seconds: float
     n_layers: int
@@ -61,6 +61,7 @@ class StagePlanner:
         sizes = [layer.dense_bytes + layer.expert_bytes for layer in problem.card.gguf_layout.layers]
         self._min_layer_bytes = max(1, min(sizes))
         self._weight_sums = [*accumulate(sizes, initial=0)]
+        # The memo outlives this planner. Its keys only have to be unique.
         memo = {} if problem.scope.memo is None else problem.scope.memo
         plan_for_command = cache(partial(plan_stage, problem.command))
         self._plan_stage: Callable[..., Offload] = memo.setdefault(plan_stage, plan_for_command)
@@ -72,7 +73,7 @@ class StagePlanner:
         return self._fit(layout, context_tokens, settings)[0]
 
     def improve(self, plan: Plan, layout: Layout, settings: Settings) -> Plan | None:
-        """Return the plan with larger settings, if they stay within budget and keep as much on the GPUs."""
+        """Refit a plan with larger settings. Return None if they do not fit, or push weights off a GPU or to disk."""
         offload = plan.shards[0].offload
         if offload and offload.batch_tokens in EXPERT_BATCH_TOKENS:  # Keep a batch that `enlarge_batch` has chosen.
             settings = settings._replace(gpu_batch_tokens=offload.batch_tokens)
@@ -81,14 +82,18 @@ class StagePlanner:
         return larger if is_within_budget and is_as_fast and not larger.missing_bytes else None
 
     def enlarge_batch(self, plan: Plan, layout: Layout, settings: Settings) -> Plan:
-        """Return the plan with the largest batch that is worth the experts that its buffers move from a card to RAM."""
+        """Return the plan with a larger prefill batch if its experts are copied from RAM to a GPU, or else `plan`.
+
+        A larger batch copies them less often, but its buffers displace experts from the GPU. The largest batch wins
+        that displaces no layer, leaves room for the prompt cache, and keeps RAM reads within `_MAX_RAM_READ_GROWTH`.
+        """
         if len(plan.shards) > 1 or self._problem.command.batch_tokens or not self._streams_experts(plan.shards[0]):
             return plan
         for batch_tokens in EXPERT_BATCH_TOKENS:
             # A prompt that stays cached saves more than a faster prefill does.
-            with_cache = Settings(n_contexts=1, n_slots=1, gpu_batch_tokens=batch_tokens)
-            roomy, is_within_budget = self._fit(layout, plan.context_tokens, with_cache)
-            if not is_within_budget or roomy.missing_bytes or roomy.mapped_bytes:
+            settings_with_cache = Settings(n_contexts=1, n_slots=1, gpu_batch_tokens=batch_tokens)
+            plan_with_cache, is_within_budget = self._fit(layout, plan.context_tokens, settings_with_cache)
+            if not is_within_budget or plan_with_cache.missing_bytes or plan_with_cache.mapped_bytes:
                 continue
             larger = self.fit(layout, plan.context_tokens, settings._replace(gpu_batch_tokens=batch_tokens))
             keeps_layers = _count_gpu_layers(larger.shards[0]) >= _count_gpu_layers(plan.shards[0])
@@ -98,7 +103,7 @@ class StagePlanner:
         return plan
 
     def _streams_experts(self, shard: PlannedShard) -> bool:
-        """Return whether prefill copies experts from RAM to a card."""
+        """Return whether prefill copies experts from RAM to a discrete GPU."""
         if shard.offload is None or not shard.offload.cpu_expert_layers:
             return False
         devices = self._problem.state.nodes[shard.node_id].facts.devices
@@ -113,7 +118,7 @@ class StagePlanner:
         for node_id, layers in zip(layout.node_ids, layout.layers, strict=True):
             budget = problem.ledger.budget(node_id, (shard.claim for shard in shards))
             stage = Stage(layers, is_first=not shards, group_has_gpu=has_gpu) if len(layout.layers) > 1 else None
-            offload = self._plan_stage(context_tokens, settings, self._read_budget(node_id, budget), stage)
+            offload = self._plan_stage(context_tokens, settings, self._to_machine_budget(node_id, budget), stage)
             shards.append(_to_shard(node_id, layers, offload))
             is_within_budget &= not offload.excess_bytes
         return Plan(problem, context_tokens, tuple(shards)), is_within_budget
@@ -121,7 +126,7 @@ class StagePlanner:
     def _has_gpu(self, node_ids: NodeSet) -> bool:
         return any(pool != RAM for node_id in node_ids for pool in self._problem.pools[node_id])
 
-    def _read_budget(self, node_id: str, budget: Budget) -> MachineBudget:
+    def _to_machine_budget(self, node_id: str, budget: Budget) -> MachineBudget:
         devices = self._problem.state.nodes[node_id].facts.devices
         pools = self._problem.pools[node_id]
         usable = tuple((device, budget[device.device_id]) for device in devices if device.device_id in pools)
@@ -132,77 +137,90 @@ class StagePlanner:
         budgets = self._problem.share_memory(node_ids)
         has_gpu = self._has_gpu(node_ids)
         rooms = list[_Room]()
-        limits = list[int]()
+        max_layers = list[int]()
         for rank, node_id in enumerate(node_ids):
-            budget = self._read_budget(node_id, budgets[node_id])
+            budget = self._to_machine_budget(node_id, budgets[node_id])
             is_last = rank == len(node_ids) - 1
-            role = _Role(node_id, rank == 0, is_last, has_gpu, budget, context_tokens, settings)
+            is_first = rank == 0
+            role = _Role(node_id, is_first, is_last, has_gpu, budget, context_tokens, settings)
             rank_rooms = self._get_rooms(role)
             if rank_rooms is None:
                 return None
             rooms += (room._replace(rank=rank) for room in rank_rooms)
-            limits.append(1 + sum(room.n_layers for room in rank_rooms))
-        if sum(limits) < self._n_layers:
+            max_layers.append(1 + sum(room.n_layers for room in rank_rooms))  # Rooms exclude the rank's first layer.
+        if sum(max_layers) < self._n_layers:
             return None
         counts = self._fill(rooms, len(node_ids))
-        return align_to_cuts(to_ranges(counts), self._problem.cuts, limits)
+        return align_to_cuts(to_ranges(counts), self._problem.cuts, max_layers)
 
     def _fill(self, rooms: Sequence[_Room], n_ranks: int) -> list[int]:
-        """Return each rank's number of layers: one each, and the rest in the fastest rooms, the emptiest first."""
+        """Return each rank's layer count: one each, and the rest in the fastest memory that has room.
+
+        Among rooms of similar speed, each layer goes to the one with the largest fraction still free.
+        """
         counts = [1] * n_ranks
         for tier in _group_by_speed(rooms):
-            free = [room.n_layers for room in tier]
+            free_layers = [room.n_layers for room in tier]
             free_fractions = [1.0] * len(tier)
             n_unassigned = self._n_layers - sum(counts)
-            for _ in range(min(n_unassigned, sum(free))):
+            for _ in range(min(n_unassigned, sum(free_layers))):
                 emptiest = free_fractions.index(max(free_fractions))
-                free[emptiest] -= 1
-                free_fractions[emptiest] = free[emptiest] / tier[emptiest].n_layers
+                free_layers[emptiest] -= 1
+                free_fractions[emptiest] = free_layers[emptiest] / tier[emptiest].n_layers
                 counts[tier[emptiest].rank] += 1
         return counts
 
     def _list_rooms(self, role: _Role) -> list[_Room] | None:
-        """Return a rank's room beyond its first layer, on GPUs and then in RAM, or None if it cannot hold one."""
+        """Return how many layers a rank can take beyond its first, and at what cost: on GPUs, then in RAM.
 
-        def plan(count: int) -> Offload:
+        Return None if the rank cannot hold even one layer.
+        """
+
+        def plan_layers(count: int) -> Offload:
             stage = Stage(self._select_layers(role, count), role.is_first, role.group_has_gpu)
             return self._plan_stage(role.context_tokens, role.settings, role.budget, stage)
 
         def estimate_seconds(count: int) -> float:
-            shard = _to_shard(role.node_id, self._select_layers(role, count), plan(count))
+            shard = _to_shard(role.node_id, self._select_layers(role, count), plan_layers(count))
             return self._problem.speed.stage_seconds(shard, has_head=role.is_first)
 
+        # Bisect for how many layers fit at all, and wholly on the GPUs. Each neighbor rank needs one layer.
         n_other_ranks = 1 if role.is_first or role.is_last else 2
         gpu_bytes = sum(usable_bytes for _, usable_bytes in role.budget.devices)
         counts = range(1, self._n_layers + 1 - n_other_ranks)
         counts = counts[: (role.budget.ram_bytes + gpu_bytes) // self._min_layer_bytes]
-        limit = bisect_left(counts, True, key=lambda count: plan(count).excess_bytes > 0)
-        if limit == 0:
+        max_layers = bisect_left(counts, True, key=lambda count: plan_layers(count).excess_bytes > 0)
+        if max_layers == 0:
             return None
-        gpu_counts = counts[: min(limit, gpu_bytes // self._min_layer_bytes)]
-        gpu_limit = bisect_left(gpu_counts, True, key=lambda count: not plan(count).holds_on_gpus(count))
-        # The last layers may fit only in place of a GPU's buffers. That slows down all others, so they are used last.
-        fast_limit = limit
-        if plan(1).devices and not plan(limit).devices:
-            fast_limit = bisect_left(counts[:limit], True, key=lambda count: not plan(count).devices)
-        breakpoints = sorted({1, max(1, gpu_limit), fast_limit})
+        gpu_counts = counts[: min(max_layers, gpu_bytes // self._min_layer_bytes)]
+        max_gpu_layers = bisect_left(gpu_counts, True, key=lambda count: not plan_layers(count).holds_on_gpus(count))
+        # The last few layers may fit only if the GPU is dropped to free its buffers. That slows all, so they go last.
+        max_fast_layers = max_layers
+        if plan_layers(1).devices and not plan_layers(max_layers).devices:
+            max_fast_layers = bisect_left(counts[:max_layers], True, key=lambda count: not plan_layers(count).devices)
+
+        # Between these layer counts, the time grows linearly.
+        breakpoints = sorted({1, max(1, max_gpu_layers), max_fast_layers})
         rooms = list[_Room]()
         for low, high in pairwise(breakpoints):
             layer_seconds = (estimate_seconds(high) - estimate_seconds(low)) / (high - low)
             rooms.append(_Room(layer_seconds, n_layers=high - low))
-        if fast_limit != limit:
-            rooms.append(_Room(math.inf, n_layers=limit - fast_limit))
+        if max_fast_layers != max_layers:
+            rooms.append(_Room(math.inf, n_layers=max_layers - max_fast_layers))
         return rooms
 
     def _select_layers(self, role: _Role, count: int) -> range:
-        """Return the layers of a rank that has `count`. For a middle rank, assume the largest that it could get."""
+        """Return the `count` layers that a rank would hold. For a middle rank, assume the heaviest possible range."""
         if role.is_first:
             return range(count)
         start = self._n_layers - count if role.is_last else self._get_largest_start(count)
         return range(start, start + count)
 
     def _find_largest_start(self, count: int) -> int:
-        """Return where the largest `count` layers after the first begin. Of equals, the last rank's plan is reused."""
+        """Return the start of the heaviest range of `count` layers, not counting a range that starts at layer 0.
+
+        On a tie the latest wins, so that the last rank's cached plan is reused.
+        """
         sums = self._weight_sums
         return max(range(self._n_layers - count, 0, -1), key=lambda start: sums[start + count] - sums[start])
 
@@ -219,7 +237,8 @@ def _group_by_speed(rooms: Sequence[_Room]) -> Iterator[list[_Room]]:
     """Yield the rooms from fastest to slowest, in groups that differ by less than the error of an estimate."""
     remaining = sorted(rooms, key=lambda room: room.layer_seconds)
     while remaining:
-        slowest = max(remaining[0].layer_seconds, MIN_SPEED_RATIO * remaining[0].layer_seconds)
+        fastest = remaining[0].layer_seconds
+        slowest = max(fastest, MIN_SPEED_RATIO * fastest)  # A tier has its first room, even if the time is negative.
         tier = [room for room in remaining if room.layer_seconds <= slowest]
         yield tier
         remaining = remaining[len(tier) :]

@@ -56,13 +56,14 @@ def _validate_architecture(card: ModelCard, strategy: str) -> str | None:
     """Return why a model's architecture cannot be split with a strategy, or None."""
     if card.split_refusal is not None and strategy == "pipeline":
         return f"{card.model_id} cannot be split by layer: {card.split_refusal}"
+    # A card without `splittable`, as from 0.1.0, is limited to the architectures that 0.1.0 could split.
     is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
     is_supported = card.family in load_strategy(strategy).architectures or (strategy == "pipeline" and card.splittable)
     if not is_known or not is_supported:
         return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
     if card.splittable is False and card.own_code:
         return f"{card.model_id} cannot be split, because it runs remote code"
-    if card.splittable is False and strategy != "tensor":  # There, every rank has every layer.
+    if card.splittable is False and strategy != "tensor":  # In a tensor split, every rank has every layer.
         cause = "its layers share KV caches, attention indexers or per-layer embeddings"
         return f"{card.model_id} cannot be split by layer, because {cause}"
     return None
@@ -90,7 +91,7 @@ class _Member(NamedTuple):
 
 
 class SinglePoolProposer:
-    """Implements `Proposer`."""
+    """Implements `Proposer`. A slow CPU is one that lacks the fast CPU kernels."""
 
     def __init__(self, problem: PlacementProblem) -> None:
         self._problem = problem
@@ -98,14 +99,16 @@ class SinglePoolProposer:
         self._facts = {node_id: problem.state.nodes[node_id].facts for node_id in problem.node_ids}
         engine = problem.command.engine
         self._cpu_ids = {node_id for node_id, facts in self._facts.items() if runs_on_cpu(engine, facts)}
-        self._slow_ids = {node_id for node_id in self._cpu_ids if not have_fast_kernels(problem.state, [node_id])}
+        self._slow_cpu_ids = {node_id for node_id in self._cpu_ids if not have_fast_kernels(problem.state, [node_id])}
         self._vision_ids = set[str]()
         if self._card.supports("vision"):
             self._vision_ids = {node_id for node_id, facts in self._facts.items() if has_multimodal(facts)}
         self._get_cost = cache(self._estimate_cost)
         self._get_capacity = cache(self._find_capacity)
         self._get_share_cost = cache(self._estimate_share_cost)
-        self.min_bytes = min(self._card.weight_bytes, sum(self._card.native_bytes or [self._card.weight_bytes]))
+        self.min_bytes = self._card.weight_bytes
+        if self._card.native_bytes:  # A GGUF file may be smaller if it is used without conversion.
+            self.min_bytes = min(self.min_bytes, sum(self._card.native_bytes))
 
     # Which nodes can work together
 
@@ -113,7 +116,7 @@ class SinglePoolProposer:
         return validate_sharding(self._problem.command, self._problem.strategy, n_nodes)
 
     @property
-    def _needs_one_kind(self) -> bool:
+    def _forbids_gpu_cpu_mix(self) -> bool:
         """Whether the ranks must all be GPUs or all be CPUs, as in a tensor split on MLX.
 
         Metal aborts a command buffer that waits a few seconds for a slower rank, and the activation types differ.
@@ -121,33 +124,36 @@ class SinglePoolProposer:
         return self._problem.command.engine == "mlx" and self._problem.is_sliced(2)
 
     def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
-        parts = [group]
-        if self._needs_one_kind:
+        """Yield the subsets of connected nodes that can form a split, each also without its slow CPUs."""
+        subsets = [group]
+        if self._forbids_gpu_cpu_mix:
             on_gpus = tuple(node_id for node_id in group if node_id not in self._cpu_ids)
             on_cpus = tuple(node_id for node_id in group if node_id in self._cpu_ids)
-            parts = [on_gpus, on_cpus]
+            subsets = [on_gpus, on_cpus]
         if self._problem.command.transport == "rdma":
             links = rdma_links(self._facts)
-            parts = [mesh for part in parts for mesh in find_meshes(part, links)]
-        for part in parts:
-            yield part
+            subsets = [mesh for subset in subsets for mesh in find_meshes(subset, links)]
+        for subset in subsets:
+            yield subset
             # One node without the CPU kernels enlarges the caches of all others.
-            yield tuple(node_id for node_id in part if node_id not in self._slow_ids)
+            yield tuple(node_id for node_id in subset if node_id not in self._slow_cpu_ids)
 
     def reject_nodes(self, node_ids: NodeSet) -> Rejection | None:
+        """Return why these nodes cannot form a split (GPUs mixed with CPUs, or a missing RDMA link), or None."""
         is_mixed = 0 < len(self._cpu_ids.intersection(node_ids)) < len(node_ids)
-        if self._needs_one_kind and is_mixed:
+        if self._forbids_gpu_cpu_mix and is_mixed:
             n_needed = max(2, self._problem.command.min_nodes)
             reason = f"tensor parallelism cannot mix GPU and CPU nodes, and needs {n_needed} of one kind"
             return reject_infeasible(reason, "exo node list")
         if self._problem.command.transport != "rdma":
             return None
-        gap = explain_incomplete_mesh({node_id: self._facts[node_id] for node_id in node_ids})
-        return reject_infeasible(f"cannot use RDMA: {gap}", Hint("exo doctor", "on each Mac")) if gap else None
+        cause = explain_incomplete_mesh({node_id: self._facts[node_id] for node_id in node_ids})
+        return reject_infeasible(f"cannot use RDMA: {cause}", Hint("exo doctor", "on each Mac")) if cause else None
 
     # Proposals
 
     def propose(self, node_ids: NodeSet, context_tokens: int) -> Iterator[Plan]:
+        """Yield the plans on all of these nodes. If one lacks disk space, also yield splits that fit on the disks."""
         if len(node_ids) == 1:
             yield self.build(Layout(node_ids, [range(self._card.n_layers)]), context_tokens)
             return
@@ -158,7 +164,10 @@ class SinglePoolProposer:
             yield from self._propose_splits([self._limit_to_disk(member, len(members)) for member in members])
 
     def _propose_splits(self, members: Sequence[_Member]) -> list[Plan]:
-        """Return the splits for the first rank order that can hold the model, or with `auto` for several."""
+        """Return the splits of the first rank order that can hold the model.
+
+        `--strategy auto` tries every order of a few nodes instead, and among more nodes puts the fastest first.
+        """
         is_auto = self._problem.is_auto
         if is_auto and len(members) <= _MAX_PERMUTED_NODES:
             return [plan for order in permutations(members) for plan in self._divide(order)]
@@ -171,7 +180,7 @@ class SinglePoolProposer:
         return []
 
     def _list_rank_orders(self, members: Sequence[_Member]) -> Iterator[Sequence[_Member]]:
-        """Yield an order for each choice of rank 0, which should be able to encode images."""
+        """Yield a rank order for each choice of rank 0, starting with the nodes that can encode images."""
         best_case = self._list_capacities(members, has_rank0=False)  # Without the extra memory that rank 0 needs.
         if not can_hold_model(best_case, self._card.n_layers, self._problem.rules):
             return
@@ -181,21 +190,24 @@ class SinglePoolProposer:
             yield from islice(permutations(members), _MAX_ORDERS_FOR_CUTS)
 
     def _divide(self, order: Sequence[_Member]) -> Iterator[Plan]:
-        """Yield the balanced split, which is best for prefill, and with `auto` one that fills the fastest ranks."""
+        """Yield the plans for one rank order, if it can hold the model.
+
+        The first balances the stages, which is best for prefill. With `auto`, a second fills the fastest ranks first.
+        """
         problem = self._problem
         n_layers = self._card.n_layers
-        ranks = self._list_capacities(order)
-        if not can_hold_model(ranks, n_layers, problem.rules):
+        capacities = self._list_capacities(order)
+        if not can_hold_model(capacities, n_layers, problem.rules):
             return
-        node_ids = tuple(rank.node_id for rank in ranks)
-        limits = [rank.max_layers for rank in ranks]
+        node_ids = tuple(capacity.node_id for capacity in capacities)
+        max_layers = [capacity.max_layers for capacity in capacities]
         speeds = problem.speed.list_distinct_speeds(node_ids)
-        shares = split_shares(problem, ranks)
-        divisions = [split_layers(ranks, speeds, n_layers, problem.rules)]
+        shares = split_shares(problem, capacities)
+        divisions = [split_layers(capacities, speeds, n_layers, problem.rules)]
         if problem.is_auto and not shares:
-            divisions.append(self._fill_fastest_first(node_ids, limits))
+            divisions.append(self._fill_fastest_first(node_ids, max_layers))
         for division in filter(None, divisions):
-            if layers := align_to_cuts(division, problem.cuts, limits):
+            if layers := align_to_cuts(division, problem.cuts, max_layers):
                 yield self._build_plan(order, layers, shares)
 
     def _fill_fastest_first(self, node_ids: NodeSet, limits: Sequence[int]) -> list[range]:
@@ -208,16 +220,20 @@ class SinglePoolProposer:
         return to_ranges(counts)
 
     def overcommit(self, group: NodeSet, sizes: Sequence[int], context_tokens: int) -> Plan:
-        """Split by memory over all nodes that can hold a layer. A split by speed would add to the shortfall."""
+        """Return the nearest miss: a split in proportion to memory, over all nodes that can hold a layer.
+
+        `sizes` has the allowed node counts, ascending. A split by speed would add to the shortfall.
+        """
         problem = self._problem
         n_layers = self._card.n_layers
         members = sorted(self._list_members(group, context_tokens), key=lambda member: -member.usable_bytes)
         n_usable = sum(self._get_capacity(member, sizes[0], is_first=False).max_layers > 0 for member in members)
-        size = max((size for size in sizes if size <= n_usable), default=sizes[0])
-        order = self._list_members(tuple(member.node_id for member in members[:size]), context_tokens)
+        n_nodes = max((size for size in sizes if size <= n_usable), default=sizes[0])
+        order = self._list_members(tuple(member.node_id for member in members[:n_nodes]), context_tokens)
+        # Lift each rank's layer limit, since the model is not expected to fit.
         ranks = [replace(rank, max_layers=n_layers) for rank in self._list_capacities(order)]
         division = split_layers(ranks, None, n_layers, problem.rules)
-        layers = division and align_to_cuts(division, problem.cuts, [n_layers] * size)
+        layers = division and align_to_cuts(division, problem.cuts, [n_layers] * n_nodes)
         assert layers, "`check_node_count` allows only sizes for which a split exists"
         return self._build_plan(order, layers, split_shares(problem, ranks))
 
@@ -228,6 +244,7 @@ class SinglePoolProposer:
         return plan
 
     def _build_plan(self, order: Sequence[_Member], layers: Sequence[range], shares: Sequence[int]) -> Plan:
+        """Build the plan in which each member has its `layers` and, in a tensor split, its share of them."""
         slices = self._card.tensor_slices(shares) if shares else [WHOLE] * len(order)
         shards = list[PlannedShard]()
         for rank, member in enumerate(order):
@@ -238,7 +255,7 @@ class SinglePoolProposer:
     def _build_shard(
         self, member: _Member, layers: range, tensor_slice: TensorSlice, *, is_first: bool
     ) -> PlannedShard:
-        """Size a member's shard. A CPU that prefers float32 weights gets them only if they fit."""
+        """Build a member's shard with its memory. A CPU that upcasts weights to float32 does so only if they fit."""
         engine = self._problem.command.engine
         facts = self._facts[member.node_id]
 
@@ -260,8 +277,9 @@ class SinglePoolProposer:
     # Costs and capacities
 
     def _list_members(self, node_ids: NodeSet, context_tokens: int) -> list[_Member]:
+        """Describe each node as a rank among `node_ids`: how its runner computes, and the memory that it may use."""
         # Rank 0 sizes the caches and chunks of its whole group, so one node without the kernels decides.
-        fast_kernels = self._slow_ids.isdisjoint(node_ids)
+        fast_kernels = self._slow_cpu_ids.isdisjoint(node_ids)
         budgets = self._problem.share_memory(node_ids)
         members = list[_Member]()
         for node_id in node_ids:
@@ -280,7 +298,8 @@ class SinglePoolProposer:
         return member._replace(max_layers=0 if is_short and self._problem.is_sliced(n_nodes) else n_layers)
 
     def _list_capacities(self, order: Sequence[_Member], *, has_rank0: bool = True) -> list[RankCapacity]:
-        # Only in an even tensor split does a rank's capacity depend on how many others there are.
+        """Return what each member can hold. Unless `has_rank0` is false, the first also has rank 0's extra costs."""
+        # Only in an even tensor split does a capacity depend on the node count. Otherwise cap it, to reuse the cache.
         is_even_split = self._problem.is_sliced(len(order)) and not self._card.tensor_units
         n_nodes = len(order) if is_even_split else min(2, len(order))
         return [
@@ -293,11 +312,11 @@ class SinglePoolProposer:
         runner = member.runner
         is_sliced = self._problem.is_sliced(n_nodes)
         units = card.tensor_units if is_sliced else None
-        if units:
+        if units:  # An uneven tensor split. Count the layers that fit with the smallest share.
             cost = self._get_share_cost(runner, 1)
         elif is_sliced:
-            even = TensorSlice.even(self._problem.rules.tensor_parallel_size(n_nodes))
-            cost = self._get_cost(runner._replace(tensor_slice=even))
+            even_slice = TensorSlice.even(self._problem.rules.tensor_parallel_size(n_nodes))
+            cost = self._get_cost(runner._replace(tensor_slice=even_slice))
         else:
             cost = self._get_cost(runner)
         spare_bytes = member.usable_bytes - cost.total_bytes(0, is_first=is_first)
@@ -308,8 +327,8 @@ class SinglePoolProposer:
         def count_bytes(share: int) -> int:
             return self._get_share_cost(runner, share).total_bytes(card.n_layers, is_first=is_first)
 
-        shares = range(1, units.total_share)  # The other ranks hold at least one.
-        max_share = Fraction(bisect_right(shares, member.usable_bytes, key=count_bytes), units.total_share)
+        possible_shares = range(1, units.total_share)  # The other ranks hold at least one.
+        max_share = Fraction(bisect_right(possible_shares, member.usable_bytes, key=count_bytes), units.total_share)
         return RankCapacity(member.node_id, spare_bytes, max_layers, max_share)
 
     def _estimate_share_cost(self, runner: _Runner, share: int) -> MemoryCost:
@@ -318,9 +337,10 @@ class SinglePoolProposer:
         return self._get_cost(runner._replace(tensor_slice=self._card.tensor_units.largest_slice(share)))
 
     def _estimate_cost(self, runner: _Runner) -> MemoryCost:
+        """Estimate a rank's memory cost for the model, with any adapter and, on rank 0, any draft source."""
         command = self._problem.command
         card = self._card
-        if card.supports("vision") and not runner.has_vision:
+        if card.supports("vision") and not runner.has_vision:  # This node would not load the image encoder.
             card = card.model_copy(update={"capabilities": None})
         cost = estimate_memory(
             card,

@@ -16,24 +16,27 @@ _CPU_LAYER_OVERHEAD_WEIGHTS = 5_000_000
 
 
 def split_shares(problem: PlacementProblem, ranks: Sequence[RankCapacity]) -> tuple[int, ...]:
-    """Return each rank's share, or nothing for a pipeline. If the model does not fit, memory decides."""
+    """Return each rank's integer share of every layer in a tensor split, or an empty tuple for a pipeline.
+
+    Shares follow the ranks' speeds, within their memory. If the model does not fit, they follow spare memory.
+    """
     if not problem.is_sliced(len(ranks)):
         return ()
-    if (units := problem.card.tensor_units) is None:
+    if (units := problem.card.tensor_units) is None:  # The model can only be divided equally.
         return (1,) * len(ranks)
     total = units.total_share
-    fractions = [rank.max_share for rank in ranks]
-    limits = [int(total * fraction) for fraction in fractions]
-    fits = min(limits) >= 1 and sum(limits) >= total
+    max_fractions = [rank.max_share for rank in ranks]
+    max_shares = [int(total * fraction) for fraction in max_fractions]
+    fits = min(max_shares) >= 1 and sum(max_shares) >= total
     if not fits:
         spare_bytes = [max(1, rank.spare_bytes) for rank in ranks]
         return _reduce(_divide(total, spare_bytes, [total] * len(ranks)))
     node_ids = [rank.node_id for rank in ranks]
-    weights = _weigh_by_speed(problem, node_ids, total)
-    is_even = len({*weights}) == 1 and min(limits) * len(ranks) >= total
-    shares = (1,) * len(ranks) if is_even else _divide(total, weights, limits)
+    speed_weights = _weigh_by_speed(problem, node_ids, total)
+    can_split_evenly = len({*speed_weights}) == 1 and min(max_shares) * len(ranks) >= total
+    shares = (1,) * len(ranks) if can_split_evenly else _divide(total, speed_weights, max_shares)
     penalties = [list_penalties(problem.card, problem.state.nodes[node_id].facts.backends) for node_id in node_ids]
-    return _reduce(align_shares(problem.card, shares, weights, fractions, penalties))
+    return _reduce(align_shares(problem.card, shares, speed_weights, max_fractions, penalties))
 
 
 def _weigh_by_speed(problem: PlacementProblem, node_ids: Sequence[str], total: int) -> list[float]:
@@ -41,9 +44,9 @@ def _weigh_by_speed(problem: PlacementProblem, node_ids: Sequence[str], total: i
     if (speeds := problem.speed.list_distinct_speeds(node_ids)) is None:
         return [1.0] * len(node_ids)
     on_cpu = runs_on_cpu(problem.command.engine, problem.state.nodes[node_ids[0]].facts)
-    fixed = _estimate_fixed_work(problem.card, on_cpu=on_cpu)
+    fixed_work = _estimate_fixed_work(problem.card, on_cpu=on_cpu)
     # A rank's share plus the fixed work must be proportional to its speed.
-    return [max(1 / total, (1 + len(node_ids) * fixed) * speed / sum(speeds) - fixed) for speed in speeds]
+    return [max(1 / total, (1 + len(node_ids) * fixed_work) * speed / sum(speeds) - fixed_work) for speed in speeds]
 
 
 def _divide(total: int, weights: Sequence[float], limits: Sequence[int]) -> tuple[int, ...]:
