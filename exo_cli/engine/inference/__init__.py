@@ -304,6 +304,7 @@ def available_engines() -> list[str]:
 
 
 def _is_installed(name: str) -> bool:
+    """Return whether a built-in engine is installed. llama.cpp needs either its wheel or a llama-server program."""
     if name not in _OPTIONAL_DEPENDENCIES or find_spec(_OPTIONAL_DEPENDENCIES[name]):
         return True
     return name == "llamacpp" and bool(locate_program())

@@ -27,6 +27,7 @@ def probe_capabilities() -> dict[str, object]:
     except EngineError:
         if "llamacpp" not in engines:
             raise
+        # MLX is unusable, so keep only the engines that need none of its backends.
         backend_names = []
         engines = [name for name in engines if not engine_profile(name).backends]
     total, available = memory_bytes()

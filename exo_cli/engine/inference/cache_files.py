@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.core.hints import quote
@@ -31,6 +32,12 @@ _RETRY_SECONDS = 60.0
 _MTIME_STEP_NANOSECONDS = 1_000
 
 
+class _FileInfo(NamedTuple):
+    mtime_ns: int
+    size_bytes: int
+    path: Path
+
+
 class CacheFiles:
     """One model's directory. Modification times give the LRU order. No method raises OSError."""
 
@@ -39,9 +46,9 @@ class CacheFiles:
         self._directory = directory
         self.limit_bytes = limit_bytes
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._queued: dict[str, int] = {}
+        self._queued_sizes: dict[str, int] = {}
         self._progress = threading.Condition()
-        self._room_bytes = 0
+        self._write_budget_bytes = 0  # How much may be written before the files must be counted again.
         self._retry_at = 0.0
         threading.Thread(target=self._run_jobs, name="prefix writer", daemon=True).start()
 
@@ -52,10 +59,10 @@ class CacheFiles:
 
     def contains(self, name: str) -> bool:
         """Whether the file exists or is about to be written."""
-        return name in self._queued or os.access(self._directory / name, os.F_OK)
+        return name in self._queued_sizes or os.access(self._directory / name, os.F_OK)
 
     def read(self, name: str) -> memoryview | None:
-        """Return a file's content, or delete the file and return None if it is damaged."""
+        """Return a file's content without its checksum, or None if it is missing or damaged. Delete a damaged file."""
         with suppress(OSError):
             data = memoryview((self._directory / name).read_bytes())
             if data[:_CHECKSUM_BYTES] == _checksum(name, [data[_CHECKSUM_BYTES:]]):
@@ -65,21 +72,27 @@ class CacheFiles:
         return None
 
     def wait_for_room(self, deadline: float) -> bool:
-        """Wait until the monotonic `deadline` for the queue to have room. Return whether `write` may be called."""
+        """Wait until the write queue has room, and return whether `write` may be called.
+
+        Returns False if the monotonic `deadline` passes first, or if writes are suspended after a disk error.
+        """
         with self._progress:
             has_room = self._progress.wait_for(
-                lambda: sum(self._queued.values()) < _MAX_QUEUED_BYTES, deadline - time.monotonic()
+                lambda: sum(self._queued_sizes.values()) < _MAX_QUEUED_BYTES, deadline - time.monotonic()
             )
         return has_room and time.monotonic() >= self._retry_at
 
     def write(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
-        """Queue a file. It replaces only files that were last used before `used_at_ns`."""
+        """Queue a file for writing. To make room for it, only files last used before `used_at_ns` are evicted."""
         with self._progress:
-            self._queued[name] = sum(part.nbytes for part in parts)
+            self._queued_sizes[name] = sum(part.nbytes for part in parts)
         self._jobs.put(partial(self._write_queued, name, parts, used_at_ns))
 
     def touch(self, names: Sequence[str]) -> list[int]:
-        """Mark the files of a prefix as used, and return their times. Its tail is older, so it is evicted first."""
+        """Mark the files of a prefix as used now, in the background, and return their new mtimes in nanoseconds.
+
+        Each file gets a slightly older time than the one before it, so that a prefix is evicted from its end.
+        """
         now = time.time_ns()
         times = [now - index * _MTIME_STEP_NANOSECONDS for index in range(len(names))]
 
@@ -104,14 +117,14 @@ class CacheFiles:
     def flush(self, timeout_seconds: float) -> None:
         """Wait for the queued files to be written."""
         with self._progress:
-            self._progress.wait_for(lambda: not self._queued, timeout_seconds)
+            self._progress.wait_for(lambda: not self._queued_sizes, timeout_seconds)
 
     def _run_jobs(self) -> None:
         while True:
             self._jobs.get()()
 
     def _write_queued(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
-        """Write one queued file. After an error, report a fallback and drop all writes for `_RETRY_SECONDS`."""
+        """Write one queued file. After an error, report it in the status and drop all writes for `_RETRY_SECONDS`."""
         try:
             if time.monotonic() >= self._retry_at:
                 self._write_file(name, [memoryview(_checksum(name, parts)), *parts], used_at_ns)
@@ -123,7 +136,7 @@ class CacheFiles:
             report_fallback(FallbackKind.SAVED_PREFIXES, cause, f"df -h {quote(folder.parent)}")
         finally:
             with self._progress:
-                self._queued.pop(name, None)
+                self._queued_sizes.pop(name, None)
                 self._progress.notify_all()
 
     def _write_file(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
@@ -131,35 +144,39 @@ class CacheFiles:
         for directory in (self._directory.parent, self._directory):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         size = sum(part.nbytes for part in parts)
-        if size > self._room_bytes:
-            self._room_bytes = self._make_room(size, used_at_ns)
-        if size > self._room_bytes:
+        if size > self._write_budget_bytes:
+            self._write_budget_bytes = self._make_room(size, used_at_ns)
+        if size > self._write_budget_bytes:
             return
-        self._room_bytes -= size
+        self._write_budget_bytes -= size
         with atomic_path(self._directory / name, self._directory / f".{os.getpid()}.tmp") as temporary:
             with open(temporary, "xb", opener=partial(os.open, mode=0o600)) as file:
                 file.writelines(parts)
             os.utime(temporary, ns=(used_at_ns, used_at_ns))
 
     def _make_room(self, size: int, used_at_ns: int) -> int:
-        """Evict older files until `size` bytes fit, unless they never would. Return how much may now be written."""
+        """Evict files last used before `used_at_ns` until `size` bytes fit, and return the new write budget.
+
+        The budget covers a batch of files, so that scans are rare. It is 0 if `size` cannot fit under the limit.
+        Raises OSError if the disk would be too full even after eviction.
+        """
         files = _list_files(self._directory.parent)
         disk = shutil.disk_usage(self._directory)
         spare_disk_bytes = disk.free - min(_MIN_FREE_DISK_BYTES, disk.total // _MIN_FREE_DISK_DIVISOR)
-        room = min(self.limit_bytes - sum(file_size for _, file_size, _ in files), spare_disk_bytes)
-        # A time in the future comes from a clock that has since been set back.
-        older = [(mtime, length, file) for mtime, length, file in files if not used_at_ns <= mtime <= time.time_ns()]
-        evictable_bytes = sum(file_size for _, file_size, _ in older)
+        room = min(self.limit_bytes - sum(file.size_bytes for file in files), spare_disk_bytes)
+        # A file dated in the future is evictable too: the clock has since been set back.
+        evictable = [file for file in files if not used_at_ns <= file.mtime_ns <= time.time_ns()]
+        evictable_bytes = sum(file.size_bytes for file in evictable)
         if size > spare_disk_bytes + evictable_bytes:
             raise OSError("the disk is almost full")
         if size > room + evictable_bytes:
             return 0
         batch_bytes = max(size, min(self.limit_bytes, room + evictable_bytes) // _SCAN_DIVISOR)
-        for _, file_size, file in older:
+        for file in evictable:
             if room >= batch_bytes:
                 break
-            file.unlink(missing_ok=True)
-            room += file_size
+            file.path.unlink(missing_ok=True)
+            room += file.size_bytes
         return min(room, batch_bytes)
 
 
@@ -170,12 +187,12 @@ def _checksum(name: str, parts: Sequence[memoryview]) -> bytes:
     return checksum.to_bytes(_CHECKSUM_BYTES)
 
 
-def _list_files(folder: Path) -> list[tuple[int, int, Path]]:
-    """Return (mtime in ns, size, path) of all cache files, oldest first, tolerating concurrent deletion."""
+def _list_files(folder: Path) -> list[_FileInfo]:
+    """Return the cache files of all models, oldest first, tolerating concurrent deletion."""
     files = []
     for file in folder.glob("*/*"):
         with suppress(FileNotFoundError):
             status = file.stat()
             if stat.S_ISREG(status.st_mode):
-                files.append((status.st_mtime_ns, status.st_size, file))
+                files.append(_FileInfo(status.st_mtime_ns, status.st_size, file))
     return sorted(files)

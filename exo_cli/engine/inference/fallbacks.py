@@ -1,4 +1,4 @@
-"""The fallbacks of this process. Any thread of any engine records them, and the runner adds them to its status."""
+"""The runner's fallbacks: what it serves without, such as its GPU. Any thread may record one for its status."""
 
 import sys
 import threading
@@ -10,11 +10,12 @@ _lock = threading.Lock()
 
 
 def report_fallback(kind: FallbackKind, cause: str, remedy: str = "") -> None:
-    """Record a fallback, unless one of its kind is in force. The cause is logged, so it must not quote a request.
+    """Record and log a fallback, unless one of the same kind is already recorded.
 
-    `remedy` replaces the command that `FALLBACK_TYPES` suggests.
+    `cause` is logged, so it must not quote a request. `remedy` replaces the command that `FALLBACK_TYPES` suggests,
+    unless it is too long or unprintable.
     """
-    cause = " ".join(cause.encode(errors="replace").decode().split())
+    cause = " ".join(cause.encode(errors="replace").decode().split())  # One line of valid UTF-8.
     if len(remedy) > MAX_REMEDY_CHARS or not remedy.isprintable():
         remedy = ""
     with _lock:

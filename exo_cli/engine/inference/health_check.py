@@ -18,7 +18,7 @@ MINIMAL_CHAT = ChatParams(
 )
 """It needs no template and leaves the prefix cache alone. Its logprobs show whether the logits are finite."""
 _TASK_ID = "health-check"
-_EXPLAINED_CODES = frozenset({"bad_request", "bad_template", "context_overflow", "unsupported", "group_lost"})
+_KNOWN_CAUSE_CODES = frozenset({"bad_request", "bad_template", "context_overflow", "unsupported", "group_lost"})
 _ParamsT_contra = TypeVar("_ParamsT_contra", contravariant=True)
 
 
@@ -37,9 +37,9 @@ class _TaskScheduler(Protocol[_ParamsT_contra]):
 
 
 def is_suspect(output: EngineOutput) -> bool:
-    """Return whether an output is an error that could be the engine's fault as well as the request's."""
+    """Return whether an output is an error of unknown cause, which may mean that the engine itself is broken."""
     if isinstance(output, EngineError):
-        return output.code not in _EXPLAINED_CODES
+        return output.code not in _KNOWN_CAUSE_CODES
     return isinstance(output, Exception)
 
 
@@ -49,7 +49,7 @@ def build_minimal_embedding(*, is_reranker: bool) -> EmbeddingParams:
 
 
 def run_request(scheduler: _TaskScheduler[_ParamsT_contra], params: _ParamsT_contra, cancelled: Cancelled) -> None:
-    """Run a request to its end and raise its error. What remains of tasks that have failed is ignored."""
+    """Run a request to its end, and raise its error if it fails. Leftover outputs of other tasks are discarded."""
     scheduler.add_request(_TASK_ID, params, cancelled)
     while True:
         output = dict(scheduler.step()).get(_TASK_ID)

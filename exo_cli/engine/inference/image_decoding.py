@@ -43,7 +43,8 @@ def decode_image(data: str, max_pixels: int = MAX_INPUT_IMAGE_PIXELS) -> Image.I
 
 
 def _to_rgb(image: Image.Image) -> Image.Image:
-    if image.mode == "I;16":  # `convert` would clip the values.
+    """Convert an image to 8-bit RGB, with any transparent parts on white."""
+    if image.mode == "I;16":  # `convert` would clip 16-bit values, so scale them first (65535 / 257 = 255).
         return image.point(lambda value: value / 257).convert("RGB")
     if not image.has_transparency_data:
         return image.convert("RGB")

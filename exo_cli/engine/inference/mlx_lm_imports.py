@@ -43,6 +43,7 @@ def build_model(config: Mapping[str, Any], *, checks_settings: bool = True) -> A
     model_type = str(normalized.get("model_type"))
     implementation = None if model_type in ARCHITECTURES else find_implementation(model_type)
     if implementation and implementation.model_type != model_type:
+        # This is a text-only checkpoint of a model that the libraries know only by its multimodal type.
         normalized = wrap_text_half(normalized)
     if implementation and implementation.library == "mlx_vlm":
         from exo_cli.engine.inference.vlm_language_model import VlmLanguageModel
@@ -52,7 +53,7 @@ def build_model(config: Mapping[str, Any], *, checks_settings: bool = True) -> A
 
 
 def _build_with_mlx_lm(config: Config) -> Any:
-    """Build a model with mlx-lm's classes, and apply our fixes. Only an unlisted architecture imports all of mlx-lm."""
+    """Build a model with mlx-lm and apply our fixes. Only a type outside `ARCHITECTURES` imports all of mlx-lm."""
     from exo_cli.engine.inference.mlx_lm_fixes import apply_fixes
 
     fields = config
@@ -60,7 +61,7 @@ def _build_with_mlx_lm(config: Config) -> Any:
         module = import_model_module(architecture.module)
         model_class = module.Model
         args_class = module.ModelArgs
-        if architecture.text_prefixes:
+        if architecture.text_prefixes:  # Build only the language model of a multimodal checkpoint.
             fields = {**get_text_config(config), "model_type": config["model_type"]}
     else:
         model_class, args_class = import_mlx_lm_full("utils")._get_classes(config)

@@ -23,17 +23,18 @@ def detect_capabilities(path: Path) -> list[str]:
     if path.is_file():
         metadata = TokenizerMetadata(path)
         can_chat = metadata.template.is_python or is_valid_template(metadata.template.tool_source)
-        markers = metadata.reasoning_markers
+        reasoning_markers = metadata.reasoning_markers
         infill_format = metadata.infill_format
     else:
         config = load_optional_model_json(path, "tokenizer_config.json")
-        source, tool_source = read_chat_templates(path, config)
+        template, tool_template = read_chat_templates(path, config)
         is_deepseek = uses_deepseek_template(path, load_optional_model_json(path, "config.json"), config)
-        can_chat = is_deepseek or "chat_template_type" in config or is_valid_template(tool_source or source)
+        can_chat = is_deepseek or "chat_template_type" in config or is_valid_template(tool_template or template)
         has_token = _create_token_lookup(path)
-        markers = detect_reasoning_markers(has_token, source)
+        reasoning_markers = detect_reasoning_markers(has_token, template)
         infill_format = detect_infill_format(has_token)
-    supported = {"completion": True, "tools": can_chat, "thinking": can_chat and markers, "insert": infill_format}
+    can_think = can_chat and reasoning_markers
+    supported = {"completion": True, "tools": can_chat, "thinking": can_think, "insert": infill_format}
     return [name for name, is_supported in supported.items() if is_supported]
 
 

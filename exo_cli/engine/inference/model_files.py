@@ -54,7 +54,8 @@ def check_remote_code(folder: Path, *references: object, trusts_code: bool) -> N
     if not trusts_code:
         raise EngineError(format_remote_code_error(folder.name), "foreign_code")
     for name in _iter_strings(references):
-        if "/" in name or "--" in name or name.startswith("."):
+        is_external = "/" in name or "--" in name or name.startswith(".")  # `REPO--module` is another repository.
+        if is_external:
             raise EngineError(f"{folder.name} references code outside its directory: {name!a}", "foreign_code")
 
 

@@ -24,7 +24,7 @@ def get_original(owner: object, name: str) -> Callable[..., Any]:
 
 def replace_function(owner: object, name: str, replacement: object) -> None:
     """Replace a library's function, also in the model modules that have already imported it by name."""
-    get_original(owner, name)
+    get_original(owner, name)  # Records the original before its first replacement.
     current = getattr(owner, name)
     setattr(owner, name, replacement)
     for module in _list_model_modules(len(sys.modules), next(reversed(sys.modules))):
@@ -51,7 +51,7 @@ def replace_temporarily(owner: object, name: str, replacement: object) -> Iterat
 
 @contextmanager
 def using_originals() -> Iterator[None]:
-    """Undo all replaced functions within a block. The CPU's replacements compute at once, but MLX's own are lazy."""
+    """Restore the libraries' own functions within a block. MLX's are lazy, while our CPU replacements are eager."""
     with ExitStack() as stack:
         for (owner, name), original in list(_originals.items()):
             if getattr(owner, name) is not original:
@@ -92,10 +92,13 @@ def _create_subclass(base: type, name: str, override: Override) -> type:
 
 
 def _insert_innermost(current: type, name: str, override: Override) -> type:
-    """Rebuild the stack of overrides that `current` has, with a new one at the bottom."""
-    if (outermost := vars(current).get("_exo_override")) is None:
+    """Return a class with the overrides of `current`, and `override` beneath them, next to the library's method."""
+    outermost = vars(current).get("_exo_override")
+    if outermost is None:
         return _create_subclass(current, name, override)
-    return _create_subclass(_insert_innermost(current.__bases__[0], name, override), *outermost)
+    outer_name, outer_override = outermost
+    new_base = _insert_innermost(current.__bases__[0], name, override)
+    return _create_subclass(new_base, outer_name, outer_override)
 
 
 def defer_package_init(name: str) -> bool:
@@ -107,11 +110,13 @@ def defer_package_init(name: str) -> bool:
         return True
     if (spec := find_spec(name)) is None:
         return False
-    package = sys.modules[name] = module_from_spec(spec)
+    package = module_from_spec(spec)
+    sys.modules[name] = package
 
     def initialize_and_get(attribute: str) -> object:
-        is_probe = attribute.startswith("_") and attribute != "__version__"
-        if is_probe or find_spec(f"{name}.{attribute}"):  # the import system asks before it imports a submodule
+        """Run `__init__` and return the attribute. Introspection and imports of submodules do not trigger this."""
+        is_introspection = attribute.startswith("_") and attribute != "__version__"
+        if is_introspection or find_spec(f"{name}.{attribute}"):  # An import first looks for a submodule here.
             raise AttributeError(attribute)
         run_package_init(package)
         return getattr(package, attribute)
@@ -121,7 +126,7 @@ def defer_package_init(name: str) -> bool:
 
 
 def run_package_init(package: ModuleType) -> None:
-    """Run a package's `__init__` if it is still deferred."""
+    """Run a package's `__init__` if it is still deferred, as the `__getattr__` from `defer_package_init` shows."""
     spec = package.__spec__
     is_deferred = getattr(vars(package).get("__getattr__"), "__module__", None) == __name__
     if spec and spec.loader and is_deferred:

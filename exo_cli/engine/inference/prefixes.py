@@ -36,18 +36,22 @@ class PrefixEntry:
         return max((position for position in self.checkpoints if position <= limit), default=0)
 
     def supersedes(self, old: "PrefixEntry") -> bool:
-        """Whether this continues `old`, perhaps with its response rendered differently, or answers it again."""
-        length = common_prefix_length(self.tokens, old.tokens)
-        needed = max(old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS, SUPERSEDED_FRACTION * len(old.tokens))
-        needed = max((needed, *old.checkpoints))  # A sibling's prompt may differ only in its last words.
+        """Return whether this entry makes `old` redundant, as a later turn or another response to the same prompt.
+
+        It must be rewindable, be at least as long, and share `old`'s prompt, checkpoints and most of its tokens.
+        """
+        n_shared = common_prefix_length(self.tokens, old.tokens)
+        min_shared = max(old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS, SUPERSEDED_FRACTION * len(old.tokens))
+        min_shared = max((min_shared, *old.checkpoints))  # Another conversation may differ only in its last words.
         can_rewind = self.is_trimmable or bool(self.checkpoints)
-        return can_rewind and length >= needed and len(self.tokens) >= len(old.tokens)
+        return can_rewind and n_shared >= min_shared and len(self.tokens) >= len(old.tokens)
 
 
 def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Callable[[range], bool]) -> Sequence[int]:
-    """Return as many evenly spaced positions as are affordable in the part of a system prompt after `start`.
+    """Return evenly spaced checkpoint positions between `start` and the end of the system prompt, possibly none.
 
-    A subagent with other tools leaves its parent's prompt somewhere in there. `boundaries` are the turn boundaries.
+    The spacing doubles until `is_affordable` accepts the positions. They serve a subagent with other tools, whose
+    prompt diverges from its parent's in that range. The first of several turn `boundaries` ends the system prompt.
     """
     system_end = boundaries[0] if len(boundaries) > 1 else 0
     interval = _MIN_INTERVAL_TOKENS

@@ -97,10 +97,11 @@ def rendezvous(ring: Sequence[str], rank: int) -> None:
         for peer_rank, peer in enumerate(addresses):
             if peer_rank != rank:
                 _dial_rank(peer, deadline)
-        for _ in ring[1:]:
+        for _ in range(len(ring) - 1):  # Accept one connection from each other rank.
             server.settimeout(max(0.001, deadline - time.monotonic()))
             try:
-                server.accept()[0].close()
+                connection, _address = server.accept()
+                connection.close()
             except TimeoutError:
                 raise EngineError("timed out waiting for all ranks to connect", "no_group") from None
 
@@ -132,12 +133,15 @@ class Script:
     phases: dict[str, list[Directive]] = field(default_factory=dict[str, list[Directive]])
 
     def request_directives(self, number: int, params: ChatParams | ImageParams | None = None) -> list[Directive]:
-        """Return a request's section: by its number, else by its latest cue, else by its turn, else the default."""
+        """Return the directives of the first section that matches a request: `request N`, `after`, `turn` or default.
+
+        Of several `after` sections, the one whose text (its cue) occurs last in the messages wins.
+        """
         if number in self.requests:
             return self.requests[number]
         default = self.requests.get(0, [])
         if not isinstance(params, ChatParams) or not params.enabled_tools or params.json_schema:
-            return default
+            return default  # `after` and `turn` apply only to chats with tools and no schema.
         text = "\n".join(message.content for message in params.messages)
         if cues := [cue for cue in self.cues if cue in text]:
             return self.cues[max(cues, key=text.rfind)]
@@ -149,16 +153,17 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
     """Parse the directives that apply to `rank`. Raises EngineError with the number of an invalid line."""
     script = Script()
     applies_to_rank = True
-    directives = script.requests.setdefault(0, [])
-    for number, raw in enumerate(lines, 1):
+    directives = script.requests.setdefault(0, [])  # Those of the current section.
+    for line_number, raw in enumerate(lines, 1):
         line = raw.strip()
         if not line or line.startswith("#"):
             continue
         try:
             if section := re.fullmatch(r"(request|turn|rank|always)(?:\s+(\d+))?\s*:", line):
-                request, applies_to_rank = _parse_section(section[1], section[2], rank)
-                sections = script.turns if section[1] == "turn" else script.requests
-                directives = sections.setdefault(request, [])
+                kind, argument = section.groups()
+                section_number, applies_to_rank = _parse_section(kind, argument, rank)
+                sections = script.turns if kind == "turn" else script.requests
+                directives = sections.setdefault(section_number, [])
             elif section := re.fullmatch(r"after\s+(.+):", line):
                 directives = script.cues.setdefault(section[1], [])
                 applies_to_rank = True
@@ -179,7 +184,7 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
                 if applies_to_rank:
                     directives.append(directive)
         except ValueError as error:
-            raise EngineError(f"script line {number}: {error}", "bad_script") from error
+            raise EngineError(f"script line {line_number}: {error}", "bad_script") from error
     return script
 
 
@@ -195,6 +200,7 @@ def _parse_section(kind: str, number: str | None, rank: int) -> tuple[int, bool]
 
 
 def _parse_directive(line: str) -> Directive:
+    """Parse one `VERB [ARGUMENTS]` line of the syntax in the module docstring. Raises ValueError if it is invalid."""
     verb, _, rest = line.strip().partition(" ")
     rest = rest.strip()
     if verb in ("token", "raise", "print"):
@@ -268,7 +274,7 @@ class RoundRobinScheduler:
         has_output = False
         for task_id, generator in list(self._generators.items()):
             output = _next_output(generator)
-            if isinstance(output, float):
+            if isinstance(output, float):  # The task has nothing yet, and asks to wait this long.
                 delays.append(output)
                 continue
             has_output = True
@@ -280,6 +286,7 @@ class RoundRobinScheduler:
 
 
 def _next_output(generator: TaskGenerator) -> EngineOutput | float:
+    """Advance a task's generator, and return its output, its delay in seconds, or the error that ended it."""
     try:
         return next(generator)
     except StopIteration:
@@ -295,7 +302,7 @@ ScriptOutput = str | Image | float
 """A token, an image, or the number of seconds until the next output."""
 
 
-class _FinishedError(Exception):
+class _RequestFinishedError(Exception):
     """Raised to finish the request with `reason`."""
 
     def __init__(self, reason: FinishReason) -> None:
@@ -325,6 +332,7 @@ class ScriptedEngine:
             rendezvous(ring, rank)
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
+        """Run the script's load phase, whose `layers` directives report progress, and then report every layer."""
         total = len(self._config.shard.layers)
         self._run_phase("load", cancelled, lambda loaded: on_progress(min(loaded, total), total))
         for loaded in range(1, total + 1):
@@ -348,14 +356,15 @@ class ScriptedEngine:
         self._run_phase("stop")
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """Schedule the directives for the next request. Counting tokens does not advance the script."""
+        """Schedule the directives for the next request. One that only counts tokens runs none, and gets no number."""
         if isinstance(params, EmbeddingParams):
             raise EngineError("the scripted engine does not support embeddings", "unsupported")
         if self._script.recording and isinstance(params, ChatParams):
             with self._script.recording.open("a", encoding="utf-8") as file:
                 file.write(params.model_dump_json(exclude_defaults=True) + "\n")
         directives: Sequence[Directive] = ()
-        if not (isinstance(params, ChatParams) and params.count_only):
+        only_counts_tokens = isinstance(params, ChatParams) and params.count_only
+        if not only_counts_tokens:
             self._request_count += 1
             directives = self._script.request_directives(self._request_count, params)
         self._scheduler.add_task(task_id, self._generate(task_id, params, cancelled, directives))
@@ -366,7 +375,10 @@ class ScriptedEngine:
     def _generate(
         self, task_id: str, params: ChatParams | ImageParams, cancelled: Cancelled, body: Sequence[Directive]
     ) -> TaskGenerator:
-        """Run a request's directives, and yield its parsed output, the delays in between, and finally its result."""
+        """Run a request's directives, and yield its parsed output, the delays in between, and finally its result.
+
+        A request with a `checkpoint` can migrate: it reports each new token, and replays those of earlier attempts.
+        """
         interpreter = _Interpreter(_build_script_request(params), cancelled, None)
         checkpoint = params.checkpoint if isinstance(params, ChatParams) else None
         parser = _create_parser(checkpoint.request_id if checkpoint else task_id, params)
@@ -382,12 +394,12 @@ class ScriptedEngine:
                 else:
                     parsed = parser.feed_token(output)
                     if checkpoint:
-                        parsed = attach_tokens(parsed, GeneratedToken(0))
+                        parsed = attach_tokens(parsed, GeneratedToken(0))  # Scripted tokens have no real IDs.
                     yield from parsed
                 interpreter.record_output(output)
                 if parser.is_finished:
                     break
-        except _FinishedError as finished:
+        except _RequestFinishedError as finished:
             reason = finished.reason
         yield from parser.close(is_complete=reason == "stop")
         reason = "stop" if parser.is_finished else reason
@@ -397,12 +409,13 @@ class ScriptedEngine:
     def _run_phase(
         self, phase: str, cancelled: Cancelled = lambda: False, on_layers: Callable[[int], None] | None = None
     ) -> None:
+        """Run the `on PHASE` directives, sleeping through their waits. Raises OperationCancelledError if cancelled."""
         interpreter = _Interpreter(_ScriptRequest(), cancelled, on_layers)
         try:
             for output in interpreter.run(self._script.phases.get(phase, [])):
                 if isinstance(output, float):
                     time.sleep(min(output, _POLL_SECONDS))
-        except _FinishedError as finished:
+        except _RequestFinishedError as finished:
             if finished.reason == "cancelled":
                 raise OperationCancelledError(phase) from None
 
@@ -469,14 +482,14 @@ class _Interpreter:
         self._on_layers = on_layers
         self._start_time = time.perf_counter()
         self._first_token_seconds: float | None = None
-        self._tokens = self._images = 0
+        self._n_tokens = self._n_images = 0
         self._rate = 0.0
         self._next_emit_time = self._start_time
 
     @property
     def is_replaying(self) -> bool:
         """Whether an earlier attempt already generated the next token."""
-        return self._tokens < self.request.replayed_tokens
+        return self._n_tokens < self.request.replayed_tokens
 
     def run(self, directives: Sequence[Directive]) -> Iterator[ScriptOutput]:
         for directive in directives:
@@ -484,35 +497,36 @@ class _Interpreter:
             yield from self._execute(directive)
 
     def record_output(self, output: ScriptOutput) -> None:
-        """Count an output, and raise _FinishedError at the request's limit."""
+        """Count an output, and raise _RequestFinishedError at the request's limit."""
         if not self._first_token_seconds:
             self._first_token_seconds = time.perf_counter() - self._start_time
         if isinstance(output, str):
-            self._tokens += 1
+            self._n_tokens += 1
         elif isinstance(output, Image) and not output.partial:
-            self._images += 1
-        if self.request.limit is not None and self._tokens + self._images >= self.request.limit:
-            raise _FinishedError(self.request.limit_reason)
+            self._n_images += 1
+        if self.request.limit is not None and self._n_tokens + self._n_images >= self.request.limit:
+            raise _RequestFinishedError(self.request.limit_reason)
 
     def usage(self) -> Usage:
         """Return the usage so far, counting one prompt token per word."""
         words = len(self.request.prompt.split())
         seconds = time.perf_counter() - self._start_time
         return Usage(
-            prompt_tokens=words, tokens=self._tokens, first_token_seconds=self._first_token_seconds, seconds=seconds
+            prompt_tokens=words, tokens=self._n_tokens, first_token_seconds=self._first_token_seconds, seconds=seconds
         )
 
     def _execute(self, directive: Directive) -> Iterator[ScriptOutput]:
         """Run one directive and yield its output, unless the request ignores it or a replay skips it."""
+        is_skipped_by_replay = self.is_replaying and directive.verb not in _REPLAYED_VERBS
+        if directive.verb in self.request.ignored_verbs or is_skipped_by_replay:
+            return
         match directive.verb:
-            case verb if verb in self.request.ignored_verbs or (self.is_replaying and verb not in _REPLAYED_VERBS):
-                return
             case "token":
-                yield from self._throttle(directive.text.replace("{n}", str(self._tokens)))
+                yield from self._throttle(directive.text.replace("{n}", str(self._n_tokens)))
             case "image" | "partial" as verb:
-                yield from self._throttle(Image(number=self._images, data=directive.text, partial=verb == "partial"))
+                yield from self._throttle(Image(number=self._n_images, data=directive.text, partial=verb == "partial"))
             case "echo" if self.request.image:
-                yield from self._throttle(Image(number=self._images, data=self.request.image))
+                yield from self._throttle(Image(number=self._n_images, data=self.request.image))
             case "echo":
                 for word in self.request.words:
                     self._check_cancelled()
@@ -539,13 +553,13 @@ class _Interpreter:
 
     def _execute_side_effect(self, directive: Directive) -> None:
         match directive.verb:
-            case "block":
+            case "block":  # `block hard`: a plain `block` is handled by `_execute`.
                 while True:
                     time.sleep(1)
             case "raise":
                 raise RuntimeError(directive.text)
             case "finish":
-                raise _FinishedError(cast("FinishReason", directive.text))
+                raise _RequestFinishedError(cast("FinishReason", directive.text))
             case "layers":
                 if self._on_layers:
                     self._on_layers(int(directive.number))
@@ -560,6 +574,7 @@ class _Interpreter:
                 raise AssertionError(f"unhandled directive {verb}")
 
     def _throttle(self, output: ScriptOutput) -> Iterator[ScriptOutput]:
+        """Yield the delays that the `rate` directive requires, and then `output`."""
         if self._rate and not self.is_replaying:
             self._next_emit_time += 1 / self._rate
             yield from self._wait_until(self._next_emit_time)
@@ -572,4 +587,4 @@ class _Interpreter:
 
     def _check_cancelled(self) -> None:
         if self._cancelled():
-            raise _FinishedError("cancelled")
+            raise _RequestFinishedError("cancelled")

@@ -14,7 +14,7 @@ from exo_cli.engine.inference.mlx_lm_fixes.weights import rename_weights
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 
 _PREFIX = "language_model."
-_PARTS = ("text", "vision", "perceiver", "projector", "audio")
+_COMPONENTS = ("text", "vision", "perceiver", "projector", "audio")
 _TEXT_HALF_RENAMES = {r"^model\.(?!language_model\.)": "model.language_model."}
 """From the names in a text-only checkpoint to those in a multimodal one, as transformers saves both."""
 nn: Any = mlx.nn  # mlx.nn is untyped.
@@ -28,20 +28,20 @@ class VlmLanguageModel(nn.Module):  # type: ignore[misc]  # the base class is un
         super().__init__()
         package = import_mlx_vlm(f"models.{import_mlx_vlm('utils').get_model_type(config)}")
         if not _is_decoder_only(package):
-            raise _create_refusal(config, "it is an encoder, or does not generate text")
+            raise _create_unsupported_error(config, "it is an encoder, or does not generate text")
         self.args = _parse_config(package, config)
-        whole = package.Model(self.args)
-        if "language_model" not in whole:
-            raise _create_refusal(config, "mlx-vlm does not keep its language model apart from its encoders")
-        if hasattr(whole.language_model, "generate"):  # Only a denoising loop replaces mlx-vlm's own.
-            raise _create_refusal(config, "it is a diffusion model")
-        self.language_model = whole.language_model
-        self._sanitize_whole = getattr(whole, "sanitize", dict)
-        self.language_model._batch_invariant_decode = None  # This path of Qwen's does not call its layers.
-        self._is_text_half = bool(config.get(TEXT_HALF_KEY))
+        full_model = package.Model(self.args)
+        if "language_model" not in full_model:
+            raise _create_unsupported_error(config, "mlx-vlm does not keep its language model apart from its encoders")
+        if hasattr(full_model.language_model, "generate"):  # Only diffusion models have their own generation loop.
+            raise _create_unsupported_error(config, "it is a diffusion model")
+        self.language_model = full_model.language_model
+        self._sanitize_full_model = getattr(full_model, "sanitize", dict)
+        self.language_model._batch_invariant_decode = None  # This decode path of Qwen's would bypass the layers.
+        self._is_text_only_checkpoint = bool(config.get(TEXT_HALF_KEY))
 
     def __call__(self, inputs: mx.array, cache: Any = None) -> Any:
-        if hasattr(self.language_model, "_rope_deltas"):  # Qwen keeps the positions of its last request.
+        if hasattr(self.language_model, "_rope_deltas"):  # Reset the RoPE positions that Qwen kept from its last call.
             self.language_model._position_ids = None
             self.language_model._rope_deltas = mx.zeros((len(inputs), 1), mx.int32)
         return self.language_model(inputs, cache=cache).logits
@@ -55,9 +55,9 @@ class VlmLanguageModel(nn.Module):  # type: ignore[misc]  # the base class is un
 
     def sanitize(self, weights: dict[str, mx.array]) -> dict[str, mx.array]:
         """Convert a checkpoint as mlx-vlm does, and drop the encoders."""
-        if self._is_text_half:
+        if self._is_text_only_checkpoint:
             weights = rename_weights(weights, _TEXT_HALF_RENAMES)
-        weights = self._sanitize_whole(weights)
+        weights = self._sanitize_full_model(weights)
         if hasattr(self.args, "text_config") and hasattr(self.language_model, "sanitize"):
             weights = self.language_model.sanitize(weights)
         return {name: value for name, value in weights.items() if name.startswith(_PREFIX)}
@@ -73,14 +73,14 @@ def _is_decoder_only(package: Any) -> bool:
 
 
 def _parse_config(package: Any, config: Config) -> Any:
-    """Return a package's `ModelConfig`, with the configs of its parts parsed too."""
+    """Parse a config into the package's `ModelConfig`, including the nested configs of its components."""
     config = copy.deepcopy(config)
     config.pop("model_path", None)  # Some models open files there, and a config is untrusted.
     config.setdefault("text_config", dict(config))
     config.setdefault("vision_config", {})
     config.setdefault("audio_config", {})
     args = package.ModelConfig.from_dict(config)
-    for part in _PARTS:
+    for part in _COMPONENTS:
         values = getattr(args, f"{part}_config", None)
         if isinstance(values, dict):
             config_class = getattr(package, f"{part.title()}Config")
@@ -88,5 +88,5 @@ def _parse_config(package: Any, config: Config) -> Any:
     return args
 
 
-def _create_refusal(config: Config, reason: str) -> EngineError:
+def _create_unsupported_error(config: Config, reason: str) -> EngineError:
     return EngineError(f"{config['model_type']} cannot run as a causal language model: {reason}", "unsupported_model")

@@ -46,7 +46,11 @@ class InputEncoder(ABC):
         self._default_prompt_name: str | None = None
 
     def encode(self, params: EmbeddingParams) -> list[TokenizedInput]:
-        """Tokenize a request. Raises EngineError for an unknown prompt, or a long input that may not be truncated."""
+        """Tokenize each input of a request, paired with the query for reranking.
+
+        Token IDs from the model's tokenizer are used directly. Those from OpenAI's are replaced by their decoded text.
+        Raises EngineError for an unknown prompt, an empty input, or a long one that may not be truncated.
+        """
         prompt = self._get_prompt(params.prompt_name or self._default_prompt_name)
         query: str | None = None
         is_query_cut = False
@@ -54,8 +58,8 @@ class InputEncoder(ABC):
             query, is_query_cut = self._prepare_query(prompt + params.query)
         inputs = list[TokenizedInput]()
         for item in params.inputs:
-            if isinstance(item, TokenInput) and self._has_own_ids(item):
-                inputs.append(self._accept_ids(list(item.token_ids), params))
+            if isinstance(item, TokenInput) and self._uses_model_tokenizer(item):
+                inputs.append(self._encode_token_ids(list(item.token_ids), params))
                 continue
             original = item if isinstance(item, str) else (item.text or "")
             if query is None:
@@ -64,7 +68,7 @@ class InputEncoder(ABC):
             else:
                 text, is_cut = self._prepare(original)
                 encoded = self._encode_pair(query, text)
-            is_truncated = any((is_cut, is_query_cut, encoded.is_truncated))
+            is_truncated = is_cut or is_query_cut or encoded.is_truncated
             if is_truncated and not params.truncate:
                 message = f"input {original[:40]!r}... exceeds the context length of {self._max_tokens} tokens"
                 raise EngineError(message, "context_overflow")
@@ -90,31 +94,36 @@ class InputEncoder(ABC):
         if n_text_tokens < 2:  # A query and a document need one each.
             raise EngineError(f"a context of {self._max_tokens} tokens leaves no room for text", "bad_model")
 
-    def _has_own_ids(self, item: TokenInput) -> bool:
-        """Whether token IDs are the model's and not OpenAI's. Raises EngineError if that is unclear."""
+    def _uses_model_tokenizer(self, item: TokenInput) -> bool:
+        """Return True if token IDs come from the model's tokenizer, and False if from OpenAI's, as LangChain sends.
+
+        The model's IDs have its special tokens at both ends or, if it has none, survive decoding and tokenizing again.
+        `item.text` is set if the IDs are valid for OpenAI's. Raises EngineError if neither fits, or both may.
+        """
         ids = list(item.token_ids)
         first = self._first_ids
         last = self._last_ids
         has_special_tokens = bool(first or last)
         if has_special_tokens:
-            is_own = ids[: len(first)] == first and ids[len(ids) - len(last) :] == last
-            reason = f"the model's (which start with {first} and end with {last})"
+            fits_model = ids[: len(first)] == first and ids[len(ids) - len(last) :] == last
+            expected_ids = f"the model's (which start with {first} and end with {last})"
         else:
             head = ids[: self._max_tokens]
-            is_own = self._retokenize(head) == head
-            reason = "the model's"
+            fits_model = self._retokenize(head) == head
+            expected_ids = "the model's"
         hint = "send text (in LangChain: check_embedding_ctx_length=False)"
-        if item.decode_error and not (is_own and has_special_tokens):
+        is_certain = fits_model and has_special_tokens
+        if item.decode_error and not is_certain:  # OpenAI's tokenizer was unavailable, so it cannot be ruled out.
             message = f"the token IDs may be from OpenAI's cl100k_base, but {item.decode_error}"
             raise EngineError(f"input: {message}; {hint}", "bad_request")
-        if not is_own and item.text is None:
-            message = f"the token IDs are not {reason}, and could not be decoded with OpenAI's cl100k_base"
+        if not fits_model and item.text is None:
+            message = f"the token IDs are not {expected_ids}, and could not be decoded with OpenAI's cl100k_base"
             raise EngineError(f"input: {message}; {hint}", "bad_request")
-        if is_own and item.text is not None and not has_special_tokens:
+        if fits_model and item.text is not None and not has_special_tokens:
             raise EngineError(f"input: the token IDs may be the model's or OpenAI's; {hint}", "bad_request")
-        return is_own
+        return fits_model
 
-    def _accept_ids(self, ids: list[int], params: EmbeddingParams) -> TokenizedInput:
+    def _encode_token_ids(self, ids: list[int], params: EmbeddingParams) -> TokenizedInput:
         """Use the model's own tokens as they are, without a prompt. Truncation keeps the final special tokens."""
         if params.query is not None or params.prompt_name is not None:
             raise EngineError("the model's own token IDs cannot be combined with a query or prompt", "bad_request")
@@ -127,6 +136,7 @@ class InputEncoder(ABC):
         return TokenizedInput(ids, [0] * len(ids), is_truncated)
 
     def _get_prompt(self, name: str | None) -> str:
+        """Return the model's instruction prefix called `name`, or "" for None. Raises EngineError if it is unknown."""
         if name is not None and name not in self._prompts:
             available = ", ".join(self._prompts) or "none"
             raise EngineError(f"the model has no prompt named {name!a} (available: {available})", "bad_request")

@@ -75,15 +75,17 @@ class EmbeddingScheduler:
     def _select_batch(self) -> list[tuple[str, int]]:
         """Return the (task ID, input index) pairs of the next batch.
 
-        The longest input of the request whose turn it is sets the width. Those that need the least padding fill it.
+        The oldest request and the one with the fewest pending inputs take turns to lead. The lead's longest input
+        sets the width, and the inputs of any request that need the least padding fill the batch.
         """
         pending = {task_id: request.pending() for task_id, request in self._requests.items()}
         self._is_oldest_turn = not self._is_oldest_turn
         oldest = next(iter(pending))
-        first = oldest if self._is_oldest_turn else min(pending, key=lambda task_id: len(pending[task_id]))
-        width = max(length for length, _ in pending[first])
+        lead_id = oldest if self._is_oldest_turn else min(pending, key=lambda task_id: len(pending[task_id]))
+        width = max(length for length, _ in pending[lead_id])
+        # Sort by padding. On a tie, the lead request's inputs come first.
         candidates = sorted(
-            (width - length, task_id != first, task_id, index)
+            (width - length, task_id != lead_id, task_id, index)
             for task_id, inputs in pending.items()
             for length, index in inputs
             if length <= width
@@ -99,6 +101,7 @@ class EmbeddingScheduler:
         return batch
 
     def _build_result(self, request: EmbeddingRequest) -> GenerationResult | EngineError:
+        """Encode a finished request's vectors, cut to its `dimensions`, or return an error if any is not finite."""
         vectors = np.stack([request.vectors[index][: request.dimensions] for index in range(len(request.inputs))])
         if not np.isfinite(vectors).all():
             return EngineError("the model's output is not finite; its weights may be damaged")

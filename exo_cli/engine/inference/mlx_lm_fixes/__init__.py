@@ -21,11 +21,11 @@ def apply_fixes(model: Any, config: Config) -> None:
     fields = get_text_fields(config)
     family = get_family(config)
     fixes = find_fixes(family)
-    if is_verified(config):
+    if is_verified(config):  # The family has been compared with transformers, and runs no remote code.
         fix_rope(model, fields, fixes.rope)
         mask_windows(model, list_masked_windows(fields, family))
         model.sanitize = partial(convert_weights, model, config, fixes)
-    if config.get(TEXT_HALF_KEY):
+    if config.get(TEXT_HALF_KEY):  # A text-only checkpoint, loaded into the multimodal architecture.
         sanitize = getattr(model, "sanitize", dict)
         model.sanitize = lambda weights: sanitize(rename_text_half(model, weights))
     if fixes.fix_layers:

@@ -24,8 +24,8 @@ def use_mlx_lm_experts(model: Any) -> None:
     patches.defer_package_init("mlx_lm")
     for module in model.modules():
         name = type(module).__name__
-        is_foreign = type(module).__module__.startswith("mlx_vlm.")
-        if is_foreign and name in ("SwitchLinear", "QuantizedSwitchLinear"):
+        is_from_mlx_vlm = type(module).__module__.startswith("mlx_vlm.")
+        if is_from_mlx_vlm and name in ("SwitchLinear", "QuantizedSwitchLinear"):
             module.global_scale = None  # mlx-lm's classes have this attribute.
             patches.replace_class(module, getattr(import_module("mlx_lm.models.switch_layers"), name))
 
@@ -48,28 +48,31 @@ def list_fused_experts(weights: Weights) -> list[tuple[str, str]]:
 
 
 def stack_experts(weights: Weights, modules: dict[str, Any]) -> None:
-    """Give each layer's `SwitchGLU` the experts that are still fused or one tensor each."""
-    targets = {
+    """Convert the remaining expert tensors, in place, to the stacked parameters of each layer's `SwitchGLU`.
+
+    They are either fused over all experts (`gate_up_proj`, `down_proj`) or stored separately for each expert.
+    """
+    switch_paths = {
         parse_layer_index(path): path for path, module in modules.items() if type(module).__name__ == "SwitchGLU"
     }
-    separate = defaultdict[str, dict[int, mx.array]](dict)
+    unstacked = defaultdict[str, dict[int, mx.array]](dict)
     for name in list(weights):
         match = _EXPERT_TENSOR.fullmatch(name)
         if match is None:
             continue
-        target = targets.get(parse_layer_index(name))
-        if target is None:
+        switch_path = switch_paths.get(parse_layer_index(name))
+        if switch_path is None:
             continue
         value = weights.pop(name)
-        _, expert, parameter, fused = match.groups()
-        n_experts = modules[target].down_proj.weight.shape[0]
-        if fused == "gate_up_proj":
+        _, expert, parameter, fused_name = match.groups()
+        n_experts = modules[switch_path].down_proj.weight.shape[0]
+        if fused_name == "gate_up_proj":
             half = value.shape[1] // 2
-            weights[f"{target}.gate_proj.weight"] = mx.contiguous(value[:n_experts, :half])
-            weights[f"{target}.up_proj.weight"] = mx.contiguous(value[:n_experts, half:])
-        elif fused:
-            weights[f"{target}.down_proj.weight"] = value
+            weights[f"{switch_path}.gate_proj.weight"] = mx.contiguous(value[:n_experts, :half])
+            weights[f"{switch_path}.up_proj.weight"] = mx.contiguous(value[:n_experts, half:])
+        elif fused_name == "down_proj":
+            weights[f"{switch_path}.down_proj.weight"] = value
         elif int(expert) < n_experts:  # LongCat also stores tensors for its identity experts.
-            separate[f"{target}.{parameter}"][int(expert)] = value
-    for name, by_expert in separate.items():
+            unstacked[f"{switch_path}.{parameter}"][int(expert)] = value
+    for name, by_expert in unstacked.items():
         weights[name] = mx.stack([by_expert[index] for index in sorted(by_expert)])

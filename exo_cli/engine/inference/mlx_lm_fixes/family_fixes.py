@@ -52,9 +52,9 @@ class FamilyFixes:
 
 @cache
 def find_fixes(family: str) -> FamilyFixes:
-    """Return the corrections for a value of `get_family`, importing only that family's module."""
+    """Return the `FIXES` of `families/<family>.py`, importing only that module, or no fixes if it does not exist."""
     name = f"{_PACKAGE}.{family}"
-    # The name comes from an untrusted config.
+    # The family comes from an untrusted config, so accept only a plain, public module name.
     if not family.isidentifier() or family.startswith("_") or find_spec(name) is None:
         return FamilyFixes()
     fixes: FamilyFixes = import_module(name).FIXES

@@ -47,10 +47,11 @@ def group_gated_norms(model: Any, n_groups: int) -> None:
 
 
 def _normalize_in_groups(norm: Any, _inner: patches.Method, x: mx.array, gate: mx.array) -> Any:
-    gates_last = getattr(norm, "norm_before_gate", False)
-    groups = (x if gates_last else x * nn.silu(gate)).reshape(*x.shape[:-1], norm.n_groups, -1)
+    """Apply RMSNorm to each of `n_groups` slices of the last axis, with the SiLU gate before or after it."""
+    norm_before_gate = getattr(norm, "norm_before_gate", False)
+    groups = (x if norm_before_gate else x * nn.silu(gate)).reshape(*x.shape[:-1], norm.n_groups, -1)
     normalized = norm.weight * mx.fast.rms_norm(groups, None, norm.eps).reshape(x.shape)
-    return normalized * nn.silu(gate) if gates_last else normalized
+    return normalized * nn.silu(gate) if norm_before_gate else normalized
 
 
 def is_exact_gelu(fields: Config) -> bool:
@@ -70,8 +71,8 @@ def _forward_approximate_gelu(mlp: Any, _inner: patches.Method, x: mx.array) -> 
 
 
 def fix_tied_head(model: Any, _fields: Config) -> None:
-    """Make a tied LM head call its embedding, in a model that reads the weight, which fails once that is quantized."""
-    if model.keys() == {"model"}:
+    """Compute tied logits with the embedding's `as_linear`. mlx-lm reads its weight, which fails if quantized."""
+    if model.keys() == {"model"}:  # There is no `lm_head`, so the head is tied.
         override_forward(model, _forward_tied)
 
 

@@ -16,30 +16,33 @@ _OTHER_BASE_KEYS = {"attn_config", "layer_rope_theta", "swa_rope_theta"}
 
 
 def fix_rope(model: Any, fields: Config, quirks: RopeQuirks) -> None:
-    """Replace the RoPE modules of the decoder layers."""
+    """Rebuild each attention module's RoPE from the language model's config `fields`, including its scaling.
+
+    A LongRoPE module is kept, and only gets the config's attention factor.
+    """
     for path, module in model.named_modules():
-        built = module.get("rope")
-        class_name = type(built).__name__
+        old_rope = module.get("rope")
+        class_name = type(old_rope).__name__
         if class_name not in _REPLACEABLE:
             continue
         if class_name == "RoPE" and quirks.scales_only_full_attention and not has_rope_per_layer_type(fields):
-            continue
-        parameters = _read_parameters(fields, path, built)
+            continue  # In these families, a plain RoPE belongs to a sliding layer, which is not scaled.
+        parameters = _read_parameters(fields, path, old_rope)
         if class_name == "SuScaledRoPE" and parameters["rope_type"] in ("longrope", "su"):
-            built._scale = parameters.get("attention_factor") or built._scale
-        # Dynamic NTK scaling starts beyond max_position_embeddings.
+            old_rope._scale = parameters.get("attention_factor") or old_rope._scale
+        # Dynamic NTK scaling needs no fix, because it starts only beyond max_position_embeddings.
         elif parameters["rope_theta"] and parameters["rope_type"] != "dynamic":
-            dims = getattr(built, "dims", None) or getattr(built, "dim", None) or fields["qk_rope_head_dim"]
+            dims = getattr(old_rope, "dims", None) or getattr(old_rope, "dim", None) or fields["qk_rope_head_dim"]
             if quirks.default_partial_factor is not None:
                 dims = int(module.head_dim * parameters.get("partial_rotary_factor", quirks.default_partial_factor))
-            traditional = getattr(built, "traditional", quirks.is_traditional)
+            traditional = getattr(old_rope, "traditional", quirks.is_traditional)
             if "kv_a_layernorm" in module:  # Only latent attention has this setting.
                 traditional = fields.get("rope_interleave", traditional)
             module.rope = _create_rope(dims, traditional, parameters, fields.get("max_position_embeddings"))
 
 
-def _read_parameters(fields: Config, path: str, built: Any) -> Config:
-    """Return the RoPE settings of the attention module at `path`, to which mlx-lm gave the RoPE `built`."""
+def _read_parameters(fields: Config, path: str, old_rope: Any) -> Config:
+    """Return the config's RoPE settings for the attention module at `path`, to which mlx-lm gave `old_rope`."""
     if has_rope_per_layer_type(fields):
         layer_types = fields.get("layer_types")
         layer = LAYER_PATTERN.search(f"{path}.")
@@ -49,11 +52,12 @@ def _read_parameters(fields: Config, path: str, built: Any) -> Config:
     else:
         parameters = get_rope_parameters(fields)
     if fields.keys() & _OTHER_BASE_KEYS or "rope_theta" not in parameters:
-        parameters["rope_theta"] = getattr(built, "base", None)
+        parameters["rope_theta"] = getattr(old_rope, "base", None)  # Keep the base that mlx-lm chose.
     return parameters
 
 
 def _create_rope(dims: int, traditional: bool, parameters: Config, max_positions: int | None) -> Any:
+    """Build a RoPE module with mlx-lm, replacing its YaRN frequencies and scale with those of transformers."""
     base = parameters["rope_theta"]
     parameters = {"original_max_position_embeddings": max_positions, **parameters}
     rope = import_module("mlx_lm.models.rope_utils").initialize_rope(dims, base, traditional, parameters, max_positions)
@@ -78,12 +82,15 @@ def _compute_yarn(dims: int, base: float, parameters: Config) -> tuple[mx.array,
         high = math.ceil(high)
     low = max(low, 0)
     high = min(high, dims - 1)
-    interpolated = mx.clip((mx.arange(dims // 2) - low) / (high - low or 0.001), 0, 1)
-    periods = base ** (mx.arange(0, dims, 2) / dims) / (1 - interpolated + interpolated / factor)
+    # The ramp runs from 0 (frequency unchanged) at `low` to 1 (divided by `factor`) at `high`.
+    ramp_width = high - low if high != low else 0.001
+    ramp = mx.clip((mx.arange(dims // 2) - low) / ramp_width, 0, 1)
+    periods = base ** (mx.arange(0, dims, 2) / dims) / (1 - ramp + ramp / factor)
+
     mscale = parameters.get("mscale")
     mscale_all_dim = parameters.get("mscale_all_dim")
     if not (mscale and mscale_all_dim):
-        mscale, mscale_all_dim = 1, 0
+        mscale, mscale_all_dim = 1, 0  # This gives the paper's scale, 1 + 0.1 ln(factor).
     log_factor = math.log(max(factor, 1))
     default_scale = (1 + 0.1 * mscale * log_factor) / (1 + 0.1 * mscale_all_dim * log_factor)
     return periods, parameters.get("attention_factor") or default_scale

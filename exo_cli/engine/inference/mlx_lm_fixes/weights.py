@@ -14,7 +14,7 @@ def convert_weights(model: Any, config: Config, fixes: FamilyFixes, stored: Weig
     weights = rename_weights(stored, fixes.renames)
     if fixes.before_sanitize:
         fixes.before_sanitize(model, config, weights)
-    if hasattr(type(model), "sanitize"):
+    if hasattr(type(model), "sanitize"):  # mlx-lm's own method. This function replaces it on the instance.
         weights = type(model).sanitize(model, weights)
     modules = dict(model.named_modules())
     stack_experts(weights, modules)
@@ -37,18 +37,20 @@ def rename_weights(stored: Weights, renames: Mapping[str, str | None]) -> Weight
 
 
 def rename_text_half(model: Any, stored: Weights) -> Weights:
-    """Move the tensors of a text-only checkpoint to the language model of the multimodal `model`."""
+    """Rename the tensors of a text-only checkpoint to their paths in the multimodal `model`'s language model."""
     paths = [path for path, _ in model.named_modules()]
-    backbone = min((path.partition(".layers.")[0] for path in paths if ".layers." in path), key=len)
+    layer_parents = (path.partition(".layers.")[0] for path in paths if ".layers." in path)
+    backbone = min(layer_parents, key=len)
     renames: dict[str, str | None] = {r"^model\.(?!language_model\.)": f"{backbone}."}
-    head = f"{backbone.rpartition('.')[0]}.lm_head"
+    language_model, _, _ = backbone.rpartition(".")
+    head = f"{language_model}.lm_head"
     if head in paths:
         renames[r"^lm_head\."] = f"{head}."
     return rename_weights(stored, renames)
 
 
 def tie_head(weights: Weights, modules: dict[str, Any]) -> None:
-    """Use the embedding as the LM head of an architecture that always has one, unless the checkpoint has its own."""
+    """Fill the model's LM head with the embedding's tensors, if it has a head module and `weights` has none for it."""
     head = next((path for path in modules if path.rpartition(".")[2] in ("lm_head", "embed_out")), None)
     embedding = next((path for path, module in modules.items() if type(module).__name__ == "Embedding"), None)
     if head is not None and f"{head}.weight" not in weights:

@@ -18,16 +18,15 @@ def mask_windows(model: Any, windows: Sequence[int | None]) -> None:
 
 
 def _attend_in_window(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kwargs: Any) -> Any:
-    """Attend to the last `mask_window` positions. Every caller passes the mask and the cache last."""
-    *others, mask, layer_cache = (*args, *kwargs.values())
-    # A batch has an offset per row, and graph capture hides the size.
+    """Run attention, with a sliding-window mask in place of the caller's once the sequence exceeds `mask_window`."""
+    *others, mask, layer_cache = (*args, *kwargs.values())  # Every caller passes the mask and the cache last.
     offset = getattr(layer_cache, "offset", 0)
     if isinstance(offset, int):
-        length = offset
-    elif hasattr(layer_cache, "size"):
-        length = layer_cache.size()
-    else:
-        length = self.mask_window
-    if length + x.shape[1] > self.mask_window:
+        n_cached = offset
+    elif hasattr(layer_cache, "size"):  # A batch, which has an offset per row.
+        n_cached = layer_cache.size()
+    else:  # Graph capture hides the size, so always mask.
+        n_cached = self.mask_window
+    if n_cached + x.shape[1] > self.mask_window:
         mask = import_module("mlx_lm.models.base").create_attention_mask(x, layer_cache, self.mask_window, True)
     return inner(x, *others, mask, layer_cache)

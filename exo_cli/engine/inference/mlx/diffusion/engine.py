@@ -83,6 +83,7 @@ class DiffusionEngine:
         self._thread.shutdown()
 
     def _load(self, folder: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
+        """Load the pipeline on the model's thread, one weight at a time, to report progress and allow cancellation."""
         device.set_blas_threads(self._config.threads)
         device.set_wired_limit()
         check_device(self._config)
@@ -104,6 +105,7 @@ class DiffusionEngine:
         return LoadResult(model_bytes)
 
     def _run_task(self, task_id: str, params: ImageParams, cancelled: Cancelled) -> None:
+        """Render a request on the model's thread, and queue its result or error as its last output."""
         result: EngineOutput
         try:
             with convert_panics():
@@ -136,7 +138,7 @@ class DiffusionEngine:
         size = resolve_size(params.size, source.size if source else None, context_tokens, pipeline.min_side)
         seed = random_seed() if params.seed is None else params.seed
         for number in range(params.n):
-            report_step(number, 0, 0)
+            report_step(number, step=0, steps=0)  # The number of steps is not known yet.
             source_file = as_file(source) if source else nullcontext()
             reset_watchdog = partial(emit, TextDelta("", 0))  # An empty delta resets the node's watchdog.
             image_seed = (seed + number) % 2**32

@@ -30,11 +30,12 @@ def resolve_size(size: str, source_size: tuple[int, int] | None, context_tokens:
         EngineError: the size exceeds the context.
     """
     sides = parse_image_size(size)
-    if sides is None:
+    if sides is None:  # auto
         width, height = source_size or (DEFAULT_SIDE, DEFAULT_SIDE)
         max_pixels = min(DEFAULT_SIDE**2, context_tokens * PATCH_SIZE**2)
-        max_side = min(MAX_IMAGE_SIDE, max_pixels // min_side)
+        max_side = min(MAX_IMAGE_SIDE, max_pixels // min_side)  # The short side may be raised to `min_side`.
         scale = min(1, math.sqrt(max_pixels / (width * height)), max_side / max(width, height))
+        # Round down to whole patches. The epsilon keeps a floating-point error from losing one.
         width = max(min_side, int(width * scale + 1e-6) // PATCH_SIZE * PATCH_SIZE)
         height = max(min_side, int(height * scale + 1e-6) // PATCH_SIZE * PATCH_SIZE)
     else:

@@ -44,27 +44,27 @@ class DiffusionPipeline:
         if card.family not in {FLUX2, Z_IMAGE}:
             raise EngineError(f"unsupported diffusion pipeline {card.family!a}", "unsupported_model")
         models = import_mlx_vlm(f"models.{card.family}.model")
-        self._library = import_mlx_vlm(f"models.{card.family}.pipeline")
+        self._vlm_module = import_mlx_vlm(f"models.{card.family}.pipeline")
         if card.family == FLUX2:
             variant = flux2_variant(card.model_id, read_diffusion_config(folder))
-            pipeline = self._library.Flux2ImageEdit(variant=variant, model_path=folder)
-            pipeline.transformer = self._library.load_transformer(folder, variant)
-            pipeline.vae = self._library.load_vae(folder, include_encoder=True)
-            wrappers = models.Flux2ImageGenerationModel, models.Flux2ImageEditModel
+            pipeline = self._vlm_module.Flux2ImageEdit(variant=variant, model_path=folder)
+            pipeline.transformer = self._vlm_module.load_transformer(folder, variant)
+            pipeline.vae = self._vlm_module.load_vae(folder, include_encoder=True)
+            model_classes = models.Flux2ImageGenerationModel, models.Flux2ImageEditModel
         else:
-            pipeline = self._library.ZImagePipeline(folder, evict_text_encoder=False)
-            pipeline.transformer = self._library.load_transformer(folder)
-            pipeline.vae = self._library.load_vae(folder)
-            wrappers = models.ZImageGenerationModel, models.ZImageEditModel
+            pipeline = self._vlm_module.ZImagePipeline(folder, evict_text_encoder=False)
+            pipeline.transformer = self._vlm_module.load_transformer(folder)
+            pipeline.vae = self._vlm_module.load_vae(folder)
+            model_classes = models.ZImageGenerationModel, models.ZImageEditModel
         self._pipeline = pipeline
         self._components = (pipeline.text_encoder, pipeline.transformer, pipeline.vae)
-        self._generator, self._editor = (wrapper(pipeline=pipeline, model_id=card.model_id) for wrapper in wrappers)
+        self._generator, self._editor = (cls(pipeline=pipeline, model_id=card.model_id) for cls in model_classes)
 
     def weights(self) -> list[mx.array]:
         return list(dict(tree_flatten([component.parameters() for component in self._components])).values())
 
     def use_cpu_kernels(self, threads: int) -> None:
-        """Compute in float32, because MLX has no fast 16-bit or quantized matmul on a CPU."""
+        """Switch to exo's float32 CPU kernels, because MLX has no fast 16-bit or quantized matmul on a CPU."""
         from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 
         for component in (self._pipeline.text_encoder, self._pipeline.transformer):
@@ -73,17 +73,12 @@ class DiffusionPipeline:
 
     def render(self, params: ImageParams, seed: int, size: tuple[int, int], source: Path | None) -> RenderedImage:
         """Generate one image, or edit `source`. Raises EngineError if the model rejects a parameter."""
-        options = {
-            "seed": seed,
-            "steps": params.steps,
-            "guidance": params.guidance,
-            "width": size[0],
-            "height": size[1],
-        }
+        width, height = size
+        options = {"seed": seed, "steps": params.steps, "guidance": params.guidance, "width": width, "height": height}
         if self._family == FLUX2:
             # The library loads a separate pipeline for edits, which differs only in these defaults.
             defaults = {"bucketed_seq_len": False, "tiled_vae": "off"} if source else {}
-            self._pipeline.runtime_config = self._library.Flux2RuntimeConfig(evict_text_encoder=False, **defaults)
+            self._pipeline.runtime_config = self._vlm_module.Flux2RuntimeConfig(evict_text_encoder=False, **defaults)
             self._pipeline.prompt_cache.clear()  # It has no size limit.
         try:
             if source is None:
@@ -93,7 +88,8 @@ class DiffusionPipeline:
                 request = import_mlx_vlm("generate.edit_image").ImageEditRequest(params.prompt, source, **options)
                 result = self._editor.edit(request)
         except ValueError as error:
-            if str(error).startswith("["):  # MLX's own errors start with the name of the operation.
+            is_mlx_error = str(error).startswith("[")  # As in "[matmul] ...". Others reject a parameter.
+            if is_mlx_error:
                 raise
             raise EngineError(str(error), "bad_request") from error
         return RenderedImage(result.to_png_bytes(), min(result.prompt_tokens or 0, MAX_PROMPT_TOKENS))
@@ -115,7 +111,7 @@ class DiffusionPipeline:
 
         module_types = {type(module) for component in self._components for module in component.modules()}
         with ExitStack() as hooks:
-            hooks.enter_context(_after_call(self._library.FlowMatchEulerDiscreteScheduler, "step", after_step))
+            hooks.enter_context(_after_call(self._vlm_module.FlowMatchEulerDiscreteScheduler, "step", after_step))
             for module_type in module_types:
                 if module_type.__name__ in _BLOCK_CLASSES:
                     hooks.enter_context(_after_call(module_type, "__call__", lambda _block, _arguments: on_block()))
@@ -136,7 +132,7 @@ def _after_call(owner: type, name: str, hook: Callable[[Any, Mapping[str, Any]],
 
 
 def flux2_variant(model_id: str, config: Mapping[str, object]) -> Any:
-    """Select the FLUX.2 klein variant. mlx-vlm would look for `9b` in the directory name, which may hold a hash."""
+    """Select the FLUX.2 klein variant by config and ID. mlx-vlm looks for `9b` in the path, which may hold a hash."""
     name = model_id.rpartition("/")[2].lower()
     get_variant = import_mlx_vlm("models.flux2.config").get_variant
     size = "9b" if component_config(config, "transformer").get("num_layers") == KLEIN_9B_LAYERS else "4b"

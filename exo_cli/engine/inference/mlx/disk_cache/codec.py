@@ -23,16 +23,17 @@ class HostArray:
 
 
 def encode_tree(tree: Any) -> list[memoryview]:
-    """Return the parts of a file. They are copies, so the arrays may change while another thread writes them."""
+    """Return a file's header and the bytes of each array. They are copies, which another thread may safely write."""
     parts: list[memoryview] = []
 
-    def describe(array: mx.array) -> dict[str, object]:
+    def append_array(array: mx.array) -> dict[str, object]:
+        """Append an array's bytes to `parts`, and return its entry in the header."""
         bits = np.array(array.view(_UNSIGNED_DTYPES[array.dtype.size]), order="C")
         parts.append(bits.reshape(-1).view(np.uint8).data)
         dtype = "bool_" if array.dtype == mx.bool_ else str(array.dtype).rpartition(".")[2]
         return {"dtype": dtype, "shape": array.shape}
 
-    header = json.dumps(tree, default=describe).encode()
+    header = json.dumps(tree, default=append_array).encode()
     return [memoryview(len(header).to_bytes(_LENGTH_BYTES) + header), *parts]
 
 
@@ -41,6 +42,7 @@ def decode_tree(data: memoryview) -> Any:
     offset = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
 
     def read_array(fields: dict[str, Any]) -> object:
+        """Replace an array's header entry with the next array in `data`. Any other JSON object is returned as it is."""
         nonlocal offset
         if fields.keys() != {"dtype", "shape"}:
             return fields

@@ -9,24 +9,29 @@ _STATE_INTERVAL_TOKENS = 4096
 
 
 class DiskCoordinator:
-    """Saves and restores the detached caches of all ranks. Other ranks get hashes, never tokens."""
+    """Saves and restores the unbatched KV caches of all ranks. Other ranks get hashes, never tokens.
+
+    Full-attention layers are saved in blocks of tokens. Sliding windows and recurrent layers (`_has_state`) are saved
+    whole, as the state at one position.
+    """
 
     def __init__(self, model_runner: ModelRunner) -> None:
         self._model_runner = model_runner
         self._has_state = model_runner.kv_caches.needs_checkpoints()
 
     def save_chunk(self, cache_id: int, tokens: list[int], start: int, end: int) -> None:
-        """Save the blocks that a prefill chunk has completed, so that little is left to write during decode."""
+        """Save the blocks that prefilling `start:end` completed, and at intervals the state, ahead of decode."""
         has_crossed_interval = start // _STATE_INTERVAL_TOKENS < end // _STATE_INTERVAL_TOKENS
         has_completed_block = start // BLOCK_TOKENS < end // BLOCK_TOKENS
         if self._has_state and has_crossed_interval:
             self.save(cache_id, tokens[:end])
         elif has_completed_block:
             keys = self._keys(tokens[:end]).blocks(end - end % BLOCK_TOKENS)
-            self._model_runner.broadcast("save", cache_id, keys, start // BLOCK_TOKENS)
+            n_saved_blocks = start // BLOCK_TOKENS
+            self._model_runner.broadcast("save", cache_id, keys, n_saved_blocks)
 
     def save(self, cache_id: int, tokens: list[int], prompt_length: int = 0) -> None:
-        """Save a cache that holds `tokens`. Given `prompt_length`, also save what a repeated prompt needs."""
+        """Save a cache that holds `tokens`. A model without state also saves the prompt alone, for when it repeats."""
         keys = self._keys(tokens)
         lengths = [len(tokens)]
         if not self._has_state and 0 < prompt_length <= len(tokens):
@@ -38,12 +43,13 @@ class DiskCoordinator:
     def find_longest(self, tokens: list[int], min_length: int) -> int:
         """Return the length of the longest prefix of at least `min_length` tokens that all ranks hold, or 0."""
         keys = self._keys(tokens)
+        # Rank 0's files give the candidate lengths.
         available = set(self._model_runner.rank_cache.find())
         ends = {key_positions(key).stop for key in available}
         lengths = [end for end in ends if min_length <= end <= len(tokens) and keys.last(end) in available]
         if not lengths:
             return 0
-        # Rank 0's files give the candidates. Ask all ranks which of the candidates' keys they hold.
+        # Keep the keys that every rank holds. A failed rank answers None.
         keys_by_length = {length: keys.prefix(length) for length in lengths}
         needed_keys = {key for prefix_keys in keys_by_length.values() for key in prefix_keys}
         for rank_keys in self._model_runner.gather("find", sorted(needed_keys)):

@@ -32,7 +32,10 @@ def identify_conversion(folder: Path) -> list[tuple[object, ...]]:
 
 
 def identify_legacy_files(folder: Path) -> list[tuple[object, ...]]:
-    """Describe a model's files as 0.1.0 and 0.2.0 did. A GGUF conversion answers for the one that it replaced."""
+    """Return the (name, size, mtime) of a model's files, by which exo 0.1.0 and 0.2.0 keyed saved prefixes.
+
+    A GGUF conversion returns those of the conversion that it replaced; see `inherit_legacy_identity`.
+    """
     if replaced := load_optional_model_json(folder, _REPLACED_FILES).get("files"):
         return list(map(tuple, replaced))
     identities = {file.name: identify_file(file) for file in sorted(folder.glob("*.*"))}
@@ -55,7 +58,7 @@ def fingerprint_model(
     if adapter is not None:
         compute_mode += f", adapter {fingerprint_model(adapter, str(adapter), None, identify)}"
     libraries = [version(name) for name in ("mlx", "mlx-lm")]
-    # A model that version 1 does not correct keeps the key that it had before there were corrections.
+    # Our fixes to mlx-lm change KV values. A model that their first version leaves alone keeps its older key.
     if _CORRECTIONS_VERSION > 1 or may_need_correction(load_optional_model_json(model, "config.json")):
         libraries.append(f"corrections {_CORRECTIONS_VERSION}")
     return _hash([identify(model), libraries, compute_mode])
@@ -68,9 +71,9 @@ class PrefixKeys:
         """`has_state` means that the model has sliding windows or recurrent states."""
         self._tokens = tokens
         self._has_state = has_state
-        self._chain = [""]
+        self._block_hashes = [""]  # Item N is the hash of the first N whole blocks.
         for end in range(BLOCK_TOKENS, len(tokens) + 1, BLOCK_TOKENS):
-            self._chain.append(self._hash_prefix(end))
+            self._block_hashes.append(self._hash_prefix(end))
 
     def blocks(self, length: int) -> list[str]:
         """Return the keys of the full-attention blocks that cover `length` tokens. The last may be partial."""
@@ -89,13 +92,13 @@ class PrefixKeys:
         return keys
 
     def _key(self, kind: Literal["block", "state"], end: int) -> str:
-        digest = self._hash_prefix(end) if end % BLOCK_TOKENS else self._chain[end // BLOCK_TOKENS]
+        digest = self._hash_prefix(end) if end % BLOCK_TOKENS else self._block_hashes[end // BLOCK_TOKENS]
         return f"{kind}-{end}-{digest}"
 
     def _hash_prefix(self, end: int) -> str:
         """Hash the block that ends at `end` together with the hash of all earlier blocks."""
         index = (end - 1) // BLOCK_TOKENS
-        return _hash([self._chain[index], self._tokens[index * BLOCK_TOKENS : end]])
+        return _hash([self._block_hashes[index], self._tokens[index * BLOCK_TOKENS : end]])
 
 
 def is_block(key: str) -> bool:

@@ -2,6 +2,7 @@
 
 A file is named `KEY.MASK`, where the hexadecimal mask has a bit for each layer cache of the full model that it holds.
 After a new split, a rank can therefore use any files that together cover its layers.
+A key names either a block (a range of tokens in the full-attention layers) or a state (all other layers, whole).
 """
 
 import time
@@ -29,11 +30,11 @@ _MAX_WAIT_SECONDS = 2.0
 
 
 def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved: int) -> None:
-    """Mark `keys` as used, and queue those after the first `n_saved` that are missing.
+    """Mark the files of `keys` as used, and queue writes for the missing ones, skipping the first `n_saved` keys.
 
-    A state key must be at the caches' current position.
+    It stops early at the size limit or if the disk is slow. A state key must be at the caches' current position.
     """
-    names = [f"{key}.{_mask(layers):x}" for key in keys]
+    names = [f"{key}.{_layer_mask(layers):x}" for key in keys]
     deadline = time.monotonic() + _MAX_WAIT_SECONDS
     remaining_bytes = files.limit_bytes
     entries = list(zip(keys, names, files.touch(names), strict=True))
@@ -50,34 +51,37 @@ def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved:
 
 def find_files(files: CacheFiles, layers: Layers) -> dict[str, list[str]]:
     """Map each key whose files cover all of `layers` to the names of those files."""
-    own_mask = _mask(layers)
+    own_mask = _layer_mask(layers)
     masks_by_key = defaultdict[str, list[int]](list)
     for name in files.list_names():
         key, _, suffix = name.partition(".")
-        with suppress(ValueError, IndexError):  # Not a file of ours.
-            key_positions(key)
+        with suppress(ValueError, IndexError):
+            key_positions(key)  # Raises for a file that is not ours.
             masks_by_key[key].append(int(suffix, 16))
-    found = {}
+    names_by_key = {}
     for key, masks in masks_by_key.items():
-        missing = own_mask
+        uncovered_mask = own_mask
         names = []
         # Prefer the files whose layers differ least from this rank's.
         for mask in sorted(masks, key=lambda mask: (mask ^ own_mask).bit_count()):
-            if mask & missing:
-                missing &= ~mask
+            if mask & uncovered_mask:
+                uncovered_mask &= ~mask
                 names.append(f"{key}.{mask:x}")
-        if not missing:
-            found[key] = names
-    return found
+        if not uncovered_mask:
+            names_by_key[key] = names
+    return names_by_key
 
 
 def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
-    """Fill the empty caches `layers` from `keys`. Return False if a file is missing or damaged."""
-    found = find_files(files, layers)
+    """Fill the empty caches `layers` from the files of `keys`. Return False if a file is missing or damaged.
+
+    States are assigned directly. Blocks are first assembled in one host buffer per layer.
+    """
+    names_by_key = find_files(files, layers)
     length = key_positions(keys[-1]).stop
-    is_intact = all(key in found for key in keys)
-    arrays: dict[int, Any] = {}
-    wanted = [(key, name) for key in keys for name in found.get(key, ())]
+    is_intact = all(key in names_by_key for key in keys)
+    host_buffers: dict[int, Any] = {}
+    wanted = [(key, name) for key in keys for name in names_by_key.get(key, ())]
     files.touch([name for _, name in wanted])
     for key, name in wanted:
         # Read on after a failure, so that the next save replaces every damaged file.
@@ -90,21 +94,21 @@ def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
                 continue
             if is_block(key):
                 tree = _upgrade_block(saved, layers[index])
-                if index not in arrays:
-                    arrays[index] = tree_map(partial(_allocate, length), tree)
-                tree_map(partial(_copy_block, key_positions(key)), arrays[index], tree)
+                if index not in host_buffers:
+                    host_buffers[index] = tree_map(partial(_allocate_like, length), tree)
+                tree_map(partial(_copy_block, key_positions(key)), host_buffers[index], tree)
             else:
                 layers[index].state = to_device(saved)
     # Move the assembled keys and values to the device, freeing the host's copy layer by layer.
-    while is_intact and arrays:
-        index, tree = arrays.popitem()
+    while is_intact and host_buffers:
+        index, tree = host_buffers.popitem()
         layers[index].keys, layers[index].values = to_device(tree)
         layers[index].offset = length
     mx.eval(cache_state(list(layers.values())))
     return is_intact
 
 
-def _mask(layers: Layers) -> int:
+def _layer_mask(layers: Layers) -> int:
     return sum(1 << index for index in layers)
 
 
@@ -118,12 +122,13 @@ def _select_block(layers: Layers, positions: slice) -> list[tuple[int, Any]]:
 
 
 def _select_states(layers: Layers) -> list[tuple[int, Any]]:
+    """Return (layer index, a compact copy of its state) for each sliding-window or recurrent layer."""
     stateful = {index: leaf for index, leaf in layers.items() if not keeps_all_positions(leaf)}
     return list(zip(stateful, cache_state(compact_checkpoint(list(stateful.values()))), strict=True))
 
 
 def _upgrade_block(block: Any, leaf: Any) -> Any:
-    """Convert a quantized block of 0.3.0, which has biases, and return any other as it is."""
+    """Convert a quantized block saved by exo 0.3.0, which has extra bias arrays. Return any other block as it is."""
     if not isinstance(leaf, QuantizedCache) or len(block[0]) == len(leaf.parts):
         return block
     return _to_host([requantize(affine, leaf.level_bits) for affine in to_device(block)])
@@ -133,7 +138,7 @@ def _to_host(tree: Any) -> Any:
     return decode_tree(memoryview(b"".join(encode_tree(tree))))
 
 
-def _allocate(length: int, block: HostArray) -> HostArray:
+def _allocate_like(length: int, block: HostArray) -> HostArray:
     *outer, _, width = block.bits.shape
     return HostArray(np.empty((*outer, length, width), block.bits.dtype), block.dtype)
 

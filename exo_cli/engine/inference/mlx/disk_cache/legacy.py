@@ -21,7 +21,7 @@ def read_legacy_prefixes(
 ) -> Iterator[tuple[list[int], PromptCache]]:
     """Yield (tokens, lazily loaded cache) pairs, least recently used first, and delete corrupt files.
 
-    The fast kernels also read what the exact kernels saved.
+    If nothing was saved in a fast `compute_mode`, the files of the same mode with exact kernels are read instead.
     """
     files: list[Path] = []
     for mode in (compute_mode, compute_mode.replace(FAST_KERNELS_MODE, "")):

@@ -58,6 +58,7 @@ class EmbeddingEngine:
             raise EngineError("the mlx-embedding engine cannot split a model", "no_ring")
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
+        """Load the tokenizer and weights. On a CPU, compute in float32 and install exo's kernels if there are any."""
         device.set_wired_limit()
         check_device(self._config)
         _configure_allocator()
@@ -117,7 +118,7 @@ class EmbeddingEngine:
 
 
 def _configure_allocator() -> None:
-    """Keep freed activations for reuse. Page faults otherwise take a tenth of the time on a CPU."""
+    """Make the allocator keep freed activations for reuse. Page faults otherwise take a tenth of a CPU's time."""
     if device.on_gpu() or sys.platform != "linux":
         mx.set_cache_limit(_BUFFER_CACHE_BYTES)
     else:

@@ -43,7 +43,7 @@ class EmbeddingModel:
             raise EngineError(f"cannot load {folder}: {error!s:.300}", "bad_model") from error
 
     def forward(self, inputs: Sequence[TokenizedInput]) -> Array:
-        """Return float32 [B, D] for a batch of inputs."""
+        """Return float32 [B, D] for a batch of inputs: the pooled and projected vectors, or a reranker's logits."""
         max_length = max(len(item.token_ids) for item in inputs)
         batch = np.zeros((3, len(inputs), max_length), np.int32)  # Token IDs, type IDs and mask, right-padded.
         for row, item in enumerate(inputs):
@@ -60,6 +60,7 @@ class EmbeddingModel:
         return np.array(vectors.astype(mx.float32))
 
     def _load_network(self, folder: Path, config: dict[str, Any]) -> Any:
+        """Build mlx-vlm's encoder or reranker, and assign its lazy weights. `dense` lists its output projections."""
         module = import_mlx_vlm(f"models.{EMBEDDING_MODULES[self._family]}")
         model_class = module.SequenceClassificationModel if self._is_reranker else module.Model
         network = model_class(module.ModelConfig.from_dict(config))
@@ -71,7 +72,7 @@ class EmbeddingModel:
                 for name, value in stored.items()
             }
         )
-        if "dense.0.weight" not in weights:  # MLX conversions keep the projections in the main file.
+        if "dense.0.weight" not in weights:  # Only MLX conversions have them here; see `_load_modules`.
             network.dense = []
         if quantization := config.get("quantization"):
             quantize_modules(network, quantization, weights)
@@ -91,10 +92,10 @@ class EmbeddingModel:
             if not is_inside_model:
                 raise ValueError(f"{MODULES_FILE} has the invalid path {module['path']!a}")
             if class_name == "Pooling":
-                # MLX conversions may lack this file. Only for a decoder does the architecture imply the mode.
+                # An encoder needs this file. A decoder, whose MLX conversion may lack it, has a default pooling mode.
                 if self._family in ENCODER_MODULES or (path / CONFIG).is_file():
                     self._pooling = load_model_json(path, CONFIG)
-            elif class_name == "Dense" and not self.normalize:
+            elif class_name == "Dense" and not self.normalize:  # A projection after Normalize is unsupported.
                 if not has_projections:
                     self.network.dense += _load_dense(path)
             elif class_name == "Normalize":
@@ -127,6 +128,7 @@ def _apply_sliding_windows(backbone: Any, config: dict[str, Any]) -> None:
 
 
 def _load_dense(folder: Path) -> list[Any]:
+    """Load a sentence-transformers Dense module, and return its linear layer and activation."""
     config = load_model_json(folder, CONFIG)
     activation = str(config["activation_function"]).rpartition(".")[2]
     if activation not in _DENSE_ACTIVATIONS:

@@ -14,6 +14,7 @@ class InputTokenizer(InputEncoder):
     """Follows a model's `tokenizer.json`, and the prompts and casing of its sentence-transformers files."""
 
     def __init__(self, folder: Path, max_tokens: int, vocab_size: int) -> None:
+        """Load the tokenizer and its settings. Raises EngineError if it is damaged or `max_tokens` is too small."""
         try:
             self._tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
         except Exception as error:  # tokenizers raises plain Exception.
@@ -50,7 +51,10 @@ class InputTokenizer(InputEncoder):
         return head.lower() if self._lowercase else head, is_cut
 
     def _prepare_query(self, query: str) -> tuple[str, bool]:
-        """Cut a query to the context, because tokenizers pairs each overflowing part with each one of the document."""
+        """Cut a query to the context, and return it and whether it was cut.
+
+        Otherwise `tokenizers` would pair every overflowing part of the query with every part of the document.
+        """
         text, is_cut = self._prepare(query)
         encoding = self._tokenizer.encode(text, add_special_tokens=False)
         if not encoding.overflowing:

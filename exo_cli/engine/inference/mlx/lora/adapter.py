@@ -1,5 +1,6 @@
 """Apply an adapter to one rank's part of a model."""
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path
@@ -32,7 +33,7 @@ _UNTIED_HEAD = "untied_head"
 """The backbone's module for an LM head that the adapter has separated from the embedding."""
 
 
-def _read_template(folder: Path) -> str:
+def _read_chat_template(folder: Path) -> str:
     return read_chat_templates(folder, load_optional_model_json(folder, "tokenizer_config.json"))[0].strip()
 
 
@@ -40,7 +41,10 @@ class Adapter:
     """A LoRA adapter. Call `bind` before the model's weights are evaluated, and `attach` once its modules are final."""
 
     def __init__(self, folder: Path, base: ModelDirectory) -> None:
-        """Raises EngineError unless the base model's architecture is natively supported and the template usable."""
+        """Select the tokenizer: the adapter's if it is complete, and otherwise the base model's.
+
+        Raises EngineError for an unsupported architecture, or a changed chat template without a tokenizer.
+        """
         if not base.is_native:
             raise EngineError(
                 f"adapters cannot be applied to the architecture of {base.path.name}", "unsupported_model"
@@ -50,7 +54,7 @@ class Adapter:
         # Fine-tuning may have changed the chat template or the special tokens.
         has_tokenizer = all((folder / name).is_file() for name in ("tokenizer.json", "tokenizer_config.json"))
         self.tokenizer_path = folder if has_tokenizer else base.path
-        if not has_tokenizer and _read_template(folder) not in ("", _read_template(base.path)):
+        if not has_tokenizer and _read_chat_template(folder) not in ("", _read_chat_template(base.path)):
             raise EngineError(
                 f"{folder.name} has its own chat template but no complete tokenizer: "
                 f"copy tokenizer.json and tokenizer_config.json from {base.path}",
@@ -86,6 +90,8 @@ class Adapter:
             update = _materialize(update)
             attach_update(modules[path], update)
             self.size_bytes += update.a.nbytes + update.b.nbytes
+
+        # A tied model computes its logits with `embedding.as_linear`, so updates to its LM head go there.
         head = parts.backbone.get(_UNTIED_HEAD, embedding)
         head_updates = [_materialize(update) for update in self._tied_head_updates]
         if head_updates:
@@ -108,9 +114,11 @@ class Adapter:
             raise ValueError("the model's queries and keys are permuted (rope_traditional), as in a GGUF file")
         layers = parts.backbone.layers
         embedding_name = parts.architecture.embedding_name
+        # The modules of other ranks are placeholders, which are not instances of nn.Module.
         is_first_rank = isinstance(getattr(parts.backbone, embedding_name), nn.Module)
 
         def layer_index(name: str) -> int | None:
+            """Return the index of the decoder layer that a tensor belongs to, or None if it is in none."""
             match = None if is_unused_weight(name) else LAYER_PATTERN.search(name)
             if match and int(match[1]) < len(layers):
                 return int(match[1])
@@ -118,50 +126,51 @@ class Adapter:
 
         def is_local(name: str) -> bool:
             index = layer_index(name)
-            if index is None:  # The first rank also takes, and so rejects, the tensors that belong to no rank.
+            if index is None:  # The first rank takes all tensors outside the layers, and rejects unknown ones.
                 return is_first_rank
             return isinstance(layers[index], nn.Module)
 
         local = {name.removeprefix("base_model.model."): tensor for name, tensor in tensors.items() if is_local(name)}
         mx.eval(local)  # Metal aborts a command buffer that waits for the disk.
-        updates, others = pair_factors(local, config, embedding_name)
-        _replace_embeddings(model, others)
+        updates, full_weights = pair_factors(local, config, embedding_name)
+        _replace_embeddings(model, full_weights)
+
         by_layer = defaultdict[int | None, dict[str, StoredUpdate]](dict)
         for stored in updates:
             index = layer_index(stored.name)
-            path_in_layer = stored.name if index is None else LAYER_PATTERN.split(stored.name, 1)[2]
+            path_in_layer = stored.name if index is None else LAYER_PATTERN.split(stored.name, maxsplit=1)[-1]
             by_layer[index][path_in_layer] = stored
         paths = {id(module): path for path, module in model.named_modules()}
         interleaved = find_model_fixes(model).interleaves_gate_up
         for index, by_path in by_layer.items():
             if index is None:
                 for stored in by_path.values():
-                    self._add_outer_update(model, stored, paths)
+                    self._add_non_layer_update(model, stored, paths)
             else:
                 self._add_layer_updates(layers[index], by_path, paths, interleaved=interleaved)
 
     def _add_layer_updates(
         self, layer: Any, by_path: Mapping[str, StoredUpdate], paths: Mapping[int, str], *, interleaved: bool
     ) -> None:
-        """Add the updates of one decoder layer. `paths` gives the path of each module by its ID."""
+        """Record one decoder layer's updates for `attach`. `paths` maps `id(module)` to its path in the model."""
         for name, module, update in convert_layer(layer, by_path, interleaved=interleaved):
             _check_update(name, module, update)
             if is_adaptable(module):
                 self._add_update(name, paths[id(module)], update)
-            else:  # A router that uses its weight directly. PEFT also merges this update.
+            else:  # A router reads its weight directly, so merge the update into it, as PEFT does.
                 module.weight = (module.weight + update.b @ update.a).astype(module.weight.dtype)
 
     def _add_update(self, name: str, path: str, update: LowRankUpdate) -> None:
         if self._updates.setdefault(path, update) is not update:
             raise ValueError(f"{name} is the second update to {path}")
 
-    def _add_outer_update(self, model: Any, stored: StoredUpdate, paths: Mapping[int, str]) -> None:
-        """Add an update to a module outside the decoder layers."""
+    def _add_non_layer_update(self, model: Any, stored: StoredUpdate, paths: Mapping[int, str]) -> None:
+        """Record an update to the embedding, the LM head or another linear module outside the decoder layers."""
         parts = get_model_parts(model)
         leaf = _leaf_name(stored.name)
         update = stored.scaled()
         embedding = parts.backbone[parts.architecture.embedding_name]
-        head = parts.language_model.get(_HEAD)
+        head = parts.language_model.get(_HEAD)  # None if it is tied to the embedding.
         modules_by_name = {parts.architecture.embedding_name: embedding, _HEAD: head or embedding}
         module = modules_by_name.get(leaf)
         if module is None and isinstance(parts.backbone.get(leaf), nn.Linear | nn.QuantizedLinear):
@@ -170,20 +179,23 @@ class Adapter:
         targets_tied_head = leaf == _HEAD and head is None
         if not targets_tied_head:
             self._add_update(stored.name, paths[id(module)], update)
-        # mlx-lm adapts both uses of a tied embedding, and PEFT only the named one.
-        if head is None and module is embedding and (leaf == _HEAD or not stored.config.is_peft):
+        # In mlx-lm, an update to a tied embedding also applies to the head. In PEFT, it applies only where named.
+        is_tied_embedding = head is None and module is embedding
+        if is_tied_embedding and (targets_tied_head or not stored.config.is_peft):
             self._tied_head_updates.append(update)
 
 
 def _leaf_name(path: str) -> str:
+    """Return the last component of a module's path, or "" if the module is not part of the language model."""
     return "" if is_unused_weight(path) else path.rpartition(".")[2]
 
 
 def _check_update(name: str, module: Any, update: LowRankUpdate) -> None:
     """Raise ValueError unless the module can take an update, and the update has the shape of its weight."""
-    is_router = type(module).__name__ == "MoEGate" and "weight" in module and "scales" not in module
-    if not is_adaptable(module) and not is_router:
+    is_unquantized_router = type(module).__name__ == "MoEGate" and "weight" in module and "scales" not in module
+    if not is_adaptable(module) and not is_unquantized_router:
         raise ValueError(f"{name} is not a linear layer of the language model")
+    # The shape of `b @ a` is [(E,) O, I]. Factors that have an axis E of experts or heads must agree on it.
     expert_shapes = [factor.shape[:-2] for factor in (update.a, update.b) if factor.ndim > 2]
     shape = *max(expert_shapes, default=()), update.b.shape[-2], update.a.shape[-1]
     if shape != weight_shape(module) or len(set(expert_shapes)) > 1:
@@ -196,16 +208,19 @@ def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
     backbone = parts.backbone
     embedding_name = parts.architecture.embedding_name
     is_tied = _HEAD not in parts.language_model
-    # `base_layer` is the weight under an update, which stays tied. A module of `modules_to_save` is an untied copy.
+    # PEFT saves the weight under a LoRA update as `base_layer`, which stays tied. Any other tensor is a fully
+    # trained copy (`modules_to_save`), which unties the head from the embedding.
     base_layers_first = sorted(tensors, key=lambda name: ".base_layer." not in name)
     for name in base_layers_first:
         leaf = _leaf_name(name.removesuffix(".weight").removesuffix(".base_layer"))
         if leaf not in {embedding_name, _HEAD} or not name.endswith(".weight"):
             raise ValueError(f"unsupported tensor {name}")
         if is_tied and ".base_layer." not in name:
-            backbone.setdefault(_UNTIED_HEAD, backbone[embedding_name])
+            backbone.setdefault(_UNTIED_HEAD, backbone[embedding_name])  # The head keeps the weight that was shared.
         elif is_tied:
             leaf = embedding_name
+
+        # Replace the module with an unquantized one that holds the tensor.
         is_linear = leaf == _HEAD and not is_tied
         if is_linear:
             parent, key = parts.language_model, _HEAD
@@ -216,7 +231,7 @@ def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
         old = parent[key]
         if tensors[name].shape != weight_shape(old):
             raise ValueError(f"{name} has shape {tensors[name].shape}, but the model's has {weight_shape(old)}")
-        dtype = old.get("scales", old.weight).dtype
+        dtype = old.get("scales", old.weight).dtype  # A quantized module computes in the dtype of its scales.
         new = nn.Linear(1, 1, bias=False) if is_linear else nn.Embedding(1, 1)
         parent[key] = new
         new.weight = tensors[name].astype(dtype if mx.issubdtype(dtype, mx.floating) else mx.bfloat16)
@@ -225,7 +240,7 @@ def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
 
 
 def _slice_update(update: LowRankUpdate, cut: Cut) -> LowRankUpdate:
-    """Cut A's inputs, B's outputs, or the heads of each factor that has them."""
+    """Slice an update as `cut` sliced its weight: A for the input axis, B for the output axis, and both for heads."""
 
     def slice_factor(factor: mx.array, feature_axis: int) -> mx.array:
         cuts_heads = cut.axis == 0 and factor.ndim == 3
@@ -237,10 +252,10 @@ def _slice_update(update: LowRankUpdate, cut: Cut) -> LowRankUpdate:
 
 
 def _materialize(update: LowRankUpdate) -> LowRankUpdate:
-    """Evaluate the factors as contiguous arrays. Where their axes match, pad the rank to `RANK_MULTIPLE`."""
+    """Evaluate the factors as contiguous arrays. With equal `ndim`, pad the rank to a multiple of `RANK_MULTIPLE`."""
     if update.a.ndim == update.b.ndim:
         rank = update.a.shape[-2]
-        update = pad_rank(update, rank + -rank % RANK_MULTIPLE)
+        update = pad_rank(update, math.ceil(rank / RANK_MULTIPLE) * RANK_MULTIPLE)
     update = LowRankUpdate(mx.contiguous(update.a), mx.contiguous(update.b))
     mx.eval(update.a, update.b)
     return update

@@ -33,7 +33,7 @@ def is_adaptable(module: Any) -> bool:
 
 
 def attach_update(module: Any, update: LowRankUpdate) -> None:
-    """Make calls to a module include `update`."""
+    """Make calls to a module include `update`. Experts that run on exo's CPU kernels also use those for the update."""
     module.lora = update
     forward = _select_forward(type(module))
     if forward is _experts_forward and hasattr(module, "cpu_matmul"):
@@ -57,7 +57,7 @@ def _linear_forward(self: Any, inner: patches.Method, x: mx.array) -> mx.array:
 
 
 def _row_parallel_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.array:
-    """Add this rank's part of the update before the all-reduce, so that the update needs none of its own."""
+    """Run a row-parallel linear layer, adding this rank's part of the update before the layer's one all-reduce."""
     if hasattr(self, "cpu_matmul"):
         out = self.cpu_matmul(x)
     elif "scales" in self:
@@ -72,6 +72,7 @@ def _row_parallel_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.
 def _experts_forward(
     self: Any, inner: patches.Method, x: mx.array, indices: mx.array, sorted_indices: bool = False
 ) -> mx.array:
+    """Run the experts that `indices` selects, and add each one's update."""
     hidden = mx.gather_mm(x.astype(mx.float32), self.lora.a.swapaxes(-1, -2), rhs_indices=indices)
     delta = mx.gather_mm(hidden, self.lora.b.swapaxes(-1, -2), rhs_indices=indices)
     return _add(inner(x, indices, sorted_indices=sorted_indices), delta)
@@ -80,8 +81,9 @@ def _experts_forward(
 def _experts_forward_on_kernels(
     self: Any, inner: patches.Method, x: mx.array, indices: mx.array, sorted_indices: bool = False
 ) -> mx.array:
-    down, up = self.lora_matmuls
-    delta = up.gather_matmul(down.gather_matmul(x, indices), indices)
+    """Do the same as `_experts_forward`, with exo's CPU kernels."""
+    matmul_a, matmul_b = self.lora_matmuls
+    delta = matmul_b.gather_matmul(matmul_a.gather_matmul(x, indices), indices)
     return _add(inner(x, indices, sorted_indices=sorted_indices), delta)
 
 
@@ -101,6 +103,7 @@ def _tied_head_forward(self: Any, inner: patches.Method, x: mx.array) -> mx.arra
 
 
 def _select_forward(module_type: type) -> Any:
+    """Return the `__call__` override that adds an update to this type of module, or None if there is none."""
     switches = import_model_module("switch_layers")
     mla = import_model_module("mla")
     forwards = {

@@ -39,7 +39,10 @@ class StoredUpdate:
 def pair_factors(
     tensors: Mapping[str, mx.array], config: AdapterConfig, embedding_name: str
 ) -> tuple[list[StoredUpdate], dict[str, mx.array]]:
-    """Return an adapter's updates and its other tensors. Raises ValueError for a factor without a matching partner."""
+    """Pair each module's A and B factors, from PEFT's or mlx-lm's format. Return the pairs and all other tensors.
+
+    Raises ValueError for a factor without a matching partner.
+    """
     factors = defaultdict[str, dict[str, mx.array]](dict)
     others = dict[str, mx.array]()
     for name, tensor in tensors.items():
@@ -60,10 +63,10 @@ def pair_factors(
             raise ValueError(f"{name} needs two matrices, A and B")
         a = pair["a"]
         b = pair["b"]
-        if not config.is_peft and a.ndim == 2:
+        if not config.is_peft and a.ndim == 2:  # mlx-lm stores A as [I, R] and B as [R, O].
             a = a.T
             b = b.T
-        if name.rpartition(".")[2] == embedding_name:  # Its inputs are the rows of its weight.
+        if name.rpartition(".")[2] == embedding_name:  # An embedding's weight is [I, O], so transpose `b @ a`.
             a, b = b.T, a.T
         if a.shape[-2] != b.shape[-1] or not a.size or not b.size:
             raise ValueError(f"the ranks of A and B differ in {name}")
@@ -75,31 +78,31 @@ def weight_shape(module: Any) -> tuple[int, ...]:
     """Return the shape of a module's weight before any quantization."""
     *outer, columns = module.weight.shape
     if "scales" in module:
-        columns = columns * 32 // module.bits
+        columns = columns * 32 // module.bits  # Quantized values are packed into uint32.
     return *outer, columns
 
 
 def convert_layer(
     layer: Any, updates: Mapping[str, StoredUpdate], *, interleaved: bool
 ) -> Iterator[tuple[str, Any, LowRankUpdate]]:
-    """Yield (name in the adapter, module or None, update), given the updates by their path within `layer`.
+    """Match a layer's updates, keyed by their path within it, to mlx-lm's modules. Yield (name, module, update).
 
-    This does for low-rank factors what the architectures' `sanitize` does for weights. `interleaved` is whether the
-    rows of a fused `gate_up_proj` alternate.
+    As `sanitize` does for weights, this stacks separate experts, and splits fused experts and MLA's `kv_b_proj`.
+    `module` is None if nothing matches. `interleaved` is whether the rows of a fused `gate_up_proj` alternate.
     """
     experts = next((module for module in layer.modules() if type(module).__name__ in {"SwitchGLU", "SwitchMLP"}), None)
     by_projection = defaultdict[str, dict[int, StoredUpdate]](dict)
     fused = list[StoredUpdate]()
     for path, stored in updates.items():
-        parent, _, leaf = path.rpartition(".")
-        attention = _find_module(layer, parent)
+        parent_path, _, leaf = path.rpartition(".")
+        parent = _find_module(layer, parent_path)
         if experts is not None and (match := _EXPERT.fullmatch(path)):
             expert_index, projection = match.groups()
             by_projection[projection][int(expert_index)] = stored
         elif experts is not None and "down_proj" in experts and _FUSED_EXPERTS.fullmatch(path):
             fused.append(stored)
-        elif leaf == "kv_b_proj" and attention is not None and "embed_q" in attention:
-            yield from _split_latent_projection(attention, stored)
+        elif leaf == "kv_b_proj" and parent is not None and "embed_q" in parent:
+            yield from _split_latent_projection(parent, stored)
         else:
             yield stored.name, _find_module(layer, path), stored.scaled()
     for projection, by_expert in by_projection.items():
@@ -107,10 +110,11 @@ def convert_layer(
         first_name = next(iter(by_expert.values())).name
         yield first_name, module, _stack_experts(module, by_expert)
     for stored in fused:
-        yield from _split_fused_experts(experts, stored, is_alone=len(fused) == 1, interleaved=interleaved)
+        yield from _split_fused_experts(experts, stored, is_only_update=len(fused) == 1, interleaved=interleaved)
 
 
 def _find_module(module: Any, path: str) -> Any:
+    """Return the submodule at a dotted `path`, also trying `_MODULE_ALIASES`, or None. MLX modules are dicts."""
     for name in path.split("."):
         module = module.get(name, module.get(_MODULE_ALIASES.get(name))) if isinstance(module, dict) else None
     return module if isinstance(module, dict) else None
@@ -118,7 +122,7 @@ def _find_module(module: Any, path: str) -> Any:
 
 def _stack_experts(module: Any, by_expert: Mapping[int, StoredUpdate]) -> LowRankUpdate:
     """Stack the updates of separate experts, padding ranks and absent experts with zeros."""
-    n_experts, rows, columns = (0, 0, 0) if module is None else weight_shape(module)
+    n_experts, rows, columns = (0, 0, 0) if module is None else weight_shape(module)  # None fails the check below.
     rank = max(stored.a.shape[0] for stored in by_expert.values())
     a = [mx.zeros((rank, columns))] * n_experts
     b = [mx.zeros((rows, rank))] * n_experts
@@ -138,19 +142,20 @@ def pad_rank(update: LowRankUpdate, rank: int) -> LowRankUpdate:
 
 
 def _split_fused_experts(
-    experts: Any, stored: StoredUpdate, *, is_alone: bool, interleaved: bool
+    experts: Any, stored: StoredUpdate, *, is_only_update: bool, interleaved: bool
 ) -> Iterator[tuple[str, Any, LowRankUpdate]]:
-    """Convert an update to transformers 5's `gate_up_proj` or `down_proj`, which only the shapes tell apart.
+    """Convert an update to transformers 5's fused experts into updates to mlx-lm's gate and up, or down, projections.
 
-    PEFT stores A as [E * R, I] and B as [O, R * E]. Some versions swap I and O, so a square update is accepted only
-    along with the layer's other one, whose shape shows the order.
+    Only its shape tells whether it is for `gate_up_proj` or `down_proj`. PEFT stores A as [E * R, I] and B as
+    [O, R * E], but some versions swap I and O. So a square update needs the layer's other update to confirm the order.
     """
     n_experts, hidden_size, inner_size = weight_shape(experts.down_proj)
     rows = stored.b.shape[0]
     columns = stored.a.shape[1]
     parameters_by_shape = {(2 * inner_size, hidden_size): "gate_up_proj", (hidden_size, inner_size): "down_proj"}
     parameter = parameters_by_shape.get((rows, columns))
-    if parameter is None or stored.a.shape[0] % n_experts or (is_alone and rows == columns):
+    is_ambiguous = is_only_update and rows == columns
+    if parameter is None or stored.a.shape[0] % n_experts or is_ambiguous:
         raise ValueError(f"{stored.name} has an unknown layout of experts; save it with a current version of PEFT")
     a = stored.a.reshape(n_experts, -1, columns)
     b = stored.b.reshape(rows, -1, n_experts).transpose(2, 0, 1)
@@ -164,7 +169,10 @@ def _split_fused_experts(
 
 
 def _split_latent_projection(attention: Any, stored: StoredUpdate) -> Iterator[tuple[str, Any, LowRankUpdate]]:
-    """Split an update to MLA's `kv_b_proj` by head. mlx-lm absorbs the transposed key half into the queries."""
+    """Split an update to MLA's `kv_b_proj` into per-head updates to mlx-lm's `embed_q` and `unembed_out`.
+
+    `embed_q` is the key half, transposed because it is absorbed into the queries. `unembed_out` is the value half.
+    """
     n_heads, _, key_size = weight_shape(attention.embed_q)
     if stored.b.shape[0] != n_heads * (key_size + weight_shape(attention.unembed_out)[1]):
         raise ValueError(f"{stored.name} has another shape than the model's")

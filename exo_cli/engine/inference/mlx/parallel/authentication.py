@@ -18,7 +18,7 @@ def authenticate_group(group: mx.distributed.Group, key: Secret) -> None:
     nonce = secrets.token_bytes(_NONCE_BYTES)
     try:
         nonces = _all_gather(group, nonce)
-        nonces[rank] = nonce  # Neighbors must not be able to replay the nonces of an earlier group.
+        nonces[rank] = nonce  # Do not trust the copy that came back: it could replay an earlier challenge.
         challenge = b"".join(nonces)
         expected = [
             hmac.digest(key.key, b"exo rank %d " % prover + challenge, "sha256") for prover in range(group.size())

@@ -50,6 +50,7 @@ class MlxChannel(Channel):
         self._async_stream = mx.new_stream(mx.cpu)
 
     def send(self, arrays: Sequence[mx.array], *, blocking: bool) -> None:
+        """Send at least one array to the next rank. Sends run in order, so blocking waits only for the last."""
         stream = None if blocking else self._async_stream
         for array in arrays:
             sent = mx.distributed.send(array, self._next, group=self.group, stream=stream)
@@ -78,17 +79,17 @@ class TlsChannel(Channel):
         from exo_cli.engine.net.ring_link import RingLink
 
         self._size = len(addresses)
-        self._unread = memoryview(b"")
+        self._unread = memoryview(b"")  # The rest of the last message, which may hold several arrays.
         self._spin_seconds = 0.0 if device.on_gpu() else _CPU_SPIN_SECONDS
         # Rank 0 queues replies, so that the last rank never blocks. Other ranks apply backpressure to prefill.
-        buffer = 0 if rank else _MAX_REPLIES_PER_RANK * self._size
-        own = split_ring_address(addresses[rank % self._size])
-        following = split_ring_address(addresses[(rank + 1) % self._size])
+        max_queued_frames = _MAX_REPLIES_PER_RANK * self._size if rank == 0 else 0
+        own_address = split_ring_address(addresses[rank % self._size])
+        next_address = split_ring_address(addresses[(rank + 1) % self._size])
         keys = derive_hop_keys(key, addresses, rank)
         try:
-            self._link = RingLink(own, following, keys, buffer, is_interrupted)
+            self._link = RingLink(own_address, next_address, keys, max_queued_frames, is_interrupted)
             self._link.wait_connected(_TLS_CONNECT_SECONDS)
-            # The planner starts the last rank only while all others are still connecting.
+            # Wait for all ranks: the last one is started only while all others still report that they are connecting.
             self.all_agree(True)
         except (ExoError, OSError) as error:
             raise join_error(addresses, rank, error) from error
@@ -97,13 +98,16 @@ class TlsChannel(Channel):
         self._link.send(b"".join(memoryview(cast("bytes", array)).tobytes() for array in arrays))
 
     def receive(self, shape: tuple[int, ...], dtype: mx.Dtype) -> mx.array:
+        """Read the next array from the current message, or wait for a new message if that one is used up."""
         data = self._unread or self._link.receive(self._spin_seconds)
         size = math.prod(shape) * dtype.size
         self._unread = data[size:]
+        # NumPy has no bfloat16, so read integers of the same size.
         array = mx.array(np.frombuffer(data[:size], f"i{dtype.size}").reshape(shape))
         return array if array.dtype == dtype else array.view(dtype)
 
     def all_agree(self, vote: bool) -> bool:
+        """Pass the AND of the votes so far around the ring. After size - 1 hops, it includes every rank's."""
         for _ in range(self._size - 1):
             self._link.send(bytes([vote]))
             vote &= bool(self._link.receive()[0])
@@ -120,7 +124,7 @@ def split_ring_address(address: str) -> tuple[str, int]:
 
 def derive_hop_keys(key: Secret, addresses: Sequence[str], rank: int) -> tuple[Secret, Secret]:
     """Return the keys of a rank's incoming and outgoing connection."""
-    ports = [split_ring_address(address)[1] for address in addresses]  # The ranks' views of the hosts differ.
+    ports = [split_ring_address(address)[1] for address in addresses]  # Ranks may know a host by other addresses.
     return key.derive_hop_key(ports, rank), key.derive_hop_key(ports, (rank + 1) % len(ports))
 
 

@@ -17,7 +17,7 @@ class JacclChannel(MlxChannel):
 
     def __init__(self, coordinator: str, devices: DeviceMatrix, rank: int) -> None:
         """Block until all ranks have met at `coordinator`, where rank 0 listens on TCP. Raises EngineError."""
-        # Inherited settings would change the topology, and jaccl has unprefixed aliases for ours.
+        # Clear jaccl's inherited variables, with or without MLX_, which could change the topology or override ours.
         inherited = [name for name in os.environ if name.startswith(("JACCL_", "MLX_JACCL_"))]
         for variable in inherited:
             del os.environ[variable]

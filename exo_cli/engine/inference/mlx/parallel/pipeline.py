@@ -25,7 +25,7 @@ def shard_model(_model: Any, _ring: Ring, _shares: Sequence[int] = ()) -> None:
     """Do nothing: pipeline parallelism does not split individual layers."""
 
 
-def _add_stage_time(header: FrameHeader, start_time: float) -> FrameHeader:
+def _record_slowest_stage(header: FrameHeader, start_time: float) -> FrameHeader:
     microseconds = min(round((time.perf_counter() - start_time) * 1e6), _MAX_INT32)
     return replace(header, stage_microseconds=max(header.stage_microseconds, microseconds))
 
@@ -47,10 +47,11 @@ class Leader(LeaderRank):
             self._receive_result()
 
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
+        """Run the first layers and send their output on. Return a function that waits for the last rank's result."""
         start_time = time.perf_counter()
         hidden = self._stage.forward_tokens(tokens, cache)
         mx.eval(hidden, cache_state(cache))
-        self._ring.send(_add_stage_time(header, start_time), hidden)
+        self._ring.send(_record_slowest_stage(header, start_time), hidden)
         result_slot: list[mx.array | EngineError] = []
         if header.needs_logits:
             self._pending_results.append(result_slot)
@@ -81,25 +82,25 @@ class Follower(FollowerRank):
 
     def _handle_compute(self, header: FrameHeader) -> None:
         """Run this stage and send its result or failure onward. The last rank sends only if rank 0 needs logits."""
-        reply = header
+        outgoing = header
         hidden = None
-        if header.op is Op.COMPUTE:
+        if header.op is Op.COMPUTE:  # Otherwise it is an earlier rank's FAILED, which is passed on.
             incoming = self._ring.receive_hidden(header, self._stage.hidden_size)
             try:
                 start_time = time.perf_counter()
                 hidden = None if self._failure else self._run_layers(incoming, header)
-                reply = _add_stage_time(header, start_time)
-            except Exception as error:  # The other ranks block until this one sends something.
+                outgoing = _record_slowest_stage(header, start_time)
+            except Exception as error:  # Send FAILED instead, or the other ranks would block forever.
                 self._failure = error
             if self._failure is not None:
-                reply = FrameHeader(Op.FAILED, self._ring.rank, needs_logits=header.needs_logits)
+                outgoing = FrameHeader(Op.FAILED, self._ring.rank, needs_logits=header.needs_logits)
         if not self._is_last_rank:
-            self._ring.send(reply, hidden)
+            self._ring.send(outgoing, hidden)
         elif header.needs_logits:
             if hidden is not None:
-                reply = replace(reply, rows=len(hidden), positions=1)
+                outgoing = replace(outgoing, rows=len(hidden), positions=1)
             # Rank 0 may also be sending, so a blocking send could deadlock.
-            self._ring.send(reply, hidden, blocking=False)
+            self._ring.send(outgoing, hidden, blocking=False)
 
     def _run_layers(self, incoming: mx.array, header: FrameHeader) -> mx.array:
         """Run this rank's layers and return the hidden states. The last rank returns only those that need logits."""

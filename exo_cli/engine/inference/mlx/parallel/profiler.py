@@ -24,8 +24,8 @@ class RankProfiler:
         self.task_ids.add(task_id)
 
     def annotate(self, outputs: Iterator[tuple[str, EngineOutput]]) -> Iterator[tuple[str, EngineOutput]]:
-        """Pass on the outputs of a scheduler step, after the step has finished using the ring."""
-        for task_id, output in list(outputs):
+        """Yield a scheduler step's outputs, adding the ranks' times to the result of the last benchmark request."""
+        for task_id, output in list(outputs):  # Finish the step first, because stopping the timers uses the ring.
             if task_id in self.task_ids and isinstance(output, GenerationResult | Exception):
                 yield task_id, self._finish_request(task_id, output)
             else:

@@ -12,7 +12,9 @@ class RankTimer:
 
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self._clock = clock
-        self._is_running = self._is_valid = self._collectives_timed = False
+        self._is_running = False
+        self._is_valid = False  # Whether every wait since `start` could be timed.
+        self._collectives_timed = False
         self._start_time = self._wait_seconds = 0.0
 
     def start(self) -> None:

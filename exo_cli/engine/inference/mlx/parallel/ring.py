@@ -5,7 +5,7 @@ travel around the ring, so every rank holds the same requests in the same order.
 sends END and all ranks return to waiting on their supervisor pipes.
 
 A frame is a `FrameHeader`, followed by hidden states for COMPUTE. MLX does not check that sender and receiver agree on
-a dtype, so the header records it.
+a dtype, so the header records it. The generic fields of a header depend on its `Op`; see `FrameHeader`.
 """
 
 import json
@@ -106,12 +106,17 @@ class FrameHeader:
     stage_microseconds: int = 0
     scores_prompt: int = 0
 
+    @property
+    def is_prefill(self) -> bool:
+        """Whether a COMPUTE frame runs on an unbatched cache, as prefill does, and not on a decode batch."""
+        return self.target != 0
+
     def select_outputs(self, hidden: mx.array) -> mx.array:
         """Return the positions of [B, L, D] that need logits, as [N, 1, D].
 
-        A prefill needs only the last, unless it `scores_prompt`.
+        A prefill needs only the last, unless prompt logprobs are wanted. Decode skips the first `recomputed`.
         """
-        is_last_only = self.target and not self.scores_prompt
+        is_last_only = self.is_prefill and not self.scores_prompt
         return hidden[:, -1:, :] if is_last_only else positions_to_rows(hidden, self.recomputed)
 
     def to_ints(self) -> list[int]:
@@ -145,7 +150,7 @@ class Ring:
         self._is_oversubscribed = self.group is not None and self.local_ranks > usable_cpu_count()
         self._recent_waits: deque[float] = deque(maxlen=_WAIT_HISTORY_SIZE)
         self._waiting_since: float | None = None
-        self._votes: list[tuple[bool, bool]] = []
+        self._vote_history: list[tuple[bool, bool]] = []
         self._timeout_seconds = float(os.environ.get(RING_TIMEOUT_ENV, _TIMEOUT_SECONDS))
         threading.Thread(target=self._run_watchdog, daemon=True).start()
 
@@ -155,7 +160,7 @@ class Ring:
         return self._waiting_since is not None
 
     def replace_channel(self, channel: Channel) -> None:
-        """Continue with a new group of the same shape. Sharded layers hold on to an MLX group, so it cannot be one."""
+        """Continue with the same ranks on a new channel. This cannot replace an MLX group: sharded layers keep it."""
         self.channel = channel
 
     def send(self, header: FrameHeader, hidden: mx.array | None = None, *, blocking: bool = True) -> None:
@@ -173,7 +178,7 @@ class Ring:
         """Block until the previous rank sends a header, and return it."""
         start = time.perf_counter()
         if self._is_oversubscribed and len(self._recent_waits) == _WAIT_HISTORY_SIZE:
-            with rank_timer.waiting():
+            with rank_timer.waiting():  # MLX busy-waits, so first leave the core to the sender.
                 time.sleep(_SLEEP_FRACTION * min(self._recent_waits))
         with self.guard_communication(self._previous):
             fields = self.channel.receive((len(FrameHeader.__slots__),), mx.int32)
@@ -187,6 +192,7 @@ class Ring:
             return self.channel.receive((header.rows, header.positions, hidden_size), _DTYPES[header.dtype_index])
 
     def send_json(self, op: Op, value: object) -> None:
+        """Send a frame whose payload is JSON, padded with spaces to whole int32 words."""
         text = json.dumps(value, separators=(",", ":")).encode()
         words = np.frombuffer(text + b" " * (-len(text) % 4), np.int32)
         self.send(FrameHeader(op, positions=len(words)), mx.array(words).reshape(1, -1, 1))
@@ -195,10 +201,10 @@ class Ring:
         return json.loads(np.asarray(self.receive_hidden(header, 1)).tobytes())
 
     def all_agree(self, vote: bool) -> bool:
-        """Block until every rank has voted, and return whether all voted True."""
+        """Block until every rank has voted, and return whether all voted True. Record both for `repeat_votes`."""
         with self.guard_communication():
             result = self.channel.all_agree(vote)
-        self._votes.append((vote, result))
+        self._vote_history.append((vote, result))
         return result
 
     def barrier(self) -> None:
@@ -207,14 +213,20 @@ class Ring:
             self.channel.all_agree(True)
 
     def repeat_votes(self) -> None:
-        """Cast the votes of loading again, for the ranks of a new group. Raises GroupLostError if a result changed."""
-        votes = self._votes
-        self._votes = []
+        """Repeat the `all_agree` calls that this rank made while loading, for ranks that are now loading anew.
+
+        A rank that rejoins keeps its weights, so it raises GroupLostError if a result differs from the recorded one.
+        """
+        votes = self._vote_history
+        self._vote_history = []
         if any(self.all_agree(vote) != result for vote, result in votes):
             raise GroupLostError(f"rank {self.rank} must load again, because the options of another node changed")
 
     def open_all_reduce(self, is_usable: bool, key: Secret | None) -> "SocketAllReduce | None":
-        """Connect a direct all-reduce, if the ring uses TCP and every rank can use one. All ranks must call this."""
+        """Connect an all-reduce over direct sockets. All ranks must call this.
+
+        Returns None unless the ring uses MLX's TCP backend and every rank passed a true `is_usable`.
+        """
         if self._tcp_addresses is None or not self.all_agree(is_usable):
             return None
         from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce
@@ -224,7 +236,7 @@ class Ring:
 
     @contextmanager
     def guard_communication(self, peer_rank: int | None = None) -> Iterator[None]:
-        """Arm the watchdog and raise errors as GroupLostError while communicating with one rank or all."""
+        """Guard communication with `peer_rank` (None: all) with the watchdog, and raise errors as GroupLostError."""
         self._waiting_since = time.monotonic()
         try:
             timer = rank_timer.collective_pass() if peer_rank is None else rank_timer.waiting()
@@ -264,7 +276,7 @@ class LeaderRank(ABC):
         self.rank_cache = RankCache(self.kv_caches, lambda: stage.placeholders)
         self._headroom_bytes = 0
         self._headroom_expiry = 0.0
-        self.is_lazy = device.on_gpu()
+        self.is_lazy = device.on_gpu()  # Whether a decode step may return before it has been computed.
 
     @abstractmethod
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
@@ -287,6 +299,7 @@ class LeaderRank(ABC):
         self.rank_cache.call(method, *args)
 
     def gather(self, method: RankMethod, *args: Any) -> list[Any]:
+        """Call a `RankCache` method on every rank. Return the results in rank order, with None for a failed rank."""
         self._drain_results()
         own_result = self.rank_cache.call(method, *args)
         self._ring.send_json(Op.GATHER, [method, args, [own_result]])
@@ -304,6 +317,7 @@ class LeaderRank(ABC):
         return self._headroom_bytes
 
     def _query_headroom(self) -> int:
+        """Send this rank's free MiB around the ring, where each rank lowers it to its own. Return the bytes."""
         self._drain_results()
         self._ring.send(FrameHeader(Op.HEADROOM, positions=device.available_bytes() >> 20))
         return self._ring.receive().positions << 20
@@ -321,6 +335,7 @@ class LeaderRank(ABC):
         """Return each rank's compute time in seconds since `start_timers`, or None where it is unknown."""
         self._drain_results()
         own_seconds = rank_timer.stop()
+        # Each follower fills in the STOP_TIMER frame that names it. The frames come back in order.
         followers = range(1, self._ring.size)
         for rank in followers:
             self._ring.send(FrameHeader(Op.STOP_TIMER, rank))
@@ -351,12 +366,14 @@ class LeaderRank(ABC):
         self._ring.send(FrameHeader(Op.CLEAR))
 
     def set_image_inputs(self, inputs: ImageInputs | None) -> None:
+        """Set the image inputs of the next forward pass, and send other ranks the fields that they need."""
         self._stage.image_inputs = inputs
         for index, name in enumerate(SHARED_FIELDS):
             value = getattr(inputs, name, None)
             if value is not None:
                 rows, positions, width = value.shape
-                self._ring.send(FrameHeader(Op.IMAGE_INPUT, index, width, positions, rows), value)
+                header = FrameHeader(Op.IMAGE_INPUT, target=index, source=width, positions=positions, rows=rows)
+                self._ring.send(header, value)
 
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
         """Prefill tokens [B, L] into an unbatched KV cache on all ranks. Return the last logits if requested."""
@@ -377,6 +394,11 @@ class LeaderRank(ABC):
         return self._stage.compute_logits(hidden)
 
     def decode(self, tokens: mx.array, batch: int, n_tentative: int = 0, n_recomputed: int = 0) -> LogitsFuture:
+        """Start a decode step of `batch` on all ranks, and return a function that waits for its logits.
+
+        The last `n_tentative` of the tokens [B, L] are speculative, so `trim` may discard them. The first
+        `n_recomputed` only rebuild the cache, and get no logits.
+        """
         rows, length = tokens.shape
         header = FrameHeader(
             Op.COMPUTE,
@@ -412,7 +434,7 @@ class FollowerRank(ABC):
         self.rows = KVCacheStore(stage.new_cache)
         self.rank_cache = RankCache(self.rows, lambda: stage.placeholders, ring.rank)
         self._failure: Exception | None = None
-        self._has_missed_pass = False
+        self._is_cache_stale = False  # Whether a failure here or upstream made this rank skip a forward pass.
         self._steps = 0
 
     @abstractmethod
@@ -423,23 +445,23 @@ class FollowerRank(ABC):
         """Forget this rank's caches and its failure, without using the ring."""
         self.rank_cache.clear()
         self._failure = None
-        self._has_missed_pass = False
+        self._is_cache_stale = False
 
     def follow(self) -> tuple[int, Exception | None]:
         """Process frames until END. Return the number of finished tasks and this rank's first error, if any."""
-        failure: Exception | None = None
+        first_failure: Exception | None = None  # Unlike `_failure`, it survives CLEAR.
         while (header := self._receive_frame()).op is not Op.END:
             if header.op is Op.COMPUTE or header.op is Op.FAILED:
-                is_decode = header.op is Op.COMPUTE and not header.target
+                is_decode = header.op is Op.COMPUTE and not header.is_prefill
                 if is_decode and self._failure is None:
-                    with self._keeping_in_sync():
+                    with self._failing_group_on_error():
                         self.rows.prepare_decode(header.batch, header.positions, header.tentative)
                 self._handle_compute(header)
                 self._release_buffers(header)
-                failure = failure or self._failure
-                self._has_missed_pass |= header.op is Op.FAILED or self._failure is not None
+                first_failure = first_failure or self._failure
+                self._is_cache_stale |= header.op is Op.FAILED or self._failure is not None
             elif header.op is Op.BROADCAST or header.op is Op.GATHER:
-                self._handle_call(header)
+                self._handle_rank_cache_call(header)
             elif header.op is Op.HEADROOM:
                 least_free_mib = min(header.positions, device.available_bytes() >> 20)
                 self._ring.send(replace(header, positions=least_free_mib))
@@ -450,72 +472,76 @@ class FollowerRank(ABC):
         if not self._is_last_rank:
             self._ring.send(header)
         mx.clear_cache()
-        return header.target, failure
+        return header.target, first_failure  # In END, `target` is the number of finished tasks.
 
     def _handle_cache_op(self, header: FrameHeader) -> None:
-        """Apply a cache operation and pass it on. A rank that has failed applies none until CLEAR."""
-        trims_missed_pass = header.op is Op.TRIM and self._has_missed_pass
+        """Apply a cache operation and pass it on. A rank that has failed applies none until CLEAR resets it."""
+        # A TRIM would remove positions that a skipped forward pass never added.
+        trims_skipped_pass = header.op is Op.TRIM and self._is_cache_stale
         if header.op is Op.CLEAR:
             self._failure = None
-            self._has_missed_pass = False
+            self._is_cache_stale = False
             self.rank_cache.clear()
-        elif self._failure is None and not trims_missed_pass:
-            with self._keeping_in_sync():
+        elif self._failure is None and not trims_skipped_pass:
+            with self._failing_group_on_error():
                 apply_cache_op(self.rows, header)
         if not self._is_last_rank:
             self._ring.send(header)
 
     def _receive_frame(self) -> FrameHeader:
-        """Receive the next header, giving the stage any image inputs that precede it."""
+        """Return the next header, after passing on any IMAGE_INPUT frames and giving their fields to the stage."""
         fields: dict[str, mx.array] = {}
         while (header := self._ring.receive()).op is Op.IMAGE_INPUT:
-            value = self._ring.receive_hidden(header, header.source)
+            value = self._ring.receive_hidden(header, header.source)  # `source` is the field's width.
             fields[SHARED_FIELDS[header.target]] = value
             if not self._is_last_rank:
                 self._ring.send(header, value)
         self._stage.image_inputs = ImageInputs(**fields) if fields else None
         return header
 
-    def _handle_call(self, header: FrameHeader) -> None:
-        """Run a `RankCache` call, unless a failed forward pass has left this rank's caches behind."""
+    def _handle_rank_cache_call(self, header: FrameHeader) -> None:
+        """Run the `RankCache` call of a BROADCAST or GATHER, and pass it on. With stale caches, its result is None.
+
+        A BROADCAST is passed on first, so that ranks run it in parallel. A GATHER carries the results to rank 0.
+        """
         call = self._ring.receive_json(header)
         method, args, results = call
         if header.op is Op.BROADCAST and not self._is_last_rank:
             self._ring.send_json(header.op, call)
-        with self._keeping_in_sync():
-            results.append(None if self._has_missed_pass else self.rank_cache.call(method, *args))
+        with self._failing_group_on_error():
+            results.append(None if self._is_cache_stale else self.rank_cache.call(method, *args))
         if header.op is Op.GATHER:  # `call` now includes this rank's result.
             self._ring.send_json(header.op, call)
 
     def _handle_timer(self, header: FrameHeader) -> None:
-        """Start this rank's timer, or stop it and put its time into the header. Pass the frame on."""
+        """Start this rank's timer, or stop it if the frame names this rank. Only STOP_TIMER returns to rank 0."""
         if header.op is Op.START_TIMER:
             rank_timer.start()
         elif header.target == self._ring.rank:
-            compute = rank_timer.stop()
-            seconds, microseconds = (-1, 0) if compute is None else divmod(round(compute * 1e6), 10**6)
+            compute_seconds = rank_timer.stop()
+            # The reply carries seconds (-1 for unknown) in `source`, and microseconds in `positions`.
+            seconds, microseconds = (-1, 0) if compute_seconds is None else divmod(round(compute_seconds * 1e6), 10**6)
             header = replace(header, source=seconds, positions=microseconds)
         if header.op is Op.STOP_TIMER or not self._is_last_rank:
             self._ring.send(header)
 
     def _release_buffers(self, header: FrameHeader) -> None:
-        """Keep MLX's buffer pool from growing with the context, as the scheduler does on rank 0."""
+        """Empty MLX's buffer pool, which grows with the context: after a GPU's prefill, and now and then in decode."""
         self._steps += 1
-        is_prefill = header.target and header.positions > 1
-        if is_prefill:
+        if header.is_prefill and header.positions > 1:
             release_prefill_buffers()
         elif self._steps % _CLEAR_POOL_EVERY_STEPS == 0:
             mx.clear_cache()
 
     @contextmanager
-    def _keeping_in_sync(self) -> Iterator[None]:
+    def _failing_group_on_error(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # Usually out of memory. Cache IDs would no longer match across ranks.
             raise GroupLostError(f"rank {self._ring.rank} failed to keep its KV caches in sync: {error}") from error
 
     def _select_cache(self, header: FrameHeader) -> PromptCache:
-        return self.rows.get(header.target) if header.target else self.rows.batch_cache(header.batch)
+        return self.rows.get(header.target) if header.is_prefill else self.rows.batch_cache(header.batch)
 
 
 def apply_cache_op(caches: KVCacheStore, header: FrameHeader) -> None:

@@ -26,12 +26,12 @@ _MAX_LAYER_SECONDS, _FIRST_CHUNK_TOKENS = 1.0, 256
 
 
 def shard_model(model: Any, ring: Ring, shares: Sequence[int] = ()) -> None:
-    """Reduce every layer to this rank's slice. Without `shares`, all are equal.
+    """Reduce every layer to this rank's slice. `shares` are the ranks' relative sizes, equal by default.
 
     Raises:
         EngineError: the layers cannot be divided among the ranks.
     """
-    if ring.group is None:
+    if ring.group is None:  # All-reduces must use our encrypted channel.
         patches.replace_function(mx.distributed, "all_sum", all_sum)
     for layer in get_model_parts(model).backbone.layers:
         slice_layer(layer, ring.rank, shares or [1] * ring.size, ring.group or ring.channel)
@@ -46,17 +46,20 @@ class Leader(LeaderRank):
             self.max_chunk_tokens = _FIRST_CHUNK_TOKENS
 
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
-        """Send the embeddings to all ranks and run the layers with them. A GPU's prefill also sizes the next chunk."""
-        is_prefill = bool(header.target)
+        """Send the embeddings to all ranks and run the layers with them.
+
+        On a GPU (`is_lazy`), decode does not wait for the result, and each prefill sets the size of the next chunk so
+        that a layer takes at most about `_MAX_LAYER_SECONDS`.
+        """
         hidden = self._stage.embed(tokens)
         guard = _guard_group(self._ring) if self.is_lazy else nullcontext()
         with guard:
             mx.eval(hidden)  # On a GPU, this is the wait for the previous step's all-reduces.
         self._ring.send(header, hidden)
-        _await_ranks(self._ring, header)
+        _sync_before_prefill(self._ring, header)
         start_time = time.perf_counter()
-        hidden = _run_layers(self._stage, self._ring, hidden, cache, waits=is_prefill or not self.is_lazy)
-        if self.is_lazy and is_prefill and tokens.size >= MIN_CHUNK_TOKENS:
+        hidden = _run_layers(self._stage, self._ring, hidden, cache, blocking=header.is_prefill or not self.is_lazy)
+        if self.is_lazy and header.is_prefill and tokens.size >= MIN_CHUNK_TOKENS:
             layer_seconds = (time.perf_counter() - start_time) / max(1, len(cache))
             n_tokens = max(MIN_CHUNK_TOKENS, int(tokens.size * _MAX_LAYER_SECONDS / layer_seconds))
             self.max_chunk_tokens = 1 << (n_tokens.bit_length() - 1)  # Rounded down to a power of two.
@@ -71,27 +74,28 @@ class Follower(FollowerRank):
         hidden = self._ring.receive_hidden(header, self._stage.hidden_size)
         if not self._is_last_rank:
             self._ring.send(header, hidden)
-        _await_ranks(self._ring, header)
-        _run_layers(self._stage, self._ring, hidden, self._select_cache(header), waits=True)
+        _sync_before_prefill(self._ring, header)
+        _run_layers(self._stage, self._ring, hidden, self._select_cache(header), blocking=True)
 
 
-def _await_ranks(ring: Ring, header: FrameHeader) -> None:
-    """Keep a GPU from waiting for a rank that is still idle or busy with its caches, which only precedes a prefill."""
-    if header.target:
+def _sync_before_prefill(ring: Ring, header: FrameHeader) -> None:
+    """Wait for all ranks before a prefill, so that no GPU waits in an all-reduce for an idle or busy rank."""
+    if header.is_prefill:
         ring.barrier()
 
 
-def _run_layers(stage: Stage, ring: Ring, hidden: mx.array, cache: PromptCache, *, waits: bool) -> mx.array:
+def _run_layers(stage: Stage, ring: Ring, hidden: mx.array, cache: PromptCache, *, blocking: bool) -> mx.array:
     """Run all layers. Every rank must evaluate the same arrays so that their all-reduce calls match up."""
     with _guard_group(ring):
         hidden = stage.forward_hidden(hidden, cache)
-        evaluate = mx.eval if waits else mx.async_eval
+        evaluate = mx.eval if blocking else mx.async_eval
         evaluate(hidden, cache_state(cache))
     return hidden
 
 
 @contextmanager
 def _guard_group(ring: Ring) -> Iterator[None]:
+    """Guard a block of all-reduces with the ring's watchdog, and raise any error in it as GroupLostError."""
     try:
         with ring.guard_communication():
             yield

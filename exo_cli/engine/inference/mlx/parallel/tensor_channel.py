@@ -30,7 +30,7 @@ _NOTHING = memoryview(bytearray())
 
 
 def select_spin_seconds() -> float:
-    """Return how long to poll before sleeping. Waking up takes longer than most waits, but polling uses a quota."""
+    """Return how long to poll before sleeping, or 0 under a CPU quota. Waking up takes longer than most waits."""
     return 0.0 if is_cpu_throttled() else 0.005
 
 
@@ -74,19 +74,20 @@ class TensorChannel(Channel):
         self.rank = rank
         self.size = len(addresses)
         self._spin_seconds = select_spin_seconds()
-        own = split_ring_address(addresses[rank % self.size])
-        following = split_ring_address(addresses[(rank + 1) % self.size])
+        own_address = split_ring_address(addresses[rank % self.size])
+        next_address = split_ring_address(addresses[(rank + 1) % self.size])
         keys = derive_hop_keys(key, addresses, rank)
         try:
-            with ring_sockets.listen(own) as listener:
+            with ring_sockets.listen(own_address) as listener:
                 incoming, outgoing = ring_sockets.connect_neighbors(
-                    listener, following, rank, self.size, keys, is_interrupted
+                    listener, next_address, rank, self.size, keys, is_interrupted
                 )
             self.incoming = incoming.socket
             self.outgoing = outgoing.socket
             self.opener = Cipher(incoming, (rank - 1) % self.size)
             self.sealer = Cipher(outgoing, rank)
-            self.all_agree(True)  # The planner starts the last rank only while all others are still connecting.
+            # Wait for all ranks: the last one is started only while all others still report that they are connecting.
+            self.all_agree(True)
         except OSError as error:
             raise join_error(addresses, rank, error) from error
 
@@ -106,7 +107,10 @@ class TensorChannel(Channel):
         return bool(n_votes[0] == self.size)
 
     def plan_all_reduce(self, x: NDArray[Any], out: NDArray[Any]) -> Callable[[], None]:
-        """Return a function that sums every rank's contiguous float32 `x` into `out`, with equal bits on all."""
+        """Return a function that sums every rank's contiguous float32 `x` into `out`, with equal bits on all.
+
+        Large vectors are reduced in chunks. Otherwise every rank gathers all vectors and adds them in rank order.
+        """
         rank = self.rank
         size = self.size
         if size > 2 and x.nbytes > MAX_GATHER_BYTES:
@@ -115,7 +119,7 @@ class TensorChannel(Channel):
             parts = [x, out] if rank == 0 else [out, x]
         else:
             parts = [x if owner == rank else np.empty_like(x) for owner in range(size)]
-        # Each hop sends on the vector that arrived last, and receives that of the rank before its owner.
+        # `parts` is indexed by rank. Hop N sends the vector of rank - N and receives that of rank - N - 1.
         hops = [(_as_bytes(parts[owner]), _as_bytes(parts[owner - 1])) for owner in range(rank, rank - size + 1, -1)]
         first, second, *others = parts
 
@@ -134,7 +138,7 @@ class TensorChannel(Channel):
         self.outgoing.close()
 
     def _reduce_in_chunks(self, x: NDArray[Any], out: NDArray[Any]) -> None:
-        """Reduce-scatter, then all-gather (Patarasuk and Yuan, 2009)."""
+        """Sum `x` into `out` with a ring all-reduce: reduce-scatter, then all-gather (Patarasuk and Yuan, 2009)."""
         out[:] = x
         rank = self.rank
         size = self.size
@@ -150,18 +154,18 @@ class TensorChannel(Channel):
                     target += received
 
     def _exchange(self, source: memoryview, target: memoryview) -> None:
-        """Send `source` to the next rank and fill `target` from the previous one. Either may be empty."""
+        """Send `source` encrypted to the next rank, and fill `target` from the previous one. Either may be empty."""
         sealed = _as_bytes(np.empty(len(target) + TAG_BYTES, np.uint8)) if target else _NOTHING
         self._transfer(self.sealer.seal(source) if source else _NOTHING, sealed)
         if target:
             target[:] = self.opener.open(sealed)
 
     def _transfer(self, source: memoryview, target: memoryview) -> None:
-        """Send and receive together, since the ranks would deadlock on a buffer that is larger than the socket's."""
+        """Send all of `source` while filling `target`. Doing one after the other deadlocks once socket buffers fill."""
         while source or target:
-            remaining = len(source) + len(target)
+            n_remaining_before = len(source) + len(target)
             if source:
-                try:  # `suppress` would add to every all-reduce.
+                try:  # `contextlib.suppress` would slow every all-reduce.
                     n_sent = self.outgoing.send(source)
                     source = source[n_sent:]
                 except BlockingIOError:
@@ -174,7 +178,7 @@ class TensorChannel(Channel):
                     target = target[n_received:]
                 except BlockingIOError:
                     pass
-            if remaining == len(source) + len(target):
+            if len(source) + len(target) == n_remaining_before:  # Neither socket was ready.
                 self._wait([self.incoming] if target else [], [self.outgoing] if source else [])
 
     def _wait(self, readers: list[Any], writers: list[Any]) -> None:
@@ -192,7 +196,7 @@ def _as_bytes(vector: NDArray[Any]) -> memoryview:
 
 
 def all_sum(x: mx.array, *, group: Any) -> mx.array:
-    """Compute `mx.distributed.all_sum`, also for a `TensorChannel` as the group. That evaluates `x` at once."""
+    """Compute `mx.distributed.all_sum`, also accepting a `TensorChannel` as the group, which evaluates `x` eagerly."""
     if not isinstance(group, TensorChannel):
         return _mlx_all_sum(x, group=group)
     widened = x.astype(mx.float32).reshape(-1)

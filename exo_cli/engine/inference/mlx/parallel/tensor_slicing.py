@@ -2,6 +2,7 @@
 
 A block is any module with an output projection. Its other members are divided by head or by group, according to the
 names that mlx-lm's architectures have in common, and an all-reduce sums the partial results.
+A group is a KV head with the query heads that share it. In an MLP, each inner feature counts as a head and a group.
 """
 
 from collections.abc import Sequence
@@ -17,7 +18,7 @@ from exo_cli.engine.inference.mlx.loading.partial_reads import slice_parameter
 
 nn: Any = mlx.nn  # mlx.nn is untyped.
 
-_OUTPUTS = ("o_proj", "out_proj", "down_proj")
+_OUTPUT_PROJECTIONS = ("o_proj", "out_proj", "down_proj")
 _BY_HEAD = {
     *("gate_proj", "up_proj"),
     *("q_proj", "q_norm", "g_proj", "sinks"),
@@ -51,85 +52,89 @@ def slice_layer(layer: Any, rank: int, shares: Sequence[int], group: Any) -> Non
     for child in layer.values():
         if not isinstance(child, nn.Module):
             continue
-        blocks = [module for module in child.modules() if any(name in module for name in _OUTPUTS)]
+        blocks = [module for module in child.modules() if any(name in module for name in _OUTPUT_PROJECTIONS)]
         for block in blocks:
             _BlockSlicer(block, rank, shares, group).apply()
-        output = next((child[name] for name in _OUTPUTS if name in child), None)
-        if output:
-            # This class, unlike the block's, stays in effect when the block gets another implementation.
+        output = next((child[name] for name in _OUTPUT_PROJECTIONS if name in child), None)
+        if output:  # Attention or a dense MLP.
+            # All-reduce in the projection, which stays in effect if the block later gets another implementation.
             row_parallel = nn.QuantizedShardedToAllLinear if "scales" in output else nn.ShardedToAllLinear
             patches.replace_class(output, row_parallel)
             output.group = group
-        elif blocks:  # Routed and shared experts need only one all-reduce between them.
+        elif blocks:  # An MoE: all-reduce once, after its routed and shared experts are summed.
             patches.override_method(child, "__call__", _forward_and_reduce)
             child.all_reduce_group = group
             for block in blocks:
-                if rank and "bias" in block.down_proj:  # The sum must include the bias only once.
+                if rank != 0 and "bias" in block.down_proj:  # The sum must include the bias only once.
                     block.down_proj.bias = mx.zeros_like(block.down_proj.bias)
 
 
 class _BlockSlicer:
     def __init__(self, block: Any, rank: int, shares: Sequence[int], group: Any) -> None:
+        """Divide the block's heads and groups among the ranks by their `shares`. Raises EngineError if too few."""
         self._block = block
-        self._group = group
-        self._output = next(block[name] for name in _OUTPUTS if name in block)
-        self._width = self._output.weight.shape[-1] * 32 // getattr(self._output, "bits", 32)  # Before quantization.
+        self._all_reduce_group = group
+        self._output = next(block[name] for name in _OUTPUT_PROJECTIONS if name in block)
+        # The output projection's number of inputs. Quantized weights pack several into each uint32.
+        self._width = self._output.weight.shape[-1] * 32 // getattr(self._output, "bits", 32)
         self._n_heads = _read_count(block, _HEAD_COUNTS) or self._width  # In an MLP, each feature counts as a head.
         has_groups = "k_proj" in block or "in_proj_qkv" in block
         self._n_groups = _read_count(block, _GROUP_COUNTS) if has_groups else self._n_heads
         heads_per_group = self._n_heads // self._n_groups
         head_size = self._width // self._n_heads
         dimension = SplitDimension(self._n_groups, heads_per_group, head_size, getattr(self._output, "group_size", 1))
+        # Prefer MLP slices that suit the fastest CPU kernels, if there are enough of those for all ranks.
         if "down_proj" in block and dimension.align_to_kernels().max_ranks >= len(shares):
             dimension = dimension.align_to_kernels()
         if dimension.max_ranks < len(shares):
             message = f"{type(block).__name__} has too few heads or quantization groups for {len(shares)} ranks"
             raise EngineError(message, "unsupported_model")
-        self._parts: list[HeadRange] = dimension.split(shares)
-        self._heads, self._groups = self._parts[rank]
+        self._heads_by_rank: list[HeadRange] = dimension.split(shares)
+        self._heads, self._groups = self._heads_by_rank[rank]
 
     def apply(self) -> None:
         """Slice each member of the block by the rule for its name. Raises EngineError for unknown weights."""
         block = self._block
         for name, member in list(block.items()):
             if member is self._output:
-                _cut_module(member, Cut(-1, [_scale(self._heads, self._n_heads, self._width)], self._width))
+                inputs = _to_axis_range(self._heads, self._n_heads, self._width)
+                _cut_module(member, Cut(axis=-1, ranges=[inputs], size=self._width))
             elif name in _FUSED_QKV:
                 self._cut_fused_qkv(member)
             elif name in _BY_HEAD:
-                self._cut_member(name, self._heads, self._n_heads, 1)
+                self._cut_member(name, self._heads, self._n_heads, n_copies=1)
             elif name in _BY_GROUP:
-                n_copies = sum(part.groups == self._groups for part in self._parts)
+                n_copies = sum(part.groups == self._groups for part in self._heads_by_rank)
                 self._cut_member(name, self._groups, self._n_groups, n_copies)
             elif name not in _REPLICATED and (not isinstance(member, nn.Module) or member.parameters()):
                 raise EngineError(f"cannot divide {type(block).__name__}.{name} among ranks", "unsupported_model")
         self._update_counts()
 
     def _cut_member(self, name: str, items: range, n_items: int, n_copies: int) -> None:
-        """Keep `items` of a member's `n_items` heads or groups. `n_copies` ranks keep the same ones."""
+        """Slice the member `name` to `items`, of its `n_items` heads or groups. `n_copies` ranks keep this slice."""
         block = self._block
-        member = self._block[name]
+        member = block[name]
         if isinstance(member, mx.array):
-            slice_parameter(block, name, 0, [_scale(items, n_items, len(member))])
+            slice_parameter(block, name, 0, [_to_axis_range(items, n_items, len(member))])
         elif name.endswith("_norm"):
             size = len(member.weight)
             spans_heads = size > self._width // self._n_heads
-            if spans_heads:
-                slice_parameter(member, "weight", 0, [_scale(items, n_items, size)])
+            if spans_heads:  # A norm within each head stays whole.
+                slice_parameter(member, "weight", 0, [_to_axis_range(items, n_items, size)])
                 patches.replace_class(member, _SlicedRMSNorm)
-                member.group = self._group
+                member.group = self._all_reduce_group
                 member.divisor = size * n_copies
         else:
-            axis = 0 if name in {"embed_q", "unembed_out"} else -2  # Those have one matrix per head.
+            axis = 0 if name in {"embed_q", "unembed_out"} else -2  # These two have one matrix per head.
             size = member.weight.shape[axis]
-            _cut_module(member, Cut(axis, [_scale(items, n_items, size)], size))
+            _cut_module(member, Cut(axis, [_to_axis_range(items, n_items, size)], size))
 
     def _cut_fused_qkv(self, member: Any) -> None:
         """Slice the query, key and value segments of a fused projection or convolution."""
         key_dim = self._block.key_dim
         value_dim = self._block.value_dim
-        keys = _scale(self._groups, self._n_groups, key_dim)
-        values = _scale(self._heads, self._n_heads, value_dim)
+        keys = _to_axis_range(self._groups, self._n_groups, key_dim)
+        values = _to_axis_range(self._heads, self._n_heads, value_dim)
         segments = zip((0, key_dim, 2 * key_dim), (keys, keys, values), strict=True)
         ranges = [range(offset + part.start, offset + part.stop) for offset, part in segments]
         axis = 0 if isinstance(member, nn.Conv1d) else -2
@@ -154,13 +159,13 @@ def _read_count(block: Any, names: Sequence[str]) -> int:
     return next((vars(block)[name] for name in names if name in vars(block)), 0)
 
 
-def _scale(items: range, n_items: int, size: int) -> range:
+def _to_axis_range(items: range, n_items: int, size: int) -> range:
     """Return the part of an axis of `size` that belongs to `items` out of `n_items`."""
     return range(items.start * size // n_items, items.stop * size // n_items)
 
 
 def _cut_module(module: Any, cut: Cut) -> None:
-    """Slice a weight with its quantization parameters, and the bias unless the cut is through the inputs."""
+    """Slice a module's weight and quantization parameters, and also its bias unless the cut is on the input axis."""
     module.cut = cut
     axes = dict.fromkeys(("weight", "scales", "biases"), cut.axis)
     if cut.axis != -1:
@@ -168,7 +173,7 @@ def _cut_module(module: Any, cut: Cut) -> None:
     for name, axis in axes.items():
         if name in module:
             size = module[name].shape[axis]
-            slice_parameter(module, name, axis, [_scale(part, cut.size, size) for part in cut.ranges])
+            slice_parameter(module, name, axis, [_to_axis_range(part, cut.size, size) for part in cut.ranges])
 
 
 def _forward_and_reduce(self: Any, inner: patches.Method, *args: Any, **kwargs: Any) -> mx.array:

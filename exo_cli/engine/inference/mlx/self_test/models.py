@@ -116,8 +116,9 @@ def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) ->
     weight = rng.standard_normal(shape, np.float32)
     if name.endswith("embed_tokens.weight"):
         # Each token marks its experts for the router by a wide margin, so that rounding cannot select others.
-        weight[:, :_EXPERTS] = 6 * (weight[:, :_EXPERTS].argsort() < _ACTIVE_EXPERTS)
-    elif name.endswith(("mlp.gate.weight", "router.weight")):
+        is_chosen = weight[:, :_EXPERTS].argsort() < _ACTIVE_EXPERTS
+        weight[:, :_EXPERTS] = np.where(is_chosen, 6, 0)
+    elif name.endswith(("mlp.gate.weight", "router.weight")):  # The router reads only those marks.
         weight[:] = 0.5 * np.eye(shape[0], shape[1])
     elif name.endswith("A_log"):
         weight -= 3  # A recurrent state that decays slowly keeps its errors.
@@ -125,7 +126,7 @@ def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) ->
         weight[:] = 1 + 0.1 * weight
     elif name.endswith("bias"):
         weight *= 0.02
-    elif len(shape) > 1:
+    elif len(shape) > 1:  # Scale by the fan-in.
         weight /= np.sqrt(shape[1] if "conv1d" in name else shape[-1])
     if name.endswith(("q_proj.weight", "q_norm.weight")):
         weight *= 2  # Uniform attention would average a wrong key or value away.
@@ -138,13 +139,15 @@ def write_model(folder: Path, config: dict[str, Any]) -> dict[str, mx.array]:
     weights = _list_weights(build_model(config))
     file = folder / "model.safetensors"
     mx.save_safetensors(str(file), weights)
-    record_download(file, hashlib.sha256(file.read_bytes()).hexdigest())  # Or the store would keep the checksum.
+    # Put the checksum next to the file, or the model store would keep its own record of this temporary model.
+    record_download(file, hashlib.sha256(file.read_bytes()).hexdigest())
     (folder / "config.json").write_text(json.dumps(config))
     _write_tokenizer(folder)
     return weights
 
 
 def _write_tokenizer(folder: Path) -> None:
+    """Write a byte-level tokenizer without merges, padded to `VOCAB_SIZE` with filler tokens. The last one is EOS."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())

@@ -25,7 +25,7 @@ _MAX_TIMED_SECONDS = 0.3
 
 
 def write_models(parent: Path) -> dict[str, dict[str, list[Reference]]]:
-    """Write the models into `parent`, and return the references for `PROMPTS` by model and mode."""
+    """Write the test models into `parent`. Return the float32 reference logprobs for `PROMPTS`, by model and mode."""
     mx.set_default_device(mx.Device(mx.cpu))
     _avoid_cpp_compiler()
     references = {}
@@ -40,6 +40,7 @@ def write_models(parent: Path) -> dict[str, dict[str, list[Reference]]]:
 
 
 def _dequantize(weights: dict[str, mx.array], quantization: dict[str, Any]) -> dict[str, mx.array]:
+    """Return the weights in float32, with each quantized matrix unpacked and its scales and biases removed."""
     dense = {name: array.astype(mx.float32) if array.dtype == mx.bfloat16 else array for name, array in weights.items()}
     quantized_modules = [name.removesuffix(".scales") for name in weights if name.endswith(".scales")]
     for module in quantized_modules:
@@ -67,6 +68,7 @@ def measure_baseline() -> rpc.SelfTestBaseline:
 
 
 def _time_decode(model: Any) -> float:
+    """Return the tokens per second of mlx-lm's decode loop, measured for about `_MAX_TIMED_SECONDS` at most."""
     steps = import_mlx_lm_full("generate").generate_step(mx.array(SPEED_PROMPT), model, max_tokens=SPEED_TOKENS)
     next(steps)  # The first step includes the prefill.
     start = time.perf_counter()

@@ -59,8 +59,8 @@ class VisionEncoder:
     @property
     def image_token_id(self) -> int:
         """The token whose embedding an image replaces."""
-        config = self._library[0].config
-        return int(getattr(config, "image_token_index", None) or config.image_token_id)
+        model, _ = self._model_and_processor
+        return int(getattr(model.config, "image_token_index", None) or model.config.image_token_id)
 
     @cached_property
     def rope_axes(self) -> mx.array:
@@ -73,8 +73,8 @@ class VisionEncoder:
         return mx.array([[axes]], mx.float32)
 
     def measure(self, data: str) -> ImageLayout:
-        """Return an image's layout without encoding it. Raises EngineError if the image or encoder is unusable."""
-        model, processor = self._library
+        """Return an image's cached or computed layout. Raises EngineError if the image or the encoder is unusable."""
+        model, processor = self._model_and_processor
         digest = hashlib.sha256((version("mlx-vlm") + data).encode()).digest()[:16]
         if digest not in self._layouts:
             inputs = self._preprocess(data)
@@ -85,9 +85,10 @@ class VisionEncoder:
                 _, rows, columns = (inputs["image_grid_thw"][0] // merge_size).tolist()
                 grid = rows, columns
             text = processor.tokenizer.decode(tokens, clean_up_tokenization_spaces=False)
+            opening, closing = self.family.delimiters
             self._layouts[digest] = ImageLayout(
                 cache_key=-1 - int.from_bytes(digest),
-                text=text.removeprefix(self.family.delimiters[0]).removesuffix(self.family.delimiters[1]),
+                text=text.removeprefix(opening).removesuffix(closing),
                 n_tokens=tokens.count(self.image_token_id),
                 n_tiles=inputs["pixel_values"].shape[1] if self.family.is_tiled else 1,
                 grid=grid,
@@ -98,30 +99,35 @@ class VisionEncoder:
         return self._layouts[digest]
 
     def encode(self, data: str, layout: ImageLayout, tile: int) -> mx.array:
-        """Return a tile's embeddings followed by N levels of DeepStack features, [1 + N, tokens, D]."""
-        model, _ = self._library
+        """Encode one tile of an image; an untiled image has only tile 0. Return [1 + N, tokens, D].
+
+        The first row has the embeddings. The others are the DeepStack features that Qwen3-VL adds to N early layers.
+        """
+        model, _ = self._model_and_processor
         inputs = dict(self._preprocess(data))
         if self.family.is_tiled:
             inputs = {name: value[:, tile : tile + 1] for name, value in inputs.items() if name.startswith("pixel_")}
             inputs["input_ids"] = mx.full((1, layout.n_tokens // layout.n_tiles), self.image_token_id)
-        rows = [row for row, token in enumerate(inputs["input_ids"][0].tolist()) if token == self.image_token_id]
+        tokens = inputs["input_ids"][0].tolist()
+        image_positions = [position for position, token in enumerate(tokens) if token == self.image_token_id]
         with _blocked_attention():
             output = model.get_input_embeddings(**inputs)
-        embeddings = output.inputs_embeds[0, mx.array(rows)]
+        embeddings = output.inputs_embeds[0, mx.array(image_positions)]
         if self.family.has_scaled_embeddings:
             embeddings = embeddings.astype(mx.float32) / model.language_model.model.embed_scale
         deepstack = output.deepstack_visual_embeds
         features = mx.stack([embeddings, *(() if deepstack is None else deepstack)])
         mx.eval(features)
-        if tile == layout.n_tiles - 1:
+        if tile == layout.n_tiles - 1:  # The image is finished, so free its pixels.
             self._preprocess.cache_clear()
             mx.clear_cache()
         return features
 
     def _run_processor(self, data: str) -> dict[str, Any]:
+        """Decode a base64 image, and return the processor's tokens and pixel values for a prompt of only that image."""
         from exo_cli.engine.inference.image_decoding import decode_image
 
-        model, processor = self._library
+        model, processor = self._model_and_processor
         max_pixels = MAX_PATCHES * model.config.vision_config.patch_size**2
         image = decode_image(data, max_pixels if self.family.has_variable_resolution else MAX_INPUT_IMAGE_PIXELS)
         try:
@@ -137,8 +143,8 @@ class VisionEncoder:
         return inputs
 
     @cached_property
-    def _library(self) -> tuple[Any, Any]:
-        """The model and the processor."""
+    def _model_and_processor(self) -> tuple[Any, Any]:
+        """Load the vision model and its image processor on first use. Raises EngineError if that fails."""
         utils = import_mlx_vlm("utils")
         try:
             model = _load_encoder(self._folder, utils)
@@ -164,6 +170,8 @@ def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
     module, _ = utils.get_model_and_args(config)
     model_config = utils.update_module_configs(module.ModelConfig.from_dict(config), module, config, ["text", "vision"])
     model = module.Model(model_config)
+
+    # Load the weights with the language model detached, so that its own are not required.
     weights = utils.sanitize_weights(model, weights)
     weights = utils.sanitize_weights(module.VisionModel, weights, model_config.vision_config)
     language_model = model.pop("language_model")
@@ -172,7 +180,8 @@ def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
     model.load_weights(list(weights.items()), strict=True)
     model.eval()
     mx.eval(model.parameters())
-    # `get_input_embeddings` also embeds the text, which is discarded, so a stub that returns zeros will do.
+
+    # Put back an empty language model. `get_input_embeddings` needs it only for text embeddings, which we discard.
     dtype = next(
         value.dtype for value in weights.values() if value.ndim > 1 and mx.issubdtype(value.dtype, mx.floating)
     )
@@ -189,7 +198,8 @@ def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
 
 
 def _prepare_for_cpu(model: Any, threads: int) -> None:
-    """Compute in float32, on the CPU kernels if there are any. Encoders take their dtype from the patch convolution."""
+    """Make an encoder compute in float32, on exo's CPU kernels if there are any."""
+    # An encoder casts its input to the dtype of its patch convolution, whose weight has more than two axes.
     model.update(tree_map(lambda value: value.astype(mx.float32) if value.ndim > 2 else value, model.parameters()))
     compute_in_float32(model)
     mx.eval(model.parameters())
@@ -202,7 +212,7 @@ def _prepare_for_cpu(model: Any, threads: int) -> None:
 
 
 def _blocked_attention() -> AbstractContextManager[None]:
-    """Compute unfused attention in blocks of queries. All scores of one large image would take gigabytes."""
+    """Return a context in which attention runs on blocks of queries. All scores of a large image take gigabytes."""
     attention: Callable[..., mx.array] = mx.fast.scaled_dot_product_attention
     if device.has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.layers import encoder_ops
@@ -213,12 +223,13 @@ def _blocked_attention() -> AbstractContextManager[None]:
         batch_size, n_heads, length, head_dim = queries.shape
         if length == 0:  # Qwen2.5-VL has empty windows at the edges.
             return queries
-        block = max(1, _MAX_ATTENTION_SCORES // (batch_size * n_heads * keys.shape[2]))
-        if length <= block or (device.on_gpu() and head_dim in _FUSED_HEAD_DIMS):
+        block_size = max(1, _MAX_ATTENTION_SCORES // (batch_size * n_heads * keys.shape[2]))
+        # A GPU's fused kernel never holds all the scores, so it needs no blocks.
+        if length <= block_size or (device.on_gpu() and head_dim in _FUSED_HEAD_DIMS):
             return attention(queries, keys, values, mask=mask, **options)
         outputs = []
-        for start in range(0, length, block):
-            rows = slice(start, start + block)
+        for start in range(0, length, block_size):
+            rows = slice(start, start + block_size)
             block_mask = mask if mask is None or mask.shape[-2] == 1 else mask[..., rows, :]
             outputs.append(attention(queries[:, :, rows], keys, values, mask=block_mask, **options))
             mx.eval(outputs[-1])

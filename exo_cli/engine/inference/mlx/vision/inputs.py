@@ -41,7 +41,7 @@ class ImageInputs:
 
     @contextmanager
     def applied_to(self, layers: list[Any], local_layers: range) -> Iterator[None]:
-        """Make this rank's decoder layers use the inputs until the context exits."""
+        """Patch the RoPE positions, masks and DeepStack inputs of this rank's layers until the context exits."""
         with ExitStack() as stack:
             for index in local_layers:
                 layer = layers[index]
@@ -67,6 +67,7 @@ class _MultimodalRope:
         self._axes = axes
 
     def __call__(self, x: mx.array, **_options: Any) -> Any:
+        """Rotate x [B, n_heads, L, D]. Text, which has no `_axes`, only needs each row's first position."""
         if self._axes is None:
             return self._rope(x, offset=self._positions.reshape(-1))
         rows = x.swapaxes(0, 2)  # [L, n_heads, 1, D], because RoPE takes one offset per row.
@@ -85,9 +86,10 @@ class _ImageLayer:
         self._is_bidirectional = is_bidirectional
 
     def __call__(self, hidden: mx.array, mask: Any, *args: Any, **kwargs: Any) -> Any:
+        """Run the layer, letting the chunk's tokens attend to each other if bidirectional, and add the residual."""
         if self._is_bidirectional and isinstance(mask, mx.array):
             length, kv_len = mask.shape[-2:]
-            mask = mask | (mx.arange(kv_len) > mx.arange(kv_len - length, kv_len)[:, None])
+            mask = mask | (mx.arange(kv_len) > mx.arange(kv_len - length, kv_len)[:, None])  # Unmask later tokens.
         elif self._is_bidirectional:
             mask = None
         out = self._layer(hidden, mask, *args, **kwargs)

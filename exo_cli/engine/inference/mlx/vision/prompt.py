@@ -65,28 +65,33 @@ class PromptImages:
         return replace(self._text_tokenizer, encode=encode)
 
     def locate(self, text: str, tokens: list[int]) -> list[int]:
-        """Find the images in the rendered prompt. Return its `tokens` with cache keys in place of the image tokens."""
+        """Record where each image's tokens are in the rendered prompt, and return the prompt's prefix cache key.
+
+        The key is `tokens` with each image token replaced by its image's content hash.
+        """
         if not self._images:
             return tokens
         _, occurrences = self._expand(text)
         keys = list(tokens)
-        indexes = np.flatnonzero(np.equal(tokens, self._encoder.image_token_id)).tolist()
-        if len({number for number, _ in occurrences}) < len(self._images):
+        all_image_indexes = np.flatnonzero(np.equal(tokens, self._encoder.image_token_id)).tolist()
+        rendered_images = {number for number, _ in occurrences}
+        if len(rendered_images) < len(self._images):
             raise EngineError("the chat template dropped an image", "bad_request")
-        for number, first in occurrences:
+        for number, n_before in occurrences:
             data, layout = self._images[number]
-            image_indexes = indexes[first : first + layout.n_tokens]
-            size = layout.n_tokens // layout.n_tiles
-            if not size or len(image_indexes) != layout.n_tokens:
+            image_indexes = all_image_indexes[n_before : n_before + layout.n_tokens]
+            tile_size = layout.n_tokens // layout.n_tiles
+            if not tile_size or len(image_indexes) != layout.n_tokens:
                 raise EngineError("the model's tokenizer does not match its image processor", "bad_model")
             for tile in range(layout.n_tiles):
-                self._tiles.append(_Tile(data, layout, tile, image_indexes[tile * size : (tile + 1) * size]))
+                tile_indexes = image_indexes[tile * tile_size : (tile + 1) * tile_size]
+                self._tiles.append(_Tile(data, layout, tile, tile_indexes))
             for index in image_indexes:
                 keys[index] = layout.cache_key
         return keys
 
     def align_chunk(self, start: int, end: int) -> int:
-        """Return where a prefill chunk must end. An image with bidirectional attention is a chunk of its own."""
+        """Return the end of the prefill chunk `start:end`, moved so that a bidirectional image gets its own chunk."""
         tiles = self._find_tiles(start, end)
         if not tiles or not self._encoder.is_bidirectional:
             return end
@@ -98,14 +103,16 @@ class PromptImages:
         return index - sum(layout.n_tokens - max(layout.grid) for layout in layouts if layout.grid)
 
     def prefill_inputs(self, start: int, end: int) -> ImageInputs:
-        """Return the inputs for a chunk of tokens, encoding the tiles that it reaches."""
+        """Return what images add to the prefill of tokens `start:end`, encoding the tiles that the chunk reaches."""
         inputs = ImageInputs()
         tiles = self._find_tiles(start, end)
-        if not tiles:
+        if not tiles:  # Only text, whose RoPE positions earlier images may have shifted.
             position = self.rope_position(start)
             if position != start:
                 inputs.positions = mx.full((1, 1, 1), position, mx.float32)
             return inputs
+
+        # Collect each tile's features within the chunk, and their rows in the chunk.
         parts = list[mx.array]()
         rows = list[int]()
         for tile in tiles:
@@ -118,10 +125,13 @@ class PromptImages:
             rows += (index - start for index in tile.token_indexes[within])
         if not rows:  # Only a separator between two rows of an image.
             return inputs
-        dense = mx.zeros((len(parts[0]), end - start, parts[0].shape[2]), parts[0].dtype)
-        dense[:, mx.array(rows)] = mx.concatenate(parts, axis=1)
-        inputs.embeddings = dense[:1]
-        inputs.deepstack = dense[1:] if len(dense) > 1 else None
+
+        # Scatter them over the chunk. Level 0 has the embeddings, and the others are DeepStack features.
+        n_levels, _, hidden_size = parts[0].shape
+        levels = mx.zeros((n_levels, end - start, hidden_size), parts[0].dtype)
+        levels[:, mx.array(rows)] = mx.concatenate(parts, axis=1)
+        inputs.embeddings = levels[:1]
+        inputs.deepstack = levels[1:] if len(levels) > 1 else None
         inputs.is_image = mx.array(np.isin(np.arange(end - start), rows))[None, :, None]
         if self._encoder.is_bidirectional:
             inputs.is_bidirectional = mx.ones((1, 1, 1))
@@ -135,9 +145,10 @@ class PromptImages:
         positions = [[self.rope_position(index)] * 3 for index in range(start, end)]
         for tile in self._find_tiles(start, end):
             assert tile.layout.grid is not None, "the family uses M-RoPE"
+            _, n_columns = tile.layout.grid
             origin = self.rope_position(tile.start)
             for index in range(max(start, tile.start), min(end, tile.end)):
-                row, column = divmod(index - tile.start, tile.layout.grid[1])
+                row, column = divmod(index - tile.start, n_columns)
                 positions[index - start] = [origin, origin + row, origin + column]
         return mx.array([positions], mx.float32)
 
@@ -145,7 +156,7 @@ class PromptImages:
         return [tile for tile in self._tiles if tile.start < end and start < tile.end]
 
     def _add_image(self, image: InputImage) -> str:
-        """Measure an image and return its marker, or a note of its omission if it is optional and unusable."""
+        """Register an image and return the text to replace it: a marker, or a note if it is optional and unusable."""
         try:
             self._images.append((image.data, self._encoder.measure(image.data)))
         except EngineError as error:
@@ -160,7 +171,7 @@ class PromptImages:
         return format_marker(len(self._images) - 1)
 
     def _expand(self, text: str) -> tuple[str, list[tuple[int, int]]]:
-        """Replace the markers with the images' tokens, and return the text and the markers' occurrences.
+        """Replace the image markers in `text` with the images' tokens. Return the text and one occurrence per marker.
 
         An occurrence is the image's number and the count of image tokens before it, including any that the text quotes.
         """
@@ -172,7 +183,7 @@ class PromptImages:
             segment = text[start : marker.start()]
             start = marker.end()
             number = int(marker["index"])
-            if marker["kind"] == "text":
+            if marker["kind"] == "text":  # For other markers, the chat template has written the placeholder.
                 segment += family.placeholder.join(family.delimiters)
             before, placeholder, after = segment.rpartition(family.placeholder)
             if not placeholder:

@@ -8,7 +8,7 @@ from exo_cli.engine.inference.mlx_lm_fixes.layers import fix_latent_norms
 
 
 def _rename_output_projections(model: Any, _config: Config, weights: Weights) -> None:
-    """transformers saves both kinds of attention under one kind's name."""
+    """Rename `dense` to `o_proj` where the model has no `dense`. transformers uses it for both kinds of attention."""
     modules = dict(model.named_modules())
     for name in list(weights):
         if ".dense." in name and name.rpartition(".")[0] not in modules:

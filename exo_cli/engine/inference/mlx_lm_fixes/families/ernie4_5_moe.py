@@ -22,6 +22,7 @@ def _fix_layers(model: Any, fields: Config) -> None:
 
 
 def _route_with_bias(moe: Any, _inner: patches.Method, x: mx.array) -> Any:
+    """Run an MoE block. The bias affects which experts are selected, but not their normalized weights."""
     probs = moe.gate_act(moe.gate(x).astype(mx.float32))
     experts = top_k(probs + moe[_BIAS], moe.k)
     weights = mx.take_along_axis(probs, experts, axis=-1)
@@ -30,7 +31,7 @@ def _route_with_bias(moe: Any, _inner: patches.Method, x: mx.array) -> Any:
 
 
 def _restore_biases(model: Any, _config: Config, weights: Weights) -> None:
-    """A conversion by mlx-lm has lost the biases, and keeps the model's zeros."""
+    """Give the router biases their real name again. One that an mlx-lm conversion dropped keeps the model's zeros."""
     for path, module in model.named_modules():
         if _BIAS in module:
             weights[f"{path}.{_BIAS}"] = weights.pop(f"{path}.{_HIDDEN_BIAS}", module[_BIAS]).reshape(-1)

@@ -9,7 +9,7 @@ from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import FamilyFixes, Rope
 
 
 def _add_unused_projections(model: Any, _config: Config, weights: Weights) -> None:
-    """mlx-lm builds key and value projections even where a layer reuses another's cache."""
+    """Add zeros for the key and value weights that mlx-lm builds even where a layer reuses another's cache."""
     for path, module in model.named_modules():
         if getattr(module, "is_kv_shared_layer", False):
             for part in ("k_norm", "k_proj", "v_proj"):

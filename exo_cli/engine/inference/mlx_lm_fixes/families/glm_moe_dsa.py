@@ -17,13 +17,14 @@ class _SharedSelection:
         self.indices: mx.array | None = None
 
     def __call__(self, x: mx.array, *_args: Any, cache: Any = None) -> mx.array | None:
-        if cache is not None:  # It must advance like the layer's other cache.
+        if cache is not None:  # The indexer's cache must advance in step with the layer's KV cache.
             unused = mx.zeros((x.shape[0], 1, x.shape[1], 1), x.dtype)
             cache.update_and_fetch(unused, unused)
         return self.indices
 
 
 def _share_indexers(model: Any, fields: Config) -> None:
+    """Make each layer of type `shared` reuse the positions selected by the last layer that has a real indexer."""
     indexer_types = fields.get("indexer_types", ())
     if "shared" not in indexer_types:
         return

@@ -12,21 +12,23 @@ from exo_cli.engine.inference.mlx_lm_fixes.layers import find_modules, fix_tied_
 
 
 def _fix_layers(model: Any, fields: Config) -> None:
+    """Fix the tied head, and apply the QK norm only in layers that use RoPE."""
     fix_tied_head(model, fields)
     for attention in find_modules(model, "self_attn"):
         attention.use_qk_norm = attention.use_qk_norm and attention.use_rope
         if attention.use_qk_norm and fields.get(TEXT_HALF_KEY):
+            # A text-only checkpoint runs in mlx-lm's multimodal model, whose QK norm has a fixed epsilon.
             attention.use_qk_norm = False
             override_forward(attention.rope, _rotate_and_normalize, norm_eps=fields["rms_norm_eps"])
 
 
 def _rotate_and_normalize(rope: Any, inner: patches.Method, *args: Any, **kwargs: Any) -> mx.array:
-    """Apply the QK norm with the config's epsilon. That of mlx-lm's multimodal model is fixed."""
+    """Apply RoPE, and then the QK norm with the config's epsilon."""
     return mx.fast.rms_norm(inner(*args, **kwargs), None, rope.norm_eps)
 
 
 def _rename_head(model: Any, _config: Config, weights: Weights) -> None:
-    """mlx-lm's dense text model calls its head `output`."""
+    """Rename `lm_head` to `output`, as mlx-lm's dense text model calls it."""
     if "language_model" not in model:
         for name in [name for name in weights if name.startswith("lm_head.")]:
             weights[name.replace("lm_head.", "output.")] = weights.pop(name)

@@ -9,7 +9,7 @@ from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import FamilyFixes, Weig
 
 
 def _share_rope_with_indexers(model: Any, fields: Config) -> None:
-    """An indexer rotates as its attention does, also with the scalings that mlx-lm lacks."""
+    """Give each indexer its attention's corrected RoPE, if the rotated dimensions fit in the indexer's heads."""
     for module in model.modules():
         if "index_rope" in module and fields["rotary_dim"] <= module.index_head_dim:
             module.index_rope = module.rope

@@ -9,13 +9,13 @@ from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import FamilyFixes, Weig
 
 
 def _resplit_convolutions(model: Any, _config: Config, weights: Weights) -> None:
-    """transformers saves a joint convolution in three equal parts, although keys and values differ in size."""
+    """Split the joint QKV convolution by the true sizes. transformers saves equal thirds, though K and V differ."""
     for path, module in model.named_modules():
         if "q_conv1d" in module:
             names = [f"{path}.{part}_conv1d.weight" for part in "qkv"]
-            size = len(module.q_conv1d.weight)
+            key_size = len(module.q_conv1d.weight)
             joint = mx.concatenate([weights[name] for name in names])
-            weights.update(zip(names, mx.split(joint, [size, 2 * size]), strict=True))
+            weights.update(zip(names, mx.split(joint, [key_size, 2 * key_size]), strict=True))
 
 
 FIXES = FamilyFixes(

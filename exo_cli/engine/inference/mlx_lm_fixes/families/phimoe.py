@@ -17,7 +17,10 @@ def _fix_layers(model: Any, fields: Config) -> None:
 
 
 def _route_sparse_mixer(moe: Any, _inner: patches.Method, x: mx.array) -> mx.array:
-    """Pick two experts in turn, each weighted only against its near ties (SparseMixer, arXiv:2409.12136)."""
+    """Run an MoE block with the SparseMixer router (arXiv:2409.12136).
+
+    It takes the best remaining expert twice, and weights each by a softmax over only the scores close to its own.
+    """
     scores = moe.gate(x).astype(mx.float32)
     remaining = scores
     experts = []
@@ -27,7 +30,7 @@ def _route_sparse_mixer(moe: Any, _inner: patches.Method, x: mx.array) -> mx.arr
         is_near = best - scores <= 2 * moe.jitter * mx.maximum(mx.abs(scores), best)
         weights.append(mx.softmax(mx.where(is_near, remaining, -mx.inf), axis=-1).max(axis=-1))
         experts.append(remaining.argmax(axis=-1))
-        remaining = mx.where(mx.arange(scores.shape[-1]) == experts[-1][..., None], -mx.inf, remaining)
+        remaining = mx.where(mx.arange(scores.shape[-1]) == experts[-1][..., None], -mx.inf, remaining)  # Exclude it.
     return mix_experts(moe, x, mx.stack(experts, axis=-1), mx.stack(weights, axis=-1))
 
 

@@ -8,12 +8,13 @@ from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import FamilyFixes, Weig
 
 
 def _transpose_experts(_model: Any, config: Config, weights: Weights) -> None:
-    """mlx-lm expects the published [E, inputs, outputs], but transformers 5 saves the transpose."""
+    """Restore Qwen3-VL's fused experts to [E, inputs, outputs], for mlx-lm, if transformers 5 saved the transpose."""
     if config["model_type"] != "qwen3_vl_moe":
         return
     hidden_size = get_text_fields(config).get("hidden_size")
     for gate_up, down in list_fused_experts(weights):
-        if weights[gate_up].shape[2] == weights[down].shape[1] == hidden_size:
+        is_transposed = weights[gate_up].shape[2] == weights[down].shape[1] == hidden_size
+        if is_transposed:
             weights.update({name: weights[name].swapaxes(1, 2) for name in (gate_up, down)})
 
 
