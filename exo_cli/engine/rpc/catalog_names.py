@@ -32,7 +32,7 @@ _PRECISION_SUFFIX = re.compile(r"-(\d+bit|bf16|fp16)$")
 
 
 class FormatChoice(NamedTuple):
-    """The model to use, why if that is the GGUF file, and the model to use instead if it cannot be obtained."""
+    """The chosen format, the `reason` if it is the GGUF file, and the format to use if it cannot be obtained."""
 
     model_id: str
     reason: str | None = None
@@ -71,7 +71,10 @@ def build_entry_request(entry: CatalogEntry, command: PlaceInstance, stored_ids:
 def choose_entry_format(
     state: State, entry: CatalogEntry, command: PlaceInstance, stored_ids: Collection[str]
 ) -> FormatChoice:
-    """Return the format that an instance already has, or else the one of the best plan."""
+    """Choose between an entry's MLX conversion and GGUF file: the one already placed, else that of the best plan.
+
+    The other format is the fallback if it is a GGUF file that is already stored, or an MLX conversion that fits.
+    """
     request = build_entry_request(entry, command, stored_ids)
     if placed := find_placed_variant(state, list_variants(state, request)):
         model_id = placed.format.card.model_id
@@ -91,7 +94,7 @@ def choose_entry_format(
 
 
 def _choose_default_format(state: State, entry: CatalogEntry, engine: str, stored_ids: Collection[str]) -> FormatChoice:
-    """Choose for a command that places nothing. What else runs at the moment must not change what it downloads."""
+    """Choose a format outside of a placement, e.g. to download it. Other models' instances must not sway the choice."""
     command = PlaceInstance(model_card=entry.card, engine=engine)
     return choose_entry_format(without_other_models(state, entry.model_ids), entry, command, stored_ids)
 
@@ -108,23 +111,24 @@ async def add_related_formats(node: ModelHost, name: str, request: PlacementRequ
     If `name` is a catalog name for both formats, the other format becomes a candidate. Otherwise it becomes a
     substitute, a file that might fit instead. The smaller quantizations follow as substitutes, largest first.
     """
-    [own] = request.formats
-    model_id = own.card.model_id
+    [own_format] = request.formats
+    model_id = own_format.card.model_id
     entry = next((entry for entry in load_catalog().values() if model_id in entry.model_ids), None)
     if entry is None:
         return request
     available_ids = await list_available(node, entry)
-    own = replace(own, is_stored=model_id in available_ids)
-    others = [model for model in list_entry_formats(entry, available_ids) if model.card.model_id != model_id]
+    own_format = replace(own_format, is_stored=model_id in available_ids)
+    other_formats = [model for model in list_entry_formats(entry, available_ids) if model.card.model_id != model_id]
     smaller = [model for relative in _list_smaller_entries(entry) for model in list_entry_formats(relative)]
     if await find_entry(node, name):
-        return replace(request, formats=[own, *others], name=name, substitutes=smaller)
-    return replace(request, formats=[own], substitutes=[*others, *smaller])
+        return replace(request, formats=[own_format, *other_formats], name=name, substitutes=smaller)
+    return replace(request, formats=[own_format], substitutes=[*other_formats, *smaller])
 
 
 def _list_smaller_entries(entry: CatalogEntry) -> list[CatalogEntry]:
-    model = _PRECISION_SUFFIX.sub("", entry.name)
-    relatives = (each for each in load_catalog().values() if _PRECISION_SUFFIX.sub("", each.name) == model)
+    """Return the catalog's smaller quantizations of the same model, largest first."""
+    base_name = _PRECISION_SUFFIX.sub("", entry.name)
+    relatives = (each for each in load_catalog().values() if _PRECISION_SUFFIX.sub("", each.name) == base_name)
     smaller = (each for each in relatives if each.storage_bytes < entry.storage_bytes)
     return sorted(smaller, key=lambda each: -each.storage_bytes)
 
@@ -165,35 +169,39 @@ async def resolve_catalog_name(
         if can_wait:
             state = without_other_models(state, entry.model_ids)
         choice = await trio.to_thread.run_sync(choose_entry_format, state, entry, command, stored_ids)
-    return await _obtain_format(node, entry, choice, stored_ids)
+    return await _resolve_with_fallback(node, entry, choice, stored_ids)
 
 
-async def _obtain_format(
+async def _resolve_with_fallback(
     node: ModelHost, entry: CatalogEntry, choice: FormatChoice, stored_ids: Collection[str]
 ) -> ResolvedName:
-    """Return the name of the chosen format, or of its fallback if only that can be obtained."""
+    """Return the chosen format's name and a note for the user. If the format is unavailable, use its fallback.
+
+    The MLX conversion goes by the catalog name, the GGUF file by its ID. If the fallback is unavailable too, raise the
+    chosen format's error.
+    """
     name = entry.name
     model_id = choice.model_id
     note = choice.reason and f"{name} is {choice.model_id} here, because {choice.reason}"
     error = None
     if choice.fallback_id and model_id not in stored_ids:
-        error = await _try_resolve(node, model_id)
+        error = await _probe_availability(node, model_id)
     if error and choice.fallback_id:
         model_id = choice.fallback_id
         if model_id not in stored_ids:
             if isinstance(error, UnavailableError):  # A brief outage must not cause the download of a worse format.
                 raise error
-            fallback_error = await _try_resolve(node, model_id)
+            fallback_error = await _probe_availability(node, model_id)
             if fallback_error:
                 raise error
-        loss = f", although {choice.reason}" if choice.reason else ""
-        note = f"warning: using {model_id} instead of {choice.model_id}{loss}: {error.message}"
+        caveat = f", although {choice.reason}" if choice.reason else ""
+        note = f"warning: using {model_id} instead of {choice.model_id}{caveat}: {error.message}"
     if note:
         _LOG.info("%s", note)  # The clients of `exo serve` do not see it.
     return ResolvedName(name if model_id == entry.repository else model_id, note)
 
 
-async def _try_resolve(node: ModelHost, model_id: str) -> ExoError | None:
+async def _probe_availability(node: ModelHost, model_id: str) -> ExoError | None:
     """Return why neither the hub nor a peer supplies a model, or None if one does."""
     try:
         await node.store.resolve(model_id)
@@ -203,7 +211,7 @@ async def _try_resolve(node: ModelHost, model_id: str) -> ExoError | None:
 
 
 async def resolve_stored_name(node: ModelHost, name: str) -> str:
-    """Like `resolve_catalog_name`, but choose among the formats that this machine has, complete or not."""
+    """Choose among a catalog name's stored formats, even partial ones. Return the GGUF ID if it wins, else `name`."""
     if (entry := await find_entry(node, name)) is None:
         return name
     stored_ids = await _list_stored(node, entry, with_partial=True)
@@ -217,18 +225,20 @@ async def resolve_stored_name(node: ModelHost, name: str) -> str:
 
 
 async def resolve_removed_name(node: ModelHost, name: str) -> str:
-    """Return the name of the format that exo has downloaded. Raises UsageError if it has both."""
+    """Return the name to delete: the GGUF ID if exo downloaded it, else `name`. Raises UsageError if exo has both."""
     if (entry := await find_entry(node, name)) is None:
         return name
 
     def is_downloaded(model_id: str) -> bool:
         return any(folder.exists() for folder in node.store.own_folders(model_id))
 
-    own_ids = await trio.to_thread.run_sync(lambda: list(filter(is_downloaded, entry.model_ids)))
-    if len(own_ids) > 1:
-        hints = (f"exo models rm {quote(model_id)}" for model_id in own_ids)
-        raise UsageError(f"{name} is stored in two formats", *hints, code="ambiguous", details={"candidates": own_ids})
-    gguf_ids = (model_id for model_id in own_ids if model_id != entry.repository)
+    downloaded_ids = await trio.to_thread.run_sync(lambda: list(filter(is_downloaded, entry.model_ids)))
+    if len(downloaded_ids) > 1:
+        hints = (f"exo models rm {quote(model_id)}" for model_id in downloaded_ids)
+        raise UsageError(
+            f"{name} is stored in two formats", *hints, code="ambiguous", details={"candidates": downloaded_ids}
+        )
+    gguf_ids = (model_id for model_id in downloaded_ids if model_id != entry.repository)
     return next(gguf_ids, name)
 
 

@@ -24,7 +24,7 @@ class WaitDeadline:
         seconds = params["timeout_seconds"] if self.is_total else params.get("idle_seconds")
         self.seconds = IDLE_TIMEOUT_SECONDS if seconds is None else seconds
         self.expires_at = trio.current_time() + self.seconds
-        self._marks = dict[tuple[str, str, str], int]()
+        self._high_water_marks = dict[tuple[str, str, str], int]()
         self._scope: trio.CancelScope | None = None
 
     def cancel_scope(self) -> trio.CancelScope:
@@ -33,7 +33,7 @@ class WaitDeadline:
         return self._scope
 
     def observe(self, state: State, instances: Iterable[Instance]) -> None:
-        """Restart an idle limit if any of `instances` has made progress."""
+        """Extend the deadline if a download or runner of `instances` has made progress. A total limit never moves."""
         if self.is_total:
             return
         for instance in instances:
@@ -41,8 +41,8 @@ class WaitDeadline:
             for download in state.downloads_of(instance):
                 key = (download.node_id, download.model_id, download.kind)
                 self._advance(key, download.downloaded_bytes)
-                # The count starts again after hashing, and when a rescheduled rank needs other files.
-                self._marks[key] = download.downloaded_bytes
+                # Also lower the mark: the count restarts after hashing, and when a rescheduled rank needs other files.
+                self._high_water_marks[key] = download.downloaded_bytes
             for node_id, runner_id in zip(instance.node_ids, instance.runner_ids, strict=True):
                 if runner := state.runners.get(runner_id):
                     layers = runner.status.layers_loaded if isinstance(runner.status, RunnerLoading) else 0
@@ -55,8 +55,8 @@ class WaitDeadline:
 
     def _advance(self, key: tuple[str, str, str], value: int) -> None:
         """Extend the deadline if `value` exceeds the high-water mark of `key`, or if `key` is new."""
-        if value > self._marks.get(key, -1):
-            self._marks[key] = value
+        if value > self._high_water_marks.get(key, -1):
+            self._high_water_marks[key] = value
             self.expires_at = trio.current_time() + self.seconds
             if self._scope is not None:
                 self._scope.deadline = self.expires_at

@@ -102,7 +102,11 @@ async def expand_alias(node: ModelHost, name: str) -> str:
 
 
 def _match_alias(name: str, placed: set[str], stored: set[str]) -> str:
-    """Return `name` if it is stored, else the placed or stored model that it abbreviates, else a tag's catalog name."""
+    """Return the model that `name` means, given the IDs of the placed models and the names of the stored ones.
+
+    The first rule that applies wins: an exact stored name, an alias of a placed model, an alias of a stored model, an
+    Ollama-style tag of a catalog model. If none applies, return `name`.
+    """
     without_revisions = {model.partition("@")[0] for model in stored}
     if name in stored or name in without_revisions:
         return name
@@ -120,10 +124,10 @@ def _is_catalog_name(name: str) -> bool:
     return resolve_short_name(name) != name
 
 
-def _normalize_path(name: str, placed: list[Path]) -> str:
-    """Normalize a path, and replace a directory with its only GGUF model if that is placed."""
+def _normalize_path(name: str, placed_paths: list[Path]) -> str:
+    """Normalize the path `name`. If it is a directory whose only GGUF model is in `placed_paths`, return that file."""
     path = Path(os.path.normpath(name))
-    for file in placed:
+    for file in placed_paths:
         if file.parent == path and file == find_sole_gguf(path):
             return str(file)
     return str(path)
@@ -147,7 +151,7 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
     if placement_status(node.state, name).latest_instance:  # The name is an instance or placement ID.
         name = card.model_id
     is_local = card.origin in {None, node.node_id}
-    if card.path and is_local and "/" not in name:
+    if card.path and is_local and "/" not in name:  # A model placed by path may have no name in the store.
         stored_names = await trio.to_thread.run_sync(node.store.names)
         if name not in stored_names:
             return card.path
@@ -172,7 +176,7 @@ def serves_model(instance: Instance, model: str | None, context_tokens: int | No
 
 
 async def resolve_request_target(node: ModelHost, name: str) -> str:
-    """Return the placement ID for an instance ID, runner ID or ID prefix, else as `expand_alias`."""
+    """Return the placement ID for an instance ID, runner ID or ID prefix. Other names go to `expand_alias`."""
     name = re.sub("^(instance|runner)/(?=i-)", "", name)  # as printed by `-o name`
     if name.startswith("i-") and (matches := _match_instance_ids(node.state, name)):
         _require_unique(name, (instance.instance_id for instance in matches), "instance", "exo runners")
@@ -206,18 +210,18 @@ def resolve_instance(query: str, state: State, items: list[rpc.Instance]) -> rpc
 def match_runners(
     query: str, state: State, items: list[rpc.Runner], *, identity: Literal["instance_id", "runner_id"] = "instance_id"
 ) -> list[rpc.Runner]:
-    """Return the runners selected by a runner ID, instance, model, node or ID prefix, which must share `identity`.
+    """Return the runners that `query` selects: a runner ID, instance, model, node or ID prefix, in that order.
 
-    Raises like `resolve_item`.
+    Raises NotFoundError if there are none, and UsageError if they differ in the field `identity`.
     """
     latest = placement_status(state, query).latest_instance
-    serving = {each.instance_id for each in state.instances.values() if serves_model(each, query)}
-    nodes = {key for key, node in state.nodes.items() if query.lower() in {key, node.facts.name.lower()}}
+    model_instance_ids = {each.instance_id for each in state.instances.values() if serves_model(each, query)}
+    node_ids = {key for key, node in state.nodes.items() if query.lower() in {key, node.facts.name.lower()}}
     rules_by_precedence: list[Callable[[rpc.Runner], bool]] = [
         lambda item: query in (item["runner_id"], item["instance_id"]),
         lambda item: latest is not None and item["instance_id"] == latest.instance_id,
-        lambda item: item["instance_id"] in serving,
-        lambda item: item["node_id"] in nodes,
+        lambda item: item["instance_id"] in model_instance_ids,
+        lambda item: item["node_id"] in node_ids,
         lambda item: query != "" and item["runner_id"].startswith(query),
         lambda item: query.startswith("n-") and (item["node_id"] or "").startswith(query),
     ]

@@ -45,17 +45,17 @@ def hello_item(node: RpcContext) -> rpc.Hello:
 
 
 def master_link_item(node: RpcContext) -> rpc.MasterLink:
-    """Describe the node's link to the master."""
+    """Describe the node's connection to the master: its phase, the master's address, and failed or untried peers."""
     link = node.replica.follower.link
     is_master = node.replica.is_master
     phase = "master" if is_master else link.phase
     master_address = node.replica.address if is_master else (link.master_address or None)
-    tried = {node.replica.address, *link.contacted, *link.peer_errors}
+    tried_addresses = {node.replica.address, *link.contacted, *link.peer_errors}
     return {
         "phase": "leaving" if node.fatal_error else phase,
         "master_address": master_address,
         "peer_errors": dict(link.peer_errors),
-        "uncontacted_seeds": [seed for seed in link.seeds if seed not in tried],
+        "uncontacted_seeds": [seed for seed in link.seeds if seed not in tried_addresses],
     }
 
 
@@ -86,8 +86,8 @@ def node_items(node: RpcContext, state: State | None = None) -> list[rpc.Node]:
     items: list[rpc.Node] = []
     for node_id, member in state.nodes.items():
         heartbeat = membership.peers.get(node_id)
-        suspect = node_id != node.node_id and membership.is_suspect(node_id, now)
-        item = _node_item(state, node_id, member.facts, "suspect" if suspect else "alive")
+        is_suspect = node_id != node.node_id and membership.is_suspect(node_id, now)
+        item = _node_item(state, node_id, member.facts, "suspect" if is_suspect else "alive")
         if heartbeat and heartbeat.memory_available_bytes:
             item["memory_available_bytes"] = heartbeat.memory_available_bytes
         items.append(item)
@@ -166,8 +166,10 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     nodes = node_items(node)
     instances = instance_items(state)
     conditions = node.list_conditions()
-    impaired = {(condition.peer_id, condition.node_id) for condition in conditions if condition.kind in LINK_KINDS}
-    problems = [*map(_condition_item, conditions), *_node_problems(node, link, nodes, impaired)]
+    impaired_links = {
+        (condition.peer_id, condition.node_id) for condition in conditions if condition.kind in LINK_KINDS
+    }
+    problems = [*map(_condition_item, conditions), *_node_problems(node, link, nodes, impaired_links)]
     problems += _instance_problems(state, instances)
     problems += _server_problems(node)
     heartbeats = node.replica.membership.peers
@@ -216,7 +218,7 @@ def _active_download_items(node: RpcContext) -> list[rpc.Download]:
 
 
 def _diagnosed_item(kind: str, node_id: str, host: str, diagnostic: Diagnostic) -> rpc.Fault:
-    """Describe the fault of a host, under the kind that its incident has in replay."""
+    """Build a fault with a remedy and advice. `kind` is the name that `exo replay` gives the same incident."""
     item = _problem_item(node_id, diagnostic.cause)
     return {**item, "kind": kind, "host": host, "remedy": diagnostic.command, "advice": diagnostic.advice}
 
@@ -231,11 +233,14 @@ def _condition_item(condition: Condition) -> rpc.Fault:
 def _node_problems(
     node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node], impaired_links: set[tuple[str | None, str]]
 ) -> Iterator[rpc.Fault]:
-    """Yield what keeps this node from the master or its cluster, and then the peers that are silent."""
+    """Yield this node's problems with the quorum, the master and discovery, then one for each unresponsive member.
+
+    `impaired_links` holds the (source, destination) node IDs of the links that are already reported as faults.
+    """
     if (quorum_error := no_quorum_error(node)) is not None:
         yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
     elif node.replica.context.is_disabled(node.node_id, trio.current_time()):
-        pass  # Its condition explains why it is behind.
+        pass  # The health condition that disables this node is already reported as a fault.
     elif link["phase"] not in {"master", "following"}:
         yield _problem_item(node.node_id, f"has no master ({link['phase']})")
     elif not node.replica.is_member:
@@ -249,7 +254,7 @@ def _node_problems(
             continue
         member_id = member["node_id"]
         if impaired_links & {(node.node_id, member_id), (member_id, node.node_id)}:
-            continue  # the condition says why it is silent
+            continue  # The link's fault already explains the missing heartbeats.
         # A node that boots alone and takes over has no heartbeats from its peers, but does not suspect them yet.
         is_alive = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
         if member["state"] == "suspect" or (node.replica.is_master and not is_alive):
@@ -257,6 +262,7 @@ def _node_problems(
 
 
 def _server_problems(node: RpcContext) -> Iterator[rpc.Fault]:
+    """Yield a fault if this node's HTTP server is starting or down."""
     server = node.http_server
     if server is None or server["state"] == "running":
         return
@@ -269,7 +275,10 @@ def _server_problems(node: RpcContext) -> Iterator[rpc.Fault]:
 
 
 def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
-    """Yield a fault for each instance that is not ready. One without any sign of trouble is marked as `starting`."""
+    """Yield a fault for each instance that is not ready, with a remedy if a runner failed.
+
+    An instance that has no error, is not pending and has no blocked port is marked as `starting`.
+    """
     for instance in instances:
         status = instance["status"]
         progress = instance["progress"] or ""
@@ -279,6 +288,7 @@ def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[
         verb = "has" if status == "failed" else "is"
         message = f"({instance['model']}) {verb} {summary}"
         item = _problem_item(instance["instance_id"], message, fatal=status == "failed")
+
         placed = state.instances.get(item["id"])
         hints = list_failure_hints(state, placed, is_retried=not item["fatal"]) if placed else None
         if placed and hints:
@@ -286,6 +296,7 @@ def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[
             item["remedy"], advice = split_hint(hints[0])
             if advice:
                 item["advice"] = advice
+
         has_trouble = item["fatal"] or instance["error"] or instance["pending_reason"]
         if has_trouble or (placed and find_blocked_hop(state, placed)):
             yield item

@@ -69,7 +69,8 @@ async def gather_items(
                 sanitized = (sanitize_item(item_type, item) for item in items)
                 items_by_node[node_id] = list(filter(None, sanitized))
 
-    if any(member["node_id"] == node.node_id for member in nodes):  # a nursery would wrap its errors in a group
+    # Call the local handler outside the nursery, which would wrap its errors in an ExceptionGroup.
+    if any(member["node_id"] == node.node_id for member in nodes):
         items_by_node[node.node_id] = (await local_handler(request.params, None))["items"]
     async with trio.open_nursery() as nursery:
         for member in nodes:

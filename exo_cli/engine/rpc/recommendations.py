@@ -98,47 +98,47 @@ class Recommender:
         return [best]
 
     def recommend_all(self) -> tuple[list[rpc.Recommendation], str | None]:
-        """Return the best model for each purpose, then those that a second machine would improve.
+        """Return the best model for each purpose, followed by the better ones that one more machine would allow.
 
-        If it would improve none, also return a note on what it would add.
+        The second value is None, unless that machine would improve no choice: then it says what the machine would add.
         """
         current = {purpose: self.recommend(purpose) for purpose in PURPOSES}
         items = [item for item in current.values() if item]
         if not items:
             return [], None
-        name, larger = self._add_machine()
-        gains = list[rpc.Recommendation]()
+        node_name, with_extra_node = self._simulate_extra_node()
+        upgrades = list[rpc.Recommendation]()
         for purpose, old in current.items():
-            new = larger.recommend(purpose)
+            new = with_extra_node.recommend(purpose)
             if new and _is_better(new, old):
-                gains.append({**new, "with_node_like": name})
-        if gains:
-            return items + gains, None
-        largest = larger._find_largest()
-        gain = "run a second model at the same time"
+                upgrades.append({**new, "with_node_like": node_name})
+        if upgrades:
+            return items + upgrades, None
+        largest = with_extra_node._find_largest()
+        benefit = "run a second model at the same time"
         if largest and largest is not self._find_largest():
-            gain += f", or models up to {largest.name} ({format_bytes(largest.storage_bytes)})"
-        return items, f"one more node like {name} would {gain}"
+            benefit += f", or models up to {largest.name} ({format_bytes(largest.storage_bytes)})"
+        return items, f"one more node like {node_name} would {benefit}"
 
     def describe_unused_cards(self) -> Iterator[str]:
         """Yield a note for each GPU that llama.cpp cannot use, and then what a GPU build of it would gain."""
-        cards = []
+        unused_gpus = []
         for node in self.state.nodes.values():
             for device in node.facts.devices:
                 is_unused = device.device_id in advise(node.facts.devices, "llamacpp")
                 if is_unused and device.backend != "metal":
-                    cards.append((node.facts.name, device))
-        for name, device in cards:
+                    unused_gpus.append((node.facts.name, device))
+        for host, device in unused_gpus:
             subject = "no engine can" if device.is_idle else "llama.cpp cannot"
             caveat = ", an integrated GPU that may not beat the CPU" if may_be_slow(device) else ""
-            yield f"{subject} use {device.device_id} on {name}{caveat}; to enable it, run there: exo engine install"
-        if cards:
+            yield f"{subject} use {device.device_id} on {host}{caveat}; to enable it, run there: exo engine install"
+        if unused_gpus:
             upgraded = replace(self, state=assume_gpu_builds(self.state))
             item = upgraded.recommend("agent")
             if item and _is_better(item, self.recommend("agent")):
                 yield f"with a GPU build of llama.cpp, an agent would get {item['name']}"
 
-    def _add_machine(self) -> tuple[str, "Recommender"]:
+    def _simulate_extra_node(self) -> tuple[str, "Recommender"]:
         """Return the name of the node with the most memory, and a recommender for a cluster with a copy of it."""
         nodes = (node.facts for node in self.state.nodes.values())
         facts = max(nodes, key=lambda facts: (not facts.is_client, facts.memory_bytes))
@@ -173,22 +173,23 @@ class Recommender:
         yield from deferred
 
     def _plan(self, entry: CatalogEntry, purpose: _Purpose, options: _Options) -> Plan | None:
-        """Return the plan for a command, if it fits the memory and the disks and serves the purpose."""
+        """Plan a catalog model. Return None if it exceeds memory or disk, or lacks the needed capability or context."""
         command = copy_with(PlaceInstance(model_card=entry.card, engine=self.engine), options._asdict())
         plan = plan_request(self.state, build_entry_request(entry, command, self.stored_ids))
         if plan is None:
             return None
         plan = default_context_plan(plan)
         card = plan.problem.card
-        first = self.state.nodes[plan.node_ids[0]].facts
+        rank0_facts = self.state.nodes[plan.node_ids[0]].facts
         is_usable = (
-            purpose.capability in served_capabilities(card, plan.problem.command.engine, [first])
+            purpose.capability in served_capabilities(card, plan.problem.command.engine, [rank0_facts])
             and plan.context_tokens >= purpose.min_context_tokens
             and (card.model_id in self.stored_ids or not plan.shards_without_disk)
         )
         return plan if is_usable else None
 
     def _describe(self, purpose: str, entry: CatalogEntry, options: _Options, plan: Plan) -> rpc.Recommendation:
+        """Build the recommendation for a planned model, with the command line that runs it."""
         card = plan.problem.card
         command = PURPOSES[purpose].command.format(entry.name)
         limit: rpc.ContextLimit | None = None
@@ -230,7 +231,7 @@ def _is_slow(item: rpc.Recommendation) -> bool:
 
 
 def _is_better(new: rpc.Recommendation, old: rpc.Recommendation | None) -> bool:
-    """Return whether `new` is the only choice, or is fast enough and comes before `old` in the order of preference."""
+    """Return whether `new` beats `old`: there is no `old`, or `new` is fast enough and earlier among the candidates."""
     if old is None:
         return True
     names = [name for name, _ in PURPOSES[new["purpose"]].candidates]

@@ -68,7 +68,7 @@ def bind(
     method: rpc.Method[..., ParamsT, ResultT, EventT],
     handler: Callable[[ParamsT, rpc.Emit[EventT]], Awaitable[ResultT]],
 ) -> dict[str, RpcMethod]:
-    """Return the dispatch table entry of a handler, which gets validated params and returns only standard names."""
+    """Return `{method name: wrapper}`. The wrapper validates the params and adds old key names to the result."""
 
     async def run(params: JsonObject, emit: rpc.Emit[Any]) -> JsonObject:
         result = await handler(validate_params(method.params, params), emit)
@@ -145,7 +145,7 @@ class ControlServer:
     async def _accept_until_removed(self, listener: trio.SocketListener, clients: trio.Nursery) -> trio.SocketListener:
         """Accept clients until the socket file disappears, then create it again and return the new listener.
 
-        The file is in a directory that cleaners and logouts empty.
+        A temp-file cleaner or a logout may empty the file's directory.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(trio.serve_listeners, self._serve_client, [listener], handler_nursery=clients))
@@ -199,7 +199,7 @@ class _Connection:
                 # Discard the rest of an oversized line, so that the client can finish sending and read the error.
                 if len(buffer) <= LINE_LIMIT_BYTES:
                     buffer += rest
-                elif not _LEADING_ID.match(buffer):
+                elif not _LEADING_ID.match(buffer):  # Without a request ID, no error can be sent.
                     break
             nursery.cancel_scope.cancel()
 
@@ -280,6 +280,7 @@ class _Connection:
             raise ClientGoneError("the client disconnected") from error
 
     async def _flush(self) -> None:
+        """Write the whole send buffer. Raises ClientGoneError if that takes longer than `CLIENT_STALL_SECONDS`."""
         async with self._send_lock:
             with trio.move_on_after(CLIENT_STALL_SECONDS) as timeout_scope:
                 while self._send_buffer:
@@ -337,7 +338,7 @@ class RpcRelay:
         self._streams: dict[str, _RelayedStream] = {}
 
     async def handle_request(self, control: ControlRequest) -> Message:
-        """Return the result of a unary method, or start a streaming method and return its stream ID."""
+        """Return a unary method's result, or start a streaming method and return its stream ID. `cancel` stops one."""
         if control.method == "cancel":
             stream = self._streams.get(str(control.params.get("stream_id")))
             if stream is not None:

@@ -38,10 +38,10 @@ class WaitNotifier(Generic[_EventT]):
         self.reset()
 
     def reset(self) -> None:
-        self._silent_since = self._told_at = trio.current_time()
+        self._silent_since = self._last_message_at = trio.current_time()
 
     async def send(self, event: _EventT) -> None:
-        """Send an event. The time for which the client does not read it is no silence of the cluster."""
+        """Send an event. Time spent blocked on a slow client does not count as silence."""
         self._is_sending = True
         try:
             await self._emit(event)
@@ -60,18 +60,18 @@ class WaitNotifier(Generic[_EventT]):
 
     async def _send_notices(self) -> None:
         while True:
-            await trio.sleep_until(self._told_at + NOTICE_SECONDS)
+            await trio.sleep_until(self._last_message_at + NOTICE_SECONDS)
             if self._is_sending:
                 self.reset()
                 continue
             now = trio.current_time()
-            if now >= self._told_at + NOTICE_SECONDS:  # A reset during the sleep postpones the notice.
-                self._told_at = now
+            if now >= self._last_message_at + NOTICE_SECONDS:  # A reset during the sleep postpones the notice.
+                self._last_message_at = now
                 await self._emit(self._build_notice(now - self._silent_since))
 
 
 def format_notice(node: RpcContext, status: str, seconds: float, instances: Collection[Instance]) -> str:
-    """Add to a wait's status how long it has lasted, and what is wrong with this node or those of `instances`."""
+    """Return "STATUS (N s)", followed by likely causes of the wait on this node and the nodes of `instances`."""
     now = trio.current_time()
     membership = node.replica.membership
     peers = {node_id for instance in instances for node_id in instance.node_ids} - {node.node_id}
@@ -97,14 +97,17 @@ def host_name(node: RpcContext, node_id: str) -> str:
 
 
 def require_enabled(node: RpcContext) -> None:
-    """Raise UnavailableError if this node cannot apply the log, so that it would wait on a stale state forever."""
-    own = [condition for condition in node.list_conditions() if condition.node_id == node.node_id]
-    disabling = [condition for condition in own if impact_of(condition) is Impact.DISABLE]
+    """Raise UnavailableError if a health condition keeps this node from applying the event log.
+
+    Its state is then stale, so a request that waits for a change would wait forever.
+    """
+    local_conditions = [condition for condition in node.list_conditions() if condition.node_id == node.node_id]
+    disabling = [condition for condition in local_conditions if impact_of(condition) is Impact.DISABLE]
     if not disabling:
         return
     causes = [disabling[0]]
-    if disabling[0].kind is ConditionKind.LOG_LAGGING:  # A bad link then explains it.
-        bad_links = [condition for condition in own if condition.kind in LINK_KINDS]
+    if disabling[0].kind is ConditionKind.LOG_LAGGING:  # An impaired link, if any, is the root cause.
+        bad_links = [condition for condition in local_conditions if condition.kind in LINK_KINDS]
         causes = bad_links + causes
     hint = Hint("exo status --check", f"first {diagnose_condition(causes[0]).advice}")
     raise UnavailableError("; ".join(map(describe_condition, causes)), hint, code="node_impaired")

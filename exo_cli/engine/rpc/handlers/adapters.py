@@ -14,7 +14,10 @@ from exo_cli.engine.rpc.names import resolve_model_source
 async def resolve_adapter(
     node: ModelHost, name: str, adapter_name: str | None, resolve_card: Callable[[str], Awaitable[ModelCard]]
 ) -> tuple[str, ModelCard, ModelCard | None]:
-    """Return the name and card of the base model, and the card of any adapter. `name` may itself be an adapter.
+    """Return (base model name, base model card, adapter card or None).
+
+    With `adapter_name`, `name` is the base model. Without it, `name` is a plain model, or an adapter whose base model
+    is looked up here.
 
     Raises:
         ExoError: a name is of the wrong kind, or the base model of an adapter cannot be found.
@@ -27,7 +30,8 @@ async def resolve_adapter(
         return name, card, require_adapter(await resolve_card(adapter_source))
     if card.lora is None:
         return name, card, None
-    # An adapter that is already placed keeps its base, which may be a quantized copy of the one that it names.
+
+    # `name` is an adapter. If it is already placed, keep its base, which may be a quantized copy of the declared one.
     base_name = card.lora.base_model
     for instance in desired_instances(node.state):
         if instance.adapter and instance.adapter.model_id == card.model_id:
@@ -51,14 +55,14 @@ def require_adapter(card: ModelCard) -> ModelCard:
     """Return `card`, or raise UsageError if it is a whole model."""
     name = quote(format_model_argument(card))
     if card.has_unused_adapter:
-        copy = (
+        copy_command = (
             f"mkdir lora && cp {name}/adapter* lora"
             if card.path
             else f"hf download {name} --include 'adapter*' --local-dir lora"
         )
         raise UsageError(
             f"--adapter: {card.model_id} also has a model's weights; an adapter needs a directory of its own",
-            f"{copy} && exo place {name} --adapter ./lora",
+            f"{copy_command} && exo place {name} --adapter ./lora",
         )
     if card.lora is None:
         raise UsageError(f"--adapter: {card.model_id} is a model, not a LoRA adapter", f"exo place {name}")

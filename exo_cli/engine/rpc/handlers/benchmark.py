@@ -86,7 +86,10 @@ class BenchmarkHandlers:
 
 
 async def select_instance(node: RpcContext, query: str | None) -> Instance:
-    """Return the ready instance that `query` names, or the only one that generates text."""
+    """Return the instance that `query` names, by default the only one that generates text.
+
+    Raises ExoError if there is no such instance, there are several, or it is not ready or cannot generate text.
+    """
     name = query and await resolve_model_name(node, query)
     state = node.state
     if not (items := instance_items(state)):
@@ -97,7 +100,7 @@ async def select_instance(node: RpcContext, query: str | None) -> Instance:
         if "completion" not in instance_capabilities(state, instance)
     }
     text_items = [item for item in items if item["instance_id"] not in non_text_ids]
-    items = text_items or items
+    items = text_items or items  # With no text instance, the capability check below explains the error.
     if name is None and len(items) > 1:
         hints = (Hint(f"exo bench {item['instance_id']}", item["model"]) for item in items)
         raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
@@ -107,9 +110,9 @@ async def select_instance(node: RpcContext, query: str | None) -> Instance:
     if instance is None or not is_serving(state, instance):
         message = f"instance {instance_id} is not ready: {item['progress']}"
         raise BadStateError(message, f"exo wait {instance_id}", code="not_ready")
-    served = instance_capabilities(state, instance)
-    if "completion" not in served:
-        raise missing_capability_error(instance.model_card, instance.engine, served, "completion")
+    capabilities = instance_capabilities(state, instance)
+    if "completion" not in capabilities:
+        raise missing_capability_error(instance.model_card, instance.engine, capabilities, "completion")
     return instance
 
 
@@ -141,7 +144,7 @@ class BenchmarkSession:
         self._node_names = [nodes[key].facts.name if key in nodes else key for key in instance.node_ids]
 
     async def _prepare(self) -> tuple[_Test, int]:
-        """Return the prefill test and the length of outputs."""
+        """Return a prefill test whose prompt has about the requested number of tokens, and the tokens to generate."""
         workload = self._workload
         context_tokens = self._instance.context_tokens
         prompt_tokens = workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
@@ -158,7 +161,7 @@ class BenchmarkSession:
         return _Test("prefill", partial(_create_random_prompt, n_words), max_tokens=1), output_tokens
 
     async def measure_profile(self) -> Profile:
-        """Time one stream with the speculation that the instance would give a real request."""
+        """Measure one stream's prefill, decode and edit speeds, with the speculation that a real request would get."""
         prefill, output_tokens = await self._prepare()
         max_tokens = min(output_tokens, _MAX_TEXT_TOKENS)
         instance = self._instance
@@ -172,7 +175,7 @@ class BenchmarkSession:
         return Profile(*(list(filter(None, rates)) for rates in samples))
 
     async def run(self) -> list[rpc.Benchmark]:
-        """Run the prefill test, a decode test for each concurrency, and those of speculation."""
+        """Run the prefill test, a decode test for each concurrency level, and then the speculative decoding tests."""
         workload = self._workload
         context_tokens = self._instance.context_tokens
         prefill, output_tokens = await self._prepare()
@@ -185,14 +188,14 @@ class BenchmarkSession:
         if draft not in ("none", "lookup"):
             prompts["prose"] = _PROSE_PROMPT
         for phase, prompt in prompts.items():
-            if compared := await self._compare_speculation(phase, prompt, min(output_tokens, _MAX_TEXT_TOKENS)):
-                results += compared
+            if comparison := await self._compare_speculation(phase, prompt, min(output_tokens, _MAX_TEXT_TOKENS)):
+                results += comparison
             else:
                 results[-1]["warnings"].append(f"the {phase} test does not fit in the context of {context_tokens}")
         return results
 
     async def _compare_speculation(self, phase: Phase, prompt: str, max_tokens: int) -> list[rpc.Benchmark]:
-        """Run a test without drafts, if the engine can, and with them. Return nothing if the context is too short."""
+        """Time a prompt without drafts (if they can be turned off) and with them. Return [] if it does not fit."""
         try:
             if await self._count_tokens(prompt) + max_tokens > self._instance.context_tokens:
                 return []
@@ -220,18 +223,18 @@ class BenchmarkSession:
         label = f"{test.phase}, {mode}"
         n_runs = self._workload.runs
         max_tokens = test.max_tokens
-        # Engines compile kernels for each new input shape.
+        # Warm up, because engines compile kernels for each new input shape.
         await self._emit({"type": "progress", "text": f"{label}: warming up"})
         warmup = test if test.allows_drafts else replace(test, max_tokens=min(max_tokens, _WARMUP_TOKENS))
         await self._time_run(warmup)
-        is_shared = await has_requests(self._node, self._instance)
+        had_other_requests = await has_requests(self._node, self._instance)
         runs = list[Run]()
         warnings = list[str]()
         for index in range(n_runs):
             await self._emit({"type": "progress", "text": f"{label}: run {index + 1} of {n_runs}"})
             runs.append(await self._time_run(test))
-            is_shared = is_shared or await has_requests(self._node, self._instance)
-        if is_shared:
+            had_other_requests = had_other_requests or await has_requests(self._node, self._instance)
+        if had_other_requests:
             self.was_shared = True
             warnings.append("the instance served other requests during the benchmark")
         usages = [request.usage for run in runs for request in run]
@@ -272,7 +275,8 @@ class BenchmarkSession:
                 first_output_at = trio.current_time()
 
         sampling = Sampling(temperature=0, repetition_penalty=1, max_tokens=test.max_tokens)
-        # Tuning compares prose with and without lookup, so both must sample alike.
+        # If drafts cannot be turned off, sample erratically, so that prompt lookup finds no repeats to draft from.
+        # Prose does so even without lookup: tuning compares it with and without, so both must sample alike.
         must_not_repeat = self._instance.effective_draft == "lookup" or test.phase == "prose"
         if self._always_speculates and not test.allows_drafts and must_not_repeat:
             sampling = sampling.model_copy(update=_ERRATIC_SAMPLING)

@@ -76,13 +76,13 @@ class DrainHandlers:
         )
 
     async def _wait_drained(self, node_id: str, emit: rpc.Emit[rpc.ProgressEvent], *, force: bool) -> None:
-        """Emit progress until the node has no runners. Without `force`, fail if none can migrate."""
-        index = -1
+        """Emit progress until the node has no runners. Without `force`, fail if no remaining instance can migrate."""
+        checked_index = -1
         last_progress = list[rpc.ProgressItem]()
         while True:
             state = self._node.state
-            if index != state.index:
-                index = state.index
+            if checked_index != state.index:
+                checked_index = state.index
                 blockers = find_drain_blockers(state, node_id)
                 has_runners = any(state.node_of_runner(runner_id) == node_id for runner_id in state.runners)
                 if not blockers and not has_runners:
@@ -99,8 +99,8 @@ class DrainHandlers:
     def _resolve_node_id(self, params: rpc.NodeParams) -> str:
         """Resolve the `node_id` parameter. A cordoned node that is offline matches only by ID."""
         items = node_items(self._node)
-        absent_ids = self._node.state.cordons.keys() - {item["node_id"] for item in items}
-        items += [{"node_id": node_id, "name": node_id} for node_id in sorted(absent_ids)]
+        offline_ids = self._node.state.cordons.keys() - {item["node_id"] for item in items}
+        items += [{"node_id": node_id, "name": node_id} for node_id in sorted(offline_ids)]
         query = params.get("node_id") or ""
         return resolve_node(query, items)["node_id"]
 
@@ -138,7 +138,7 @@ def _format_blockers(summary: str, blockers: list[DrainBlocker]) -> str:
     return "\n  ".join([summary, *lines])
 
 
-_MAX_HANDOVER_ADDRESSES = 32
+_MAX_PEER_ADDRESSES = 32
 _LOOPBACK = {"127.0.0.1", "::1"}
 _CLUSTER_INIT_SECONDS = 5.0
 
@@ -183,7 +183,7 @@ class MembershipHandlers:
         if error := no_master_error(self._node):
             raise error
         if self._pairing_listener is None:
-            self._pairing_listener = PairingServer(self._nursery, self._build_handover, self._node.count_dropped)
+            self._pairing_listener = PairingServer(self._nursery, self._build_credentials, self._node.count_dropped)
         invitation = await self._pairing_listener.invite(self._bind_host)
         item = self._invitation_item()
         assert item is not None, "the invitation was just opened"
@@ -222,9 +222,9 @@ class MembershipHandlers:
         invitation = listener.invitation
         if invitation is None:
             return None
-        listening = {endpoint.host for endpoint in self._node.replica.facts.endpoints}
+        listening_hosts = {endpoint.host for endpoint in self._node.replica.facts.endpoints}
         hosts = [self._advertised_host]
-        hosts += [host for host in list_usable_hosts() if host in listening]
+        hosts += [host for host in list_usable_hosts() if host in listening_hosts]
         addresses = [join_address(host, listener.port) for host in dict.fromkeys(hosts)]
         return {
             "address": addresses[0],
@@ -233,7 +233,8 @@ class MembershipHandlers:
             "tries_left": invitation.attempts_left,
         }
 
-    def _build_handover(self) -> ClusterCredentials:
+    def _build_credentials(self) -> ClusterCredentials:
+        """Return what a joining node receives after pairing: the secret, the cluster ID and where to reach members."""
         secret = self._node.secret
         state = self._node.state
         assert secret is not None, "an invitation requires a secret"
@@ -243,7 +244,7 @@ class MembershipHandlers:
             secret=secret.text,
             cluster_id=state.cluster_id,
             port=split_address(self._node.address)[1],
-            addresses=tuple(peer_addresses[:_MAX_HANDOVER_ADDRESSES]),
+            addresses=tuple(peer_addresses[:_MAX_PEER_ADDRESSES]),
         )
 
 
@@ -270,6 +271,8 @@ class LeadershipHandlers:
                 await self._node.wait_changed(0.5)
             (item,) = [member for member in node_items(self._node) if member["node_id"] == node_id]
             return {"revision": self._node.state.index, "item": {**item, "changed": changed}}
+
+        # Timed out. The master has either given up on the transfer, or still has the node as its successor.
         state = self._node.state
         master = state.master
         is_command_applied = state.index >= (result.index or 0)

@@ -66,7 +66,7 @@ class CompletionHandlers:
         return [*models, *ids, *_drop_owners(models)]
 
     async def _list_models(self, capability: str) -> list[str]:
-        """List the placed and stored models, and if `capability` is not empty, only those that may have it."""
+        """List the placed and stored models that may have `capability` ("" for any), with their short names."""
         state = self._node.state
         stored = await trio.to_thread.run_sync(self._list_stored, capability)
         placed = {
@@ -89,8 +89,7 @@ class CompletionHandlers:
         for name in names - self._capabilities.keys():
             if copies := [copy for copy in self._node.store.models(name) if copy.is_complete]:
                 self._capabilities[name] = read_capabilities(copies[0].folder)
-        known = self._capabilities
-        return {name for name in names if name not in known or capability in known[name]}
+        return {name for name in names if name not in self._capabilities or capability in self._capabilities[name]}
 
 
 def _add_catalog_names(names: set[str]) -> list[str]:
@@ -99,5 +98,5 @@ def _add_catalog_names(names: set[str]) -> list[str]:
 
 
 def _drop_owners(models: list[str]) -> list[str]:
-    """Tables show the models outside the catalog without their owner."""
+    """Return the NAME of each OWNER/NAME, which is how tables show the models outside the catalog."""
     return [name.partition("/")[2] for name in sorted(models) if "/" in name]

@@ -14,31 +14,33 @@ _OUTPUT_FRACTION = 8
 async def fit_conversation(
     request: ChatParams, context_tokens: int, count_tokens: Callable[[ChatParams], Awaitable[float]]
 ) -> ChatParams:
-    """Return the longest version of a request that leaves room for a response, or the request if none fits.
+    """Drop as few of the oldest messages as leaves room for a response. Return the request as is if no cut fits.
 
-    That room is an eighth of the context or `max_tokens`, whichever is less. If no version leaves it, any room will do.
+    The room is an eighth of the context or `max_tokens`, whichever is less. If no cut leaves that much, one token does.
     """
-    room = min(request.sampling.max_tokens or math.inf, max(1, context_tokens // _OUTPUT_FRACTION))
+    response_tokens = min(request.sampling.max_tokens or math.inf, max(1, context_tokens // _OUTPUT_FRACTION))
     # A token has at least one byte, so the size in bytes is an upper bound that saves counting.
-    if not request.images and len(request.model_dump_json().encode()) + _TEMPLATE_TOKENS + room <= context_tokens:
-        return request
+    if not request.images:
+        prompt_bound = len(request.model_dump_json().encode()) + _TEMPLATE_TOKENS
+        if prompt_bound + response_tokens <= context_tokens:
+            return request
     cuts = find_cut_points(request.messages, step_bytes=context_tokens)
     if len(cuts) <= 1:
         return request
-    counts = dict[int, float]()
+    tokens_by_cut = dict[int, float]()
 
     def shorten(position: int) -> ChatParams:
         return request.model_copy(update={"messages": drop_messages(request.messages, cuts[position])})
 
-    for limit in (context_tokens - room, context_tokens - 1):
+    for max_prompt_tokens in (context_tokens - response_tokens, context_tokens - 1):
         # Binary search for the first cut after which the prompt is within the limit.
         low = 0
         high = len(cuts)
         while low < high:
-            middle = (low + high) // 2 if counts else 0  # Most conversations fit whole.
-            if middle not in counts:
-                counts[middle] = await count_tokens(shorten(middle))
-            if counts[middle] <= limit:
+            middle = (low + high) // 2 if tokens_by_cut else 0  # Start uncut: most conversations fit whole.
+            if middle not in tokens_by_cut:
+                tokens_by_cut[middle] = await count_tokens(shorten(middle))
+            if tokens_by_cut[middle] <= max_prompt_tokens:
                 high = middle
             else:
                 low = middle + 1

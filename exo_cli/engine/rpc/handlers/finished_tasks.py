@@ -25,29 +25,31 @@ class FinishedTaskHandlers:
         state = self._node.state.copy()
         if not 1 <= limit <= rpc.MAX_FINISHED_TASKS:
             raise UsageError(f"last must be between 1 and {rpc.MAX_FINISHED_TASKS}", "exo tasks --help")
-        ends = dict[str, tuple[TaskStatusUpdated, Record]]()
+        task_ends = dict[str, tuple[TaskStatusUpdated, Record]]()
         tasks = dict[str, GenerationTask]()
-        forgotten_ids = set[str]()  # Instances that the state no longer knows.
+        missing_instance_ids = set[str]()  # Deleted instances, which are restored from the log into the state's copy.
         # Going backwards, a task's end comes first, then its creation, and then that of its instance.
         async with aclosing(self._read_backwards(state.index)) as records:
             async for record in records:
                 match event := record.event:
-                    case TaskStatusUpdated() if event.task_status not in ACTIVE_TASK_STATUSES and len(ends) < limit:
-                        ends.setdefault(event.task_id, (event, record))
-                    case TaskCreated(task=task) if event.task_id in ends and isinstance(task, GenerationTask):
+                    case TaskStatusUpdated() if event.task_status not in ACTIVE_TASK_STATUSES:
+                        if len(task_ends) < limit:
+                            task_ends.setdefault(event.task_id, (event, record))
+                    case TaskCreated(task=task) if event.task_id in task_ends and isinstance(task, GenerationTask):
                         tasks[event.task_id] = task
                         model, _ = find_model_and_nodes(state, task.instance_id)
                         if model is None:
-                            forgotten_ids.add(task.instance_id)
-                    case InstanceCreated(instance=instance) if instance.instance_id in forgotten_ids:
-                        forgotten_ids.remove(instance.instance_id)
+                            missing_instance_ids.add(task.instance_id)
+                    case InstanceCreated(instance=instance) if instance.instance_id in missing_instance_ids:
+                        missing_instance_ids.remove(instance.instance_id)
                         state.instances[instance.instance_id] = instance
                     case _:
                         pass
-                if len(tasks) == limit and not forgotten_ids:
+                if len(tasks) == limit and not missing_instance_ids:
                     break
+
         items = list[rpc.FinishedTask]()
-        for task_id, (end, record) in reversed(ends.items()):
+        for task_id, (end, record) in reversed(task_ends.items()):
             if task_id in tasks:
                 model, node_ids = find_model_and_nodes(state, tasks[task_id].instance_id)
                 hosts = [state.nodes[key].facts.name if key in state.nodes else key for key in node_ids]

@@ -72,6 +72,7 @@ class GenerationHandlers:
         If the request migrates, `waiting` and `started` occur again, and the output continues where it stopped.
         After every 15 seconds without output, a `waiting` event says why.
         """
+        # `messages` is required. `checkpoint` and `benchmark` are internal, so a client's values are discarded.
         request = ChatParams.model_validate(
             {"messages": None} | _select_fields(ChatParams, params) | {"checkpoint": None, "benchmark": None}
         )
@@ -154,6 +155,8 @@ class _Generation:
         self._model = params.get("model")
         self._client = _client_name(params)
         self._reports_progress = bool(params.get("report_progress"))
+
+        # The options for placing the model on demand. `_auto_place` is None if the client does not allow that.
         options = params.get("placement") or {}
         known_keys = {*options_of(PlacementOptions), "context_is_minimum"}
         placement = cast("rpc.PlaceParams", {key: value for key, value in options.items() if key in known_keys})
@@ -166,6 +169,8 @@ class _Generation:
         self._min_context = placement.get("context_tokens") or preset_context
         if self._min_context is not None and not isinstance(cast("object", self._min_context), int):
             raise UsageError("placement.context_tokens must be an integer")
+
+        # State that carries over from one attempt to the next.
         self._migration: Migration | None = None
         self._load_seconds = 0.0
         self._interruption: ExoError | None = None
@@ -184,15 +189,15 @@ class _Generation:
             return await self._run_attempts(route)
         while True:
             count_tokens = partial(self._count_tokens, self._router.route_to(route.instance))
-            fitted = await fit_conversation(request, route.instance.context_tokens, count_tokens)
-            n_dropped = len(request.messages) - len(fitted.messages)
+            truncated_request = await fit_conversation(request, route.instance.context_tokens, count_tokens)
+            n_dropped = len(request.messages) - len(truncated_request.messages)
             larger_context = self._router.next_larger_context(route.instance)
-            is_pinned = self._model == route.instance.placement_id
-            if not n_dropped or larger_context is None or is_pinned:
+            names_this_instance = self._model == route.instance.placement_id
+            if not n_dropped or larger_context is None or names_this_instance:
                 break
             self._min_context = larger_context
             route = await self._route()
-        self._request = fitted
+        self._request = truncated_request
         result = await self._run_attempts(route)
         if n_dropped:
             result["item"]["dropped_messages"] = n_dropped
@@ -205,7 +210,7 @@ class _Generation:
         counter = _Generation(self._node, self._router, request, {"client": self._client}, None, progress)
         try:
             result = await counter.stream_task(random_id("t"), route, ResponseTracker(request, trio.current_time()))
-        except ExoError as error:  # The request itself reports the error or recovers from it.
+        except ExoError as error:  # The real request will meet any other error again, and handle it.
             return math.inf if error.code == "context_overflow" else 0
         return result["item"]["usage"]["prompt_tokens"]
 
@@ -224,7 +229,7 @@ class _Generation:
                 if not response.can_resume or is_this_node_stopping:
                     raise
                 route = await self._recover(error, policy, response)
-            if policy.cause is not None:
+            if policy.cause is not None:  # The next task's log entry records where it came from, and why.
                 self._migration = Migration(
                     task_id=task_id,
                     instance_id=policy.instance.instance_id,
@@ -249,12 +254,15 @@ class _Generation:
         raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")
 
     async def _recover(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
-        """Return the route for the next attempt, or raise the error that ends the request."""
+        """Return the route for the next attempt after `error`, or raise the error that ends the request.
+
+        Two kinds of errors are recoverable: an interruption, such as a lost node, and a context overflow.
+        """
         if error.code in CAUSE_BY_ERROR_CODE:
             policy.interrupt(error.code, trio.current_time(), response.progress)
             if policy.cause is not None:
                 self._interruption = error
-            error = self._interruption or error  # An attempt that was not admitted must not hide the cause.
+            error = self._interruption or error  # If a retry was merely refused, report the earlier interruption.
         elif error.code != "context_overflow":
             raise error
         elif response.n_tokens:  # The context overflowed after some output, so resume in a larger one.
@@ -262,10 +270,11 @@ class _Generation:
         else:
             # Only the runner knows the prompt's token count. Retry on an instance with a larger context.
             self._min_context = self._router.next_larger_context(policy.instance)
-            is_pinned = self._model == policy.instance.placement_id
-            if self._min_context is None or is_pinned:
+            names_this_instance = self._model == policy.instance.placement_id
+            if self._min_context is None or names_this_instance:
                 raise error
             return await self._route()
+
         outcome = await self._router.reroute(policy, self._request, self._emit, self._min_context or 1)
         if isinstance(outcome, Route):
             return outcome
@@ -274,7 +283,7 @@ class _Generation:
                 raise error
             raise instance_deleted_error(policy.instance.instance_id)
         if outcome.is_unplaced and not response.n_tokens:
-            return await self._route()  # Any engine will do, and the model may be placed on demand.
+            return await self._route()  # With no output yet, start over: on any engine, placed on demand if need be.
         message = f"{error.message}\nnot resumed: {outcome.reason}"
         raise type(error)(message, *error.hints, code=error.code, details=error.details)
 
@@ -285,10 +294,10 @@ class _Generation:
         """
         if not isinstance(request, ChatParams) or not request.images:
             return request
-        served = instance_capabilities(self._node.state, instance)
-        if request.capability not in served:
-            raise missing_capability_error(instance.model_card, instance.engine, served, request.capability)
-        if "vision" in served:
+        capabilities = instance_capabilities(self._node.state, instance)
+        if request.capability not in capabilities:
+            raise missing_capability_error(instance.model_card, instance.engine, capabilities, request.capability)
+        if "vision" in capabilities:
             return request
         return replace_images(request, lambda _: describe_omission())
 
@@ -327,18 +336,18 @@ class _Generation:
                 routing=route.routing,
             )
             await requests.remote.open(route.address, open_message)
-        self._load_seconds = 0.0  # A later attempt's wait is its migration's pause.
+        self._load_seconds = 0.0  # Only the first attempt reports a load time; later waits are migration pauses.
 
     async def stream_task(
         self, task_id: str, route: Route, response: ResponseTracker
     ) -> rpc.ItemResult[rpc.Generation]:
-        """Admit one attempt, emit its output and return its result. Abandon the task if it ends unfinished."""
+        """Run one attempt as a task, emit its output and return its result. Abandon a task left unfinished."""
         requests = self._node.requests
         instance = route.instance
         self._progress.start_task(task_id, instance)
         warning = await warning_field(self._node, instance.model_card)
         request = self._omit_unreadable_images(response.start_attempt(instance.engine), instance)
-        is_finished = False
+        has_task_ended = False
         turn = self._start_turn(request, instance)
         try:
             previous_turn = turn.previous if turn and not response.n_tokens else None
@@ -352,11 +361,11 @@ class _Generation:
                 "max_tokens": request.sampling.max_tokens if request.sampling else None,
             }
             await self._emit({**started, **warning})
-            has_images = isinstance(request, ImageParams)
-            async with aclosing(requests.read_frames(task_id, route.address, dedicated=has_images)) as frames:
+            streams_images = isinstance(request, ImageParams)
+            async with aclosing(requests.read_frames(task_id, route.address, dedicated=streams_images)) as frames:
                 async for frame in frames:
                     if isinstance(frame, Finish):
-                        is_finished = True
+                        has_task_ended = True
                         finish = response.finish(frame, trio.current_time())
                         if turn is not None:
                             self._router.conversations.record(turn, finish, response.reply)
@@ -367,10 +376,11 @@ class _Generation:
                         await self._emit(_chunk_event(chunk, next(self._sequence)))
         except ExoError as error:
             # An unreachable node ends the task by itself, and must not log it as cancelled by the client.
-            is_finished |= error.code == "node_lost"
+            if error.code == "node_lost":
+                has_task_ended = True
             raise
         finally:
-            if not is_finished:
+            if not has_task_ended:
                 self._node.requests.abandon(task_id, route.address)
         raise AssertionError("a stream ends with its terminal frame")
 
@@ -388,7 +398,10 @@ def _client_name(params: rpc.RoutingParams) -> str:
 
 
 def _derive_client_id(params: rpc.RoutingParams, salt: bytes) -> ClientId:
-    """Return digests of the account and the user, from which a peer cannot recover or guess either."""
+    """Return the (account, user) pair for fair queuing, as salted digests that a peer cannot reverse or guess.
+
+    All background requests share one account, in which each original (account, user) pair is one user.
+    """
 
     def digest(identity: object) -> str:
         return hmac.digest(salt, ascii(identity).encode(), "sha256")[:8].hex()
@@ -436,22 +449,23 @@ def _logprob_item(logprob: TokenLogprob) -> rpc.Logprob:
 
 
 def _overflow_hint(state: State, instance: Instance) -> str:
-    """Return the command that places the model with a longer context, or advice if there is none."""
+    """Return a hint for a context overflow: the command that places the model with a longer context, if one fits."""
     card = instance.model_card
     if instance.context_tokens >= card.context_length:
         return Hint(
             "exo models search", f"{card.model_id} is at its maximum context: shorten the prompt or switch models"
         )
-    context_tokens = min(card.context_length, max(AGENT_CONTEXT_TOKENS, 2 * instance.context_tokens))
-    changes = {"context_tokens": context_tokens, "new": False, "min_nodes": 1, "keep_alive_seconds": None}
+    target_tokens = min(card.context_length, max(AGENT_CONTEXT_TOKENS, 2 * instance.context_tokens))
+    changes = {"context_tokens": target_tokens, "new": False, "min_nodes": 1, "keep_alive_seconds": None}
     if instance.strategy == "pipeline":  # The default, which needs no flag.
         changes["strategy"] = None
     command = copy_with(replacement_command(instance), changes)
-    nearest = suggest_context(state, PlacementRequest.for_command(command))
-    if nearest is None:
+    suggestion = suggest_context(state, PlacementRequest.for_command(command))
+    if suggestion is None:
         return Hint("exo models fit", "no longer context fits in memory: shorten the prompt or switch models")
-    is_partial = not nearest.contexts or nearest.contexts[0].context_tokens < context_tokens
-    return Hint(nearest.command, nearest.what) if is_partial else nearest.command
+    # No `contexts` means that the suggestion deletes an instance first.
+    needs_explanation = not suggestion.contexts or suggestion.contexts[0].context_tokens < target_tokens
+    return Hint(suggestion.command, suggestion.what) if needs_explanation else suggestion.command
 
 
 def _generation_item(frame: Finish, task_id: str, instance: Instance) -> rpc.Generation:
@@ -485,8 +499,8 @@ async def _result_or_raise(
         return {"item": item}
     details = dict(item)
     message = frame.error or frame.reason
-    is_pooled = instance.model_card.supports("embedding") or instance.model_card.supports("rerank")
-    if is_pooled and frame.code in {"context_overflow", "bad_request"}:
+    is_embedding_model = instance.model_card.supports("embedding") or instance.model_card.supports("rerank")
+    if is_embedding_model and frame.code in {"context_overflow", "bad_request"}:
         raise UsageError(message, "exo embed --help", code=frame.code, details=details)
     if frame.code == "context_overflow":
         advice = await plan_in_thread(node, _overflow_hint, instance)

@@ -13,7 +13,10 @@ from exo_cli.engine.system.machine.host import read_host_id
 
 
 def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarning]:
-    """Yield a warning for each GPU that an instance could gain from. Install commands fit only this machine."""
+    """Yield warnings about GPUs that an instance leaves unused, and about an `--expert-cache` without effect.
+
+    Install commands are valid only for this machine, so the hint for another machine is `exo doctor`.
+    """
     uses_mlx_backend = bool(engine_profile(instance.engine).backends)
     engine = "mlx" if uses_mlx_backend else instance.engine
     if engine not in ("mlx", "llamacpp"):
@@ -30,7 +33,8 @@ def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarni
                 "message": prefix + message,
                 "hints": [*commands] if is_local else [Hint("exo doctor", f"on {facts.name}")],
             }
-        if shard.offload and not shard.devices and instance.processor != "cpu":
+        is_llamacpp_on_cpu = shard.offload and not shard.devices
+        if is_llamacpp_on_cpu and instance.processor != "cpu":
             for message, hint in _explain_cpu_shard(state, instance, shard.node_id):
                 yield {"message": prefix + message, "hints": [hint]}
     offload = instance.shards[0].offload
@@ -41,15 +45,15 @@ def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarni
 
 
 def _explain_cpu_shard(state: State, instance: Instance, node_id: str) -> Iterator[tuple[str, Hint]]:
-    """Yield why llama.cpp uses none of a node's GPUs, each with a hint."""
+    """Yield (message, hint) for why llama.cpp uses none of a node's GPUs: each is slower than the CPU, or full."""
     model_id = instance.served_card.model_id
     speed = create_speed_model(state, instance)
-    unwanted = speed.list_unwanted_gpus(node_id)
-    for device in unwanted:
+    slower_gpus = speed.list_unwanted_gpus(node_id)
+    for device in slower_gpus:
         message = f"{model_id} runs on the CPU: {device.device_id} is slower ({speed.gpu_rate(node_id, device).source})"
         yield message, Hint(f"exo bench --tune {quote(model_id)}", "compares them")
     devices = state.nodes[node_id].facts.devices
-    usable = [device.device_id for device in devices if device.llamacpp_name and device not in unwanted]
-    if usable:
-        message = f"{model_id} runs on the CPU: there is no room on {', '.join(usable)}"
+    full_gpu_ids = [device.device_id for device in devices if device.llamacpp_name and device not in slower_gpus]
+    if full_gpu_ids:
+        message = f"{model_id} runs on the CPU: there is no room on {', '.join(full_gpu_ids)}"
         yield message, Hint("exo top", "shows what is reserved there")

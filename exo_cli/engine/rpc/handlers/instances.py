@@ -90,7 +90,7 @@ from exo_cli.engine.system.random_ids import random_id
 _ItemT = TypeVar("_ItemT", bound=rpc.Outcome)
 
 
-def _unpinned_cards(command: PlaceInstance) -> dict[str, ModelCard]:
+def _cards_without_digest(command: PlaceInstance) -> dict[str, ModelCard]:
     """Return the command's local models that have no digest yet, by field name."""
     cards = {"model_card": command.model_card, "draft": command.draft, "adapter": command.adapter}
     return {
@@ -123,14 +123,14 @@ def _describe_instance(state: State, instance: Instance, *, has_secret: bool) ->
 
 
 def _explain_unsaved_prefixes(state: State, instance: Instance) -> str | None:
-    """Say why `--save-prefixes` has no effect on a chat model, if any of its nodes has the option."""
+    """Return why a chat model's prefix cache is not saved although one of its nodes has `--save-prefixes`, or None."""
     hosts = [state.nodes[node_id].facts for node_id in instance.node_ids if node_id in state.nodes]
     without_option = [facts.name for facts in hosts if not facts.saves_prefixes]
     if len(without_option) == len(hosts) or "completion" not in instance_capabilities(state, instance):
         return None
     if instance.engine == "llamacpp":  # Rank 0 saves the layers of all ranks.
-        leader = state.nodes.get(instance.node_ids[0])
-        without_option = [leader.facts.name] if leader and not leader.facts.saves_prefixes else []
+        rank0_node = state.nodes.get(instance.node_ids[0])
+        without_option = [rank0_node.facts.name] if rank0_node and not rank0_node.facts.saves_prefixes else []
     elif instance.engine != "mlx":
         return "--save-prefixes needs the mlx or llamacpp engine"
     if not without_option:
@@ -172,7 +172,7 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
             for shard in instance.shards
         ],
         **cast("rpc.Empty", fit.json_fields),
-        "request": _pinned_params(instance, command, resolved.name),
+        "request": _build_exact_params(instance, command, resolved.name),
     }
     if not existing:
         _add_gpu_alternative(state, resolved.request, instance, item)
@@ -181,7 +181,7 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
     return item
 
 
-def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> JsonObject:
+def _build_exact_params(instance: Instance, command: PlaceInstance, name: str) -> JsonObject:
     """Return the `place` params that reproduce a planned instance exactly."""
     return {
         "model": name,
@@ -205,19 +205,22 @@ def _pinned_params(instance: Instance, command: PlaceInstance, name: str) -> Jso
 
 
 def _add_gpu_alternative(state: State, request: PlacementRequest, instance: Instance, item: rpc.Instance) -> None:
-    """Warn if a new instance uses no GPU only because of the context that was asked for."""
+    """If an instance runs on the CPU only because of its requested context, add a warning and a fix to `item`."""
     if request.command.context_tokens is None or any(shard.devices for shard in instance.shards):
         return
     if not any(node.facts.devices for node in state.nodes.values()):
         return
-    if nearest := suggest_gpu_context(without_instances(state, [instance]), request):
-        message = f"{instance.served_card.model_id} runs on the CPU, but {nearest.what}"
-        item["gpu_warnings"] = [*item.get("gpu_warnings", ()), {"message": message, "hints": [nearest.command]}]
-        item["gpu_alternative"] = cast("rpc.Nearest", nearest.model_dump(mode="json"))
+    if suggestion := suggest_gpu_context(without_instances(state, [instance]), request):
+        message = f"{instance.served_card.model_id} runs on the CPU, but {suggestion.what}"
+        item["gpu_warnings"] = [*item.get("gpu_warnings", ()), {"message": message, "hints": [suggestion.command]}]
+        item["gpu_alternative"] = cast("rpc.Nearest", suggestion.model_dump(mode="json"))
 
 
 def _explain_refusal(state: State, request: PlacementRequest, error: ExoError) -> ExoError:
-    """Return the refusal of the variant that comes nearest to fitting, with what would make one fit."""
+    """Return a placement error with advice on what would make the model fit.
+
+    If no engine and format (variant) fits, and busy instances are not the cause, use the error of the closest variant.
+    """
     if error.code == "infeasible" and "in_use" not in error.details and not plan_request(state, request):
         error = refuse_request(state, request)
     return add_advice(error, state, request)
@@ -248,7 +251,7 @@ class InstanceHandlers:
         return {"revision": self._node.state.index, "item": item}
 
     async def submit(self, command: Command, params: rpc.CommandMetadata) -> CommandResult:
-        """Submit a command and return the master's result. Raises ExoError on rejection or timeout."""
+        """Submit a command to the master and return its result. Raises ExoError if it refuses or does not respond."""
         origin = By(
             node=self._node.node_id,
             client=(params.get("client") or "unknown")[:64],
@@ -294,7 +297,8 @@ class InstanceHandlers:
         try:
             item = await self._create(resolved)
         except InfeasibleError as error:
-            # The master knows of requests that are not in the log yet. Another variant may fit beside their instances.
+            # The master would not evict instances that it knows to be busy (`in_use`), which this node's log may not
+            # show yet. Another engine or format may fit beside them, so try again without eviction.
             if "in_use" in error.details and not can_wait(params):
                 plan = await plan_in_thread(self._node, plan_request, resolved.request.amend(evict=False))
                 if plan is not None:
@@ -316,30 +320,34 @@ class InstanceHandlers:
         requested = resolved.command
         params = resolved.params
         preset = resolved.preset
-        if _unpinned_cards(requested) and self._may_have_peers() and not find_existing_instance(node.state, requested):
-            requested = await self._pin_model(requested, client_retries=bool(params.get("retry_hashing")))
+        needs_digests = _cards_without_digest(requested) and self._may_have_peers()  # Peers fetch files by digest.
+        if needs_digests and not find_existing_instance(node.state, requested):
+            requested = await self._add_digests(requested, client_retries=bool(params.get("retry_hashing")))
         command = await plan_in_thread(node, select_context, requested)
-        shortfall = await plan_in_thread(node, _predict_shortfall, command)
-        former_ids = list(node.state.instances)
+        # The response needs these three as they are before the placement changes the state.
+        missing_bytes = await plan_in_thread(node, _predict_shortfall, command)
+        instance_ids_before = list(node.state.instances)
         storage_warning = await trio.to_thread.run_sync(node.store.describe_download_fallback, command.model_card)
+
         result = await self._submit_placement(requested, command, params)
         instance = self._get_placed_instance(result)
         item = _describe_instance(node.state, instance, has_secret=node.secret is not None)
         item |= {"changed": result.changed, "replicated": result.replicated}
         if preset:
             item["preset"] = preset.name
-        if result.changed != "created":
+        if result.changed != "created":  # An existing instance is reused.
             if "keep_alive_seconds" in params:
                 return await self._update_keep_alive(item, command, params)
             return item
+
         if preset:
             await trio.to_thread.run_sync(node.store.presets.record_placement, preset.name, instance.placement_id)
         if storage_warning and instance.shard_on_node(node.node_id):
             item["storage_warning"] = storage_warning
         await plan_in_thread(node, _add_gpu_alternative, resolved.request, instance, item)
-        if shortfall:
-            item["missing_bytes"] = shortfall
-        if command.evict and (evicted := _list_evicted(node.state, former_ids)):
+        if missing_bytes:
+            item["missing_bytes"] = missing_bytes
+        if command.evict and (evicted := _list_evicted(node.state, instance_ids_before)):
             item["evicted"] = evicted
         return item
 
@@ -355,14 +363,16 @@ class InstanceHandlers:
     def _may_have_peers(self) -> bool:
         return len(self._node.state.nodes) > 1 or self._node.secret is not None
 
-    async def _pin_model(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
-        """Add the digests of local models to a command.
+    async def _add_digests(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
+        """Return the command with the digests of its local models.
 
-        While a digest is unavailable, raise if the client retries, and otherwise return the command without digests.
+        If hashing is still under way, raise its error for a client that retries; otherwise return the command as it is.
         """
         try:
-            pinned = {key: await self._node.store.pin(card) for key, card in _unpinned_cards(command).items()}
-            return command.model_copy(update=pinned)
+            hashed_cards = {
+                key: await self._node.store.pin(card) for key, card in _cards_without_digest(command).items()
+            }
+            return command.model_copy(update=hashed_cards)
         except UnavailableError:
             if not client_retries:
                 return command
@@ -375,7 +385,7 @@ class InstanceHandlers:
     async def _submit_placement(
         self, requested: PlaceInstance, command: PlaceInstance, params: rpc.PlaceParams
     ) -> CommandResult:
-        """Submit `command`, which may add a default context to `requested`, and wait until it is applied."""
+        """Submit `command`, which is `requested` with any default context filled in, and wait until it is applied."""
         try:
             result = await self.submit(command, params)
         except InfeasibleError:
@@ -421,18 +431,19 @@ class InstanceHandlers:
         """Return the ID of the instance placed through a preset, as opposed to one that the preset merely shares."""
         placement_ids = await trio.to_thread.run_sync(self._node.store.presets.placement_ids, preset.name)
         instances = desired_instances(self._node.state)
-        own: list[rpc.Instance] = [
+        own_items: list[rpc.Instance] = [
             {"instance_id": each.instance_id, "preset": preset.name}
             for each in instances
             if each.placement_id in placement_ids
         ]
-        if own:
-            return resolve_item(preset.name, own, ("instance_id", "preset"), "instance", "exo runners")["instance_id"]
-        shared = [each.instance_id for each in instances if serves_model(each, preset.served_model)]
+        if own_items:
+            item = resolve_item(preset.name, own_items, ("instance_id", "preset"), "instance", "exo runners")
+            return item["instance_id"]
+        shared_ids = [each.instance_id for each in instances if serves_model(each, preset.served_model)]
         raise NotFoundError(
             f"{preset.name} is a preset for {preset.model} and has no instance of its own",
             Hint(f"exo models rm {quote(preset.name)}", "deletes the preset"),
-            *(Hint(f"exo delete {instance_id}", "unloads the base model") for instance_id in shared),
+            *(Hint(f"exo delete {instance_id}", "unloads the base model") for instance_id in shared_ids),
         )
 
     async def set_keep_alive(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance]:
@@ -457,7 +468,7 @@ class InstanceHandlers:
     async def restart(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance | rpc.Runner]:
         """Restart the instance selected by `instance_id` or `runner_id`; return it or one of its runners."""
         query = await resolve_model_name(self._node, params.get("instance_id") or params.get("runner_id") or "")
-        items = [item for item in runner_items(self._node.state) if item["model"] is not None]
+        items = [item for item in runner_items(self._node.state) if item["model"] is not None]  # Skip orphaned runners.
         item: rpc.Instance | rpc.Runner
         try:
             item = resolve_item(

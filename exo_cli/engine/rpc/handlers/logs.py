@@ -39,7 +39,8 @@ class LogFileHandlers:
         on_disk = [runner_item(State(), path.stem, None) for path in sorted(self._node.runner_log_dir.glob("*.log"))]
         runners = {item["runner_id"]: item for item in [*on_disk, *runner_items(self._node.state)]}
         matches = match_runners(query, self._node.state, list(runners.values()))
-        item, *others = sorted(matches, key=lambda match: (not match.get("error"), match["runner_id"]))
+        failed_first = sorted(matches, key=lambda match: (not match.get("error"), match["runner_id"]))
+        item, *others = failed_first
         if others:
             await emit(
                 {"type": "selected", "runner_id": item["runner_id"], "others": [each["runner_id"] for each in others]}
@@ -55,7 +56,7 @@ class LogFileHandlers:
         return await self._stream_lines(_NODE_SUBJECT, item["node_id"], params, emit)
 
     async def local_lines(self, params: rpc.LogPageParams, _emit: object) -> rpc.LogPage:
-        """Read a local log file and return its new `lines` and the next cursor (`place`)."""
+        """Return a local log's `lines` after the cursor `place`, and the next cursor. `of` is a runner ID or "node"."""
         cursor = _parse_cursor(params.get("place"))
         path = self._log_path(params.get("of") or _NODE_SUBJECT)
         include_partial = bool(params.get("whole"))
@@ -76,7 +77,7 @@ class LogFileHandlers:
         """Emit the tail of a log. With `follow`, then poll for new lines until its node stays unreachable."""
         count = params.get("lines", 50)
         follow = params.get("follow")
-        request: rpc.LogPageParams = {"of": subject, "whole": not follow}
+        request: rpc.LogPageParams = {"of": subject, "whole": not follow}  # `whole` includes an unterminated last line.
         response = await self._fetch_lines(node_id, request)
         tail = _extract_lines(response)[-count:] if count > 0 else []
         for line in tail:

@@ -35,22 +35,26 @@ class ModelInfoHandlers:
         self._lock = trio.Lock()
 
     async def show(self, params: rpc.ModelParams, _emit: object) -> rpc.ItemResult[rpc.ModelInfo]:
-        """Describe `model`. `parameters` is an estimate; `tools`, `thinking` and `insert` are read from its files.
+        """Describe the size, precision and capabilities of `model`, and its memory and expiry if it is placed.
 
-        If the files are elsewhere, rank 0's node is asked, unless `local` is set.
+        `parameters` is an estimate. The capabilities `tools`, `thinking` and `insert` are read from the model's files;
+        if those are elsewhere, rank 0's node is asked, unless `local` is set. `brief` omits all capabilities.
         """
         name = await resolve_model_name(self._node, params.get("model") or "")
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
         card = instance.model_card if instance else await self._resolve_stored_model(name)
-        shard = instance.shards[0] if instance else None
-        served = instance_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)
-        layers = shard.layers if shard else None
+        rank0_shard = instance.shards[0] if instance else None
+        base_capabilities = (
+            instance_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)
+        )
+        layers = rank0_shard.layers if rank0_shard else None
         is_brief = params.get("brief")
-        capabilities: list[str] | None = []  # None if this node cannot read them.
-        if "completion" in served and not is_brief:
-            capabilities = await self._read_capabilities(card, layers)
-        if capabilities is None and shard and shard.node_id != self._node.node_id and not params.get("local"):
-            capabilities = await self._query_peer(shard.node_id, card)
+        file_capabilities: list[str] | None = []  # None if this node cannot read them.
+        if "completion" in base_capabilities and not is_brief:
+            file_capabilities = await self._read_capabilities(card, layers)
+        may_ask_peer = file_capabilities is None and not params.get("local")
+        if may_ask_peer and rank0_shard and rank0_shard.node_id != self._node.node_id:
+            file_capabilities = await self._query_peer(rank0_shard.node_id, card)
         item: rpc.ModelInfo = {
             "storage_bytes": card.storage_bytes,
             "bits": card.bits,
@@ -59,7 +63,7 @@ class ModelInfoHandlers:
             "parameters": estimate_parameter_count(card),
         }
         if not is_brief:
-            item["capabilities"] = list(dict.fromkeys([*(capabilities or ()), *served]))
+            item["capabilities"] = list(dict.fromkeys([*(file_capabilities or ()), *base_capabilities]))
         if instance:
             item = {**item, **describe_residency(self._node.state, instance)}
         return {"item": item}
@@ -73,7 +77,7 @@ class ModelInfoHandlers:
 
     async def _read_capabilities(self, card: ModelCard, layers: range | None) -> list[str] | None:
         """Inspect a model's files in a subprocess, and cache the result until they change. Return None on failure."""
-        if card.source == "scripted":
+        if card.source == "scripted":  # The test engine's model has no files.
             return ["completion", "tools", "thinking"]
         if (path := await trio.to_thread.run_sync(self._node.store.find, card, layers)) is None:
             return None
@@ -106,20 +110,20 @@ class ModelInfoHandlers:
 
 def describe_residency(state: State, instance: Instance) -> rpc.Residency:
     """Return an instance's memory, and the time at which it expires if it stays idle."""
-    on_gpu = {node_id for node_id, node in state.nodes.items() if not runs_on_cpu(instance.engine, node.facts)}
+    gpu_node_ids = {node_id for node_id, node in state.nodes.items() if not runs_on_cpu(instance.engine, node.facts)}
 
     def count_gpu_bytes(shard: Shard) -> int:
         if shard.devices or shard.offload:
             return sum(reservation.memory_bytes for reservation in shard.devices)
-        if shard.node_id in on_gpu:
+        if shard.node_id in gpu_node_ids:
             return shard.memory_bytes or 0
         return 0
 
-    since = idle_since(state, instance)
+    idle_start = idle_since(state, instance)
     expires_at = None
-    if since and instance.keep_alive_seconds:
+    if idle_start and instance.keep_alive_seconds:
         seconds = min(instance.keep_alive_seconds, 10**9)  # The cap keeps the date in range.
-        expires_at = format_rfc3339(since + timedelta(seconds=seconds))
+        expires_at = format_rfc3339(idle_start + timedelta(seconds=seconds))
     return {
         "reserved_bytes": sum(shard.memory_bytes or 0 for shard in instance.shards),
         "gpu_bytes": sum(map(count_gpu_bytes, instance.shards)),

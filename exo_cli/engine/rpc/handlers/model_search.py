@@ -112,15 +112,15 @@ class ModelSearchHandlers:
 
 
 def _fit_items(state: State, entries: Sequence[CatalogEntry], engine: str, stored_ids: set[str]) -> list[rpc.ModelFit]:
-    """Describe each entry's best plan, those that fit first. If planning fails for all, raise the first error."""
-    outcomes = list[Outcome]()
+    """Describe each entry's best plan, listing those that fit first. If none can be planned, raise the first error."""
+    best_outcomes = list[Outcome]()
     for entry in entries:
         request = build_entry_request(entry, PlaceInstance(model_card=entry.card, engine=engine), stored_ids)
-        outcomes.append(plan_variants(state, request)[0])
-    errors = [outcome.error for outcome in outcomes if outcome.error]
-    if errors and len(errors) == len(outcomes):
+        best_outcomes.append(plan_variants(state, request)[0])
+    errors = [outcome.error for outcome in best_outcomes if outcome.error]
+    if errors and len(errors) == len(best_outcomes):
         raise errors[0]
-    return sorted(map(_fit_item, entries, outcomes), key=lambda item: item["why_not"] is not None)
+    return sorted(map(_fit_item, entries, best_outcomes), key=lambda item: item["why_not"] is not None)
 
 
 def _fit_item(entry: CatalogEntry, outcome: Outcome) -> rpc.ModelFit:

@@ -83,11 +83,12 @@ class LocalModelHandlers:
             source = await resolve_model_source(self._node, name)
             name = await resolve_stored_name(self._node, source)
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
-        cached = await trio.to_thread.run_sync(store.conversions.entries, name)
-        if name is None or not (items or cached):
+        conversions = await trio.to_thread.run_sync(store.conversions.entries, name)
+        is_preset_or_conversion = bool(items or conversions)
+        if name is None or not is_preset_or_conversion:
             stored = await trio.to_thread.run_sync(store.models, name)
             items += map(self._model_item, stored)
-        items += map(self._model_item, cached)
+        items += map(self._model_item, conversions)
         for item in items:
             path = item.get("path")
             if not path:
@@ -119,7 +120,7 @@ class LocalModelHandlers:
             await self._fetch(name, await self._resolve_card(name, emit), emit)
 
     async def _resolve_card(self, name: str, emit: rpc.Emit[rpc.ProgressEvent]) -> "ModelCard":
-        """Resolve a name and check its model, waiting while that check runs or a peer hashes its local model."""
+        """Return a model's card after the load check. Retry while that check runs or a peer hashes the model."""
         while True:
             try:
                 card = await self._node.store.resolve(name)
@@ -127,7 +128,7 @@ class LocalModelHandlers:
                     await self._node.store.check_model(card)
                 return card
             except UnavailableError as error:
-                if error.code != "hashing":
+                if error.code != "hashing":  # Both waits use this code.
                     raise
                 await emit(progress_event(name, "fetching", error.message))
 
@@ -173,8 +174,8 @@ class LocalModelHandlers:
     async def remove_model(self, params: rpc.ModelParams, _emit: object) -> rpc.ItemResult[rpc.Model]:
         """Delete `model` and return the `deleted` paths. For a preset, `kept` names its base model.
 
-        An abbreviation raises NotFoundError with the `full_name` in its details. It could be the name of a preset or
-        import that is already deleted, and must not take a similarly named download with it.
+        An abbreviation raises NotFoundError with the `full_name` in its details: it could be the name of a preset or
+        import that is already deleted, and repeating that command must not delete a similarly named download.
         """
         name = await self._require_full_name(params)
         if preset := await find_preset(self._node, name):
@@ -209,7 +210,7 @@ class LocalModelHandlers:
         if preset := await find_preset(self._node, name):
             return preset.name
         if name.startswith("/"):
-            return await self._find_own_name(name)
+            return await self._find_name_at_path(name)
         if (full_name := await expand_alias(self._node, name)) != name:
             raise NotFoundError(
                 f"no model is named exactly {name!a}",
@@ -218,25 +219,25 @@ class LocalModelHandlers:
             )
         return await resolve_removed_name(self._node, name)
 
-    async def _find_own_name(self, path: str) -> str:
-        """Return the name of the model that exo stores at a path. Raises ExoError for any other path.
+    async def _find_name_at_path(self, path: str) -> str:
+        """Return the name under which to delete the model at `path`. Raises ExoError if exo did not store it there.
 
-        A name deletes all copies, so the path of one among several is refused too.
+        Deleting by name removes all copies, so a model that has another copy is refused too.
         """
         store = self._node.store
         conversions = await trio.to_thread.run_sync(store.conversions.entries)
-        cached = [conversion for conversion in conversions if conversion.folder == Path(path)]
-        if cached:
-            [conversion] = cached
+        matches = [conversion for conversion in conversions if conversion.folder == Path(path)]
+        if matches:
+            [conversion] = matches
             return conversion.name
         [stored] = await trio.to_thread.run_sync(store.models, str(Path(path)))
         if not stored.location.is_writable:
             raise NotFoundError(f"exo did not store {path}, and does not delete it", f"ls -l {quote(path)}")
         folders = store.own_folders(stored.name)
-        others = [folder for folder in folders if folder.exists() and not stored.folder.is_relative_to(folder)]
-        if others:
+        other_copies = [folder for folder in folders if folder.exists() and not stored.folder.is_relative_to(folder)]
+        if other_copies:
             hint = Hint(f"exo models rm {quote(stored.name)}", "deletes all of its copies")
-            raise UsageError(f"{stored.name} is also stored in {others[0]}", hint, code="ambiguous")
+            raise UsageError(f"{stored.name} is also stored in {other_copies[0]}", hint, code="ambiguous")
         return stored.name
 
     def _instances_using(self, name: str) -> list[str]:
@@ -251,7 +252,7 @@ class LocalModelHandlers:
         return instance_ids
 
     async def _instances_using_files(self, name: str) -> list[str]:
-        """Return the local instances that were placed by the path of `name`, or run from that cached conversion."""
+        """Return the IDs of local instances that read `name`'s files: placed by path, or run from its conversion."""
         node = self._node
         local = [instance for instance in node.state.instance_components() if instance.shard_on_node(node.node_id)]
 
@@ -273,20 +274,20 @@ def _add_details(item: rpc.Model, path: Path) -> None:
         card = card_from_path(path)
         headers = None
         if card.source == "gguf" and card.path:
-            headers = read_gguf(Path(card.path), card.model_id)[1]
+            _, headers = read_gguf(Path(card.path), card.model_id)
     except ExoError:
         return
     if card.lora or card.supports("image"):
         return
-    file_type = None
+    gguf_type_match = None
     n_parameters = 0
     if headers:
         file_name = Path(card.path or "").name
-        file_type = _GGUF_FILE_TYPE.search(file_name.upper())
+        gguf_type_match = _GGUF_FILE_TYPE.search(file_name.upper())
         n_parameters = sum(math.prod(tensor.shape) for header in headers for tensor in header.tensors)
     item["architecture"] = card.family
     item["parameters"] = n_parameters or read_parameter_count(path) or estimate_parameter_count(card)
-    item["quantization"] = file_type[0] if file_type else f"{card.bits or 16}-bit"
+    item["quantization"] = gguf_type_match[0] if gguf_type_match else f"{card.bits or 16}-bit"
     item["context_length"] = card.context_length
 
 
@@ -342,6 +343,7 @@ class _DownloadMeter:
         return progress_event(self._name, "fetching", self._detail, self._downloaded, self._total)
 
     def _update_detail(self, now: float, permille: int) -> None:
+        """Rebuild the progress text: the percentage, plus the rate and time left once there are two samples."""
         self._last_permille = permille
         if self._first_sample is None:
             self._first_sample = (now, self._downloaded)
@@ -416,7 +418,8 @@ class ModelImportHandlers:
         source_name = await resolve_model_source(self._node, source_name)
         # Validate before starting a large download.
         card = await self._node.store.resolve(source_name)
-        if card.loaded_bytes or (card.bits or 16) < 16:
+        is_quantized = card.loaded_bytes or (card.bits or 16) < 16
+        if is_quantized:
             precision = f" to {card.bits} bits" if card.bits else ""
             raise UsageError(
                 f"{source_name} is already quantized{precision}",
@@ -507,7 +510,7 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
 
     paths = find_paths()
     store = ModelStore(paths.models, conversions=paths.converted)
-    state = _standalone_state(paths, store) if _needs_facts(request, store) else State()
+    state = _standalone_state(paths, store) if _needs_hardware_probe(request, store) else State()
     host = StandaloneHost(store, state)
     try:
         with waiting_for(describe_wait(request.method)):
@@ -520,8 +523,8 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
         raise
 
 
-def _needs_facts(request: rpc.Request[Any, Any], store: ModelStore) -> bool:
-    """Return whether the result depends on the hardware, which selects the format of a catalog model."""
+def _needs_hardware_probe(request: rpc.Request[Any, Any], store: ModelStore) -> bool:
+    """Return whether a request depends on the hardware: it asks what fits, or must choose between MLX and GGUF."""
     name = str(request.params.get("model") or request.params.get("from"))
     model_ids = list_model_ids(resolve_tagged_name(name) or name)
     has_one_format = len(model_ids) == 1
@@ -529,7 +532,7 @@ def _needs_facts(request: rpc.Request[Any, Any], store: ModelStore) -> bool:
         return request.method in (rpc.fit_models, rpc.recommend_models)
     if request.method in (rpc.pull_model, rpc.add_preset):
         return True
-    # Other methods choose only among the stored formats.
+    # Other methods choose only among the stored formats, so there is a choice only if both are stored.
     return all(store.models(model_id) for model_id in model_ids)
 
 

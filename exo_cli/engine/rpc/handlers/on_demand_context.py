@@ -20,12 +20,14 @@ def select_shared_context(state: State, request: PlacementRequest, min_tokens: i
         default_tokens = default_context_plan(plan).context_tokens
         if default_tokens >= min_tokens:
             return default_tokens
-    shortest = plan_request(state, request.amend(context_tokens=min_tokens))
+
+    # Halve the extra context until it fits about as well as the minimum does.
+    minimum_plan = plan_request(state, request.amend(context_tokens=min_tokens))
     next_power_of_two = 1 << (min_tokens - 1).bit_length()
-    headroom = min(next_power_of_two, max_tokens) - min_tokens
-    while shortest and headroom > 0:
-        plan = plan_request(state, request.amend(context_tokens=min_tokens + headroom))
-        if plan and is_nearly_as_good(plan, shortest):
-            return min_tokens + headroom
-        headroom = headroom // 2 if headroom >= CONTEXT_STEP else 0
+    extra_tokens = min(next_power_of_two, max_tokens) - min_tokens
+    while minimum_plan and extra_tokens > 0:
+        plan = plan_request(state, request.amend(context_tokens=min_tokens + extra_tokens))
+        if plan and is_nearly_as_good(plan, minimum_plan):
+            return min_tokens + extra_tokens
+        extra_tokens = extra_tokens // 2 if extra_tokens >= CONTEXT_STEP else 0
     return min_tokens

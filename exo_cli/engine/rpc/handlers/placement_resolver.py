@@ -102,7 +102,7 @@ def build_place_command(
     """
     fields = {key: option.default for key, option in _OPTIONS.items()} | {"keep_alive_seconds": keep_alive_seconds}
     fields |= {key: params[key] for key in _PARAM_FLAGS if params.get(key) is not None}
-    fields["keep_alive_seconds"] = fields["keep_alive_seconds"] or None
+    fields["keep_alive_seconds"] = fields["keep_alive_seconds"] or None  # 0 means no idle timeout.
     node_names = fields.get("nodes")
     if isinstance(node_names, list):
         fields["nodes"] = [_resolve_node_id(str(name), nodes, fields) for name in cast("list[object]", node_names)]
@@ -124,21 +124,24 @@ def build_place_command(
 
 
 def check_same_files(card: ModelCard, existing: Instance) -> None:
-    """Raise ConflictError if an instance runs another local path whose last component gave it the same name."""
-    placed = existing.served_card if card.lora else existing.model_card
-    if not card.path or not placed.path or card.origin != placed.origin:
+    """Raise ConflictError if `existing` has the same model name as `card`, but was placed from another local path.
+
+    A local model is named after the last component of its path, so two paths can collide.
+    """
+    placed_card = existing.served_card if card.lora else existing.model_card
+    if not card.path or not placed_card.path or card.origin != placed_card.origin:
         return
     with suppress(OSError):
-        if not Path(card.path).samefile(placed.path):
+        if not Path(card.path).samefile(placed_card.path):
             raise ConflictError(
-                f"a model named {card.model_id} is already placed from {placed.path}",
+                f"a model named {card.model_id} is already placed from {placed_card.path}",
                 f"exo delete {existing.instance_id}",
                 Hint(f"exo models import {quote(card.path)} NAME", "to run both"),
             )
 
 
 def _resolve_node_id(name: str, nodes: list[rpc.Node], fields: dict[str, object]) -> str:
-    """Return the ID of a named node. An error blames the saved plan, or else the option that gave the name."""
+    """Return a named node's ID. Failure is a ConflictError for a saved plan, else a UsageError that names the flag."""
     try:
         return resolve_node(name, nodes)["node_id"]
     except ExoError as error:
@@ -158,9 +161,9 @@ async def plan_in_thread(
 
 
 class ResolvedPlacement(NamedTuple):
-    """A `place` request, and the `command` of its winning variant.
+    """A `place` request, and the `command` for the engine and format that were chosen for it.
 
-    The first of the request's formats is the command's own. `params` include those of the `preset`, and `notes` are for
+    The first of the request's formats is the chosen one. `params` include those of the `preset`, and `notes` are for
     the response.
     """
 
@@ -187,7 +190,10 @@ def _choose_variant(state: State, request: PlacementRequest, params: rpc.PlacePa
 
 
 def _find_better_format(state: State, resolved: ResolvedPlacement) -> str | None:
-    """Return another format that fits if the chosen one does not, because its files exceed the catalog's estimate."""
+    """Return the ID of another format that fits if the chosen one does not, else None.
+
+    The choice used the catalog's size estimates, which the real files may exceed.
+    """
     request = resolved.request
     if len(request.formats) == 1 or find_existing_instance(state, resolved.command):
         return None
@@ -218,39 +224,42 @@ class PlacementResolver:
         self._node = node
 
     async def resolve(self, params: rpc.PlaceParams) -> ResolvedPlacement:
-        """Resolve the names and defaults of a `place` request, and check that its models can be loaded."""
+        """Turn a `place` request into a command: apply any preset, choose the format and engine, and add saved tuning.
+
+        Nodes whose unknown speed matters to the plan are measured first. Raises ExoError if a model cannot be loaded.
+        """
         name = await resolve_model_source(self._node, params.get("model") or "")
         if preset := await find_preset(self._node, name):
             name = preset.model
             params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
         resolved = await self._resolve_model(name, params)
         lists_all = bool(params.get("all"))
-        node_ids = await plan_in_thread(self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all)
-        if node_ids:
-            # Clients written for 0.1.0 may wait only 15 seconds for the response.
+        ids_to_measure = await plan_in_thread(self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all)
+        if ids_to_measure:
+            # Clients written for 0.1.0, which do not send `retry_hashing`, may wait only 15 seconds for the response.
             timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
-            unmeasured = await SpeedHandlers(self._node).measure_nodes(node_ids, timeout_seconds)
-            if len(unmeasured) < len(node_ids):  # The new speeds may favor another engine or format.
+            still_unmeasured = await SpeedHandlers(self._node).measure_nodes(ids_to_measure, timeout_seconds)
+            if len(still_unmeasured) < len(ids_to_measure):  # The new speeds may favor another engine or format.
                 resolved = await self._resolve_model(name, params)
-            if unmeasured:
-                resolved.notes["unmeasured_nodes"] = unmeasured
-        if loss := await plan_in_thread(self._node, _describe_conversion, resolved):
-            resolved.notes["conversion_warning"] = loss
+            if still_unmeasured:
+                resolved.notes["unmeasured_nodes"] = still_unmeasured
+        if warning := await plan_in_thread(self._node, _describe_conversion, resolved):
+            resolved.notes["conversion_warning"] = warning
         command, note = await plan_in_thread(self._node, apply_tuning, resolved.command)
         if note:
             resolved.notes["tuning_note"] = note
         return resolved._replace(command=command, preset=preset)
 
     async def _resolve_model(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
-        """Choose a format by the catalog's estimates, and then an engine by that format's real files."""
-        chosen, note = await self._resolve_format(name, params)
-        resolved = await self._resolve_files(chosen, params, typed_name=name)
-        if other := await plan_in_thread(self._node, _find_better_format, resolved):
+        """Choose a format by the catalog's estimates and read its files. If they do not fit, try the other format."""
+        chosen_name, note = await self._resolve_format(name, params)
+        resolved = await self._resolve_files(chosen_name, params, typed_name=name)
+        if other_id := await plan_in_thread(self._node, _find_better_format, resolved):
             try:
-                note = f"{name} is {other} here, because {resolved.command.model_card.model_id} does not fit"
-                resolved = await self._resolve_files(other, params, typed_name=name)
+                note = f"{name} is {other_id} here, because {resolved.command.model_card.model_id} does not fit"
+                resolved = await self._resolve_files(other_id, params, typed_name=name)
             except (AuthError, NotFoundError, UnavailableError) as error:
-                if error.code == "hashing":
+                if error.code == "hashing":  # Only a delay: hashing or the load check is still running.
                     raise
                 # The other format cannot be obtained, so it is no candidate.
                 chosen_only = replace(resolved.request, formats=resolved.request.formats[:1])
@@ -270,31 +279,36 @@ class PlacementResolver:
         for other in desired_instances(self._node.state):
             if adapter and other.served_card.model_id == adapter.model_id:
                 await trio.to_thread.run_sync(check_same_files, adapter, other)
-        model = await self._read_format(card, engine)
+
+        model_format = await self._read_format(card, engine)
         warning = await warning_field(self._node, card)
         keep_alive_seconds = self._find_default_keep_alive((adapter or card).model_id, params)
-        command = build_place_command(params, card, engine, await self._known_nodes(params), keep_alive_seconds)
+        command = build_place_command(params, card, engine, await self._list_nameable_nodes(params), keep_alive_seconds)
         draft = await self._resolve_draft(params.get("draft"), engine, card)
         draft_format = await self._read_format(draft, engine) if isinstance(draft, ModelCard) else None
         request = PlacementRequest(
             command.model_copy(update={"draft": draft, "adapter": adapter}),
-            [model],
+            [model_format],
             draft_format,
             has_secret=self._node.secret is not None,
             capability=params.get("capability"),
         )
+
         variant = await plan_in_thread(self._node, _choose_variant, request, params)
         if variant.error:
             raise variant.error
         command = await self._check_models(variant.command, client_retries=bool(params.get("retry_hashing")))
-        if not model.headers:  # The check may have measured the model.
-            model = replace(model, card=command.model_card)
-        request = await add_related_formats(self._node, typed_name, replace(request, formats=[model]))
+        if not model_format.headers:  # Not a GGUF file, so the load check may have added measured sizes to the card.
+            model_format = replace(model_format, card=command.model_card)
+        request = await add_related_formats(self._node, typed_name, replace(request, formats=[model_format]))
         notes: rpc.PlacementNotes = {"warning": warning["warning"]} if warning else {}
         return ResolvedPlacement(name, request, command, params, notes)
 
     def _find_default_keep_alive(self, model_id: str, params: rpc.PlaceParams) -> int | None:
-        """Return the node's default keep-alive. A model that is placed again on demand keeps its previous one."""
+        """Return the keep-alive for a request that gives none: the node's default, or that of the last instance.
+
+        A model placed again on demand inherits it, unless a user deleted that instance or had it unloaded when idle.
+        """
         deletion = self._node.state.latest_tombstone(model_id) if params.get("again") else None
         if deletion is None or deletion.reason is DeleteReason.REQUESTED:
             return self._node.options.keep_alive_seconds
@@ -302,14 +316,15 @@ class PlacementResolver:
         return self._node.options.keep_alive_seconds if was_unloaded else deletion.keep_alive_seconds
 
     async def _check_models(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
-        """Refuse models that the mlx engine cannot load, unless the command would not create an instance anyway.
+        """Check that the mlx engine can load the model and its draft, and raise if it cannot.
 
-        Return the command with the cuts and sizes that the check found.
+        Return the command with the pipeline cut points and sizes that the check found. The check is skipped if no
+        instance would be created. If it is still running, raise only for a client that retries.
         """
         if command.engine != "mlx" or find_existing_instance(self._node.state, command):
             return command
         _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
-        # The measured sizes may fit where the estimates do not.
+        # Still check a rejected model whose cut points are unknown: its measured sizes may fit where estimates do not.
         if isinstance(plan, Rejection) and not needs_split_check(command.model_card.family):
             return command
         try:
@@ -329,15 +344,16 @@ class PlacementResolver:
         return ModelFormat(card, headers, supports_architecture(card.family))
 
     async def _resolve_format(self, name: str, params: rpc.PlaceParams) -> ResolvedName:
-        """Resolve a catalog name for the options of a placement."""
+        """Choose a catalog name's format. An adapter, or a fixed engine other than llama.cpp, leaves the name as is."""
         engine = self._node.engine_name(params.get("engine"))
         if engine not in {AUTO, "llamacpp"} or params.get("adapter") is not None:
             return ResolvedName(name)
 
         async def build_command(card: ModelCard) -> PlaceInstance:
-            # Only the files tell the longest context, and a draft from the catalog can follow either format.
+            # Bypass the context check: only the real files tell the maximum. A catalog draft exists in both formats,
+            # so it is left out of the choice.
             options = {**params, "context_tokens": None}
-            command = build_place_command(options, card, engine, await self._known_nodes(params))
+            command = build_place_command(options, card, engine, await self._list_nameable_nodes(params))
             draft = await self._resolve_draft(params.get("draft"), engine, None)
             context_tokens = max(0, params.get("context_tokens") or 0) or None
             return command.model_copy(update={"draft": draft, "context_tokens": context_tokens})
@@ -345,7 +361,10 @@ class PlacementResolver:
         return await resolve_catalog_name(self._node, name, build_command, can_wait=can_wait(params))
 
     async def _resolve_draft(self, name: str | None, engine: str, target: ModelCard | None) -> Draft | None:
-        """Resolve a draft source. A catalog name takes the format of the `target`, and is None without one."""
+        """Return the draft model's card. None and keywords, such as `lookup`, are returned as they are.
+
+        A catalog name resolves to the format that suits the `target` model, or to None if there is no target yet.
+        """
         if name is None or name in DRAFT_KEYWORDS:
             return cast("Draft | None", name)
         name = await resolve_model_name(self._node, name)
@@ -358,17 +377,17 @@ class PlacementResolver:
                 name = entry.gguf
         return await self._resolve_card(name, engine)
 
-    async def _known_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
-        """List the members and the lost nodes that `nodes` names, since an existing placement may refer to those."""
+    async def _list_nameable_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
+        """List the nodes that the `nodes` option may name: members, and lost nodes that a placement is pinned to."""
         state = self._node.state
         items = node_items(self._node)
         requested = params.get("nodes")
         if not isinstance(requested, list) or params.get("planned_at") is not None:
             return items
         requested_names = {str(name) for name in cast("list[object]", requested)}
-        missing = requested_names - {item["name"] for item in items}
+        unknown_names = requested_names - {item["name"] for item in items}
         names_by_id = dict[str, str]()
-        if missing - state.nodes.keys():
+        if unknown_names - state.nodes.keys():  # Some are not the IDs of members either.
             names_by_id = await self._node.discovery.known_peers.lost_peers()
         for pending in state.pending_placements.values():
             names_by_id |= zip(pending.instance.node_ids, pending.node_names, strict=False)
@@ -377,13 +396,16 @@ class PlacementResolver:
             if instance.placement:
                 pinned_ids.update(instance.placement.nodes)
         for node_id, name in names_by_id.items():
-            is_requested = node_id in missing or name in missing
+            is_requested = node_id in unknown_names or name in unknown_names
             if is_requested and node_id in pinned_ids and node_id not in state.nodes:
                 items.append({"node_id": node_id, "name": name})
         return items
 
     async def _resolve_card(self, name: str, engine: str, context_tokens: int | None = None) -> ModelCard:
-        """Return a model's card, or the engine's stand-in. A card without a revision gets this node as its origin."""
+        """Return a model's card, or a placeholder if the engine reads no model files (as the scripted one does).
+
+        A card without a revision is a model of this node, which therefore becomes its `origin` (supplier).
+        """
         stand_in = engine_profile(engine).stand_in_card
         if stand_in is not None:
             if error := validate_model_name(name):

@@ -50,7 +50,8 @@ class PresetHandlers:
         with _blame_field("from"):
             source = await resolve_model_source(self._node, params.get("from") or "")
             parent = await find_preset(self._node, source)
-            if "adapter" not in settings and settings.get("draft") != "mtp":  # These need the MLX conversion.
+            needs_mlx_format = "adapter" in settings or settings.get("draft") == "mtp"
+            if not needs_mlx_format:
                 source, _ = await resolve_catalog_name(self._node, source)
             card = await store.resolve(source)
         # Store the name the cluster uses, so that the preset means the same model on another machine.
@@ -82,7 +83,7 @@ class PresetHandlers:
                     f"preset {name} already exists (for {existing.model})",
                     f"exo models add {quote(name)} --from {quote(params.get('from'))} --replace",
                 )
-        elif ":" not in name:
+        elif ":" not in name:  # A plain name may clash with a model, and NAME:TAG with the catalog.
             await trio.to_thread.run_sync(self._node.store.check_name_available, name)
         elif catalog_name := resolve_tagged_name(name):
             hint = Hint.advice(f"choose another tag, such as {name}-custom")
@@ -95,7 +96,7 @@ class PresetHandlers:
         if context > card.context_length:
             message = f"--context: {preset.model} supports at most {card.context_length} tokens, got {context}"
             raise UsageError(message, _HELP, details={"field": "context_tokens"})
-        if card.source != "gguf" and not card.lora:  # These get their layout at placement.
+        if card.source != "gguf" and not card.lora:  # A GGUF file's or adapter's KV layout is known only at placement.
             check_kv_quantization(card, preset, _HELP)
         if preset.draft is not None and preset.draft not in DRAFT_KEYWORDS:
             with _blame_field("draft"):

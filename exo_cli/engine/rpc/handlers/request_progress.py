@@ -25,10 +25,11 @@ class RequestProgress:
         self._instance: Instance | None = None
         self._task_id: str | None = None
         self._frame: Frame | None = None
-        self._has_output = self._has_new_frame = False
+        self._has_output = False
+        self._has_new_frame = False  # Whether the runner has sent a frame since the client last saw anything.
 
     async def emit(self, event: rpc.GenerationEvent) -> None:
-        """Send an event to the client. One that the client shows postpones the next `waiting` notice."""
+        """Send an event to the client. An event that the user sees postpones the next `waiting` notice."""
         event_type = event["type"]
         if event_type == "waiting":
             self._status = event["text"]
@@ -37,7 +38,8 @@ class RequestProgress:
         # Clients show no prefill in the middle of a response.
         is_hidden_prefill = event_type == "prefill" and self._has_output
         if event_type not in _INVISIBLE_EVENTS and not is_hidden_prefill:
-            self._has_output |= event_type not in {"waiting", "prefill"}
+            if event_type not in {"waiting", "prefill"}:
+                self._has_output = True
             self._has_new_frame = False
             self.notifier.reset()
         await self.notifier.send(event)
@@ -58,25 +60,26 @@ class RequestProgress:
         return state.instances.get(instance_id) or next((i for i in pending if i.instance_id == instance_id), None)
 
     def _build_notice(self, seconds: float) -> rpc.GenerationEvent:
-        """Return a `waiting` event. Raise instead if a stalled request depends on this node, and it is disabled."""
-        if not self._has_new_frame and not self._is_supervised():
+        """Return a `waiting` event. Raise instead if the request is stalled and this node cannot apply the log."""
+        if not self._has_new_frame and not self._can_finish_on_stale_state():
             require_enabled(self._node)
         instances = [self._instance] if self._instance else []
         status = self._describe_task(self._instance) if self._instance and self._task_id else self._status
         self._has_new_frame = False
         return {"type": "waiting", "text": format_notice(self._node, status, seconds, instances)}
 
-    def _is_supervised(self) -> bool:
-        """Return whether the task will end by itself even if this node's state is stale."""
+    def _can_finish_on_stale_state(self) -> bool:
+        """Return whether the task can end without this node's state: it runs elsewhere, or in a lone local runner."""
         if self._instance is None or self._task_id is None:
             return False
         if self._node.node_id not in self._instance.node_ids:
             return True
         runner = self._node.replica.reconciler.local.runners.get(self._instance.runner_ids[0])
-        is_running = runner is not None and runner.status_name in SERVING and self._task_id in runner.forwarded
-        return is_running and len(self._instance.shards) == 1
+        runner_has_task = runner is not None and runner.status_name in SERVING and self._task_id in runner.forwarded
+        return runner_has_task and len(self._instance.shards) == 1
 
     def _describe_task(self, instance: Instance) -> str:
+        """Say what the task is doing, judging by the last frame that its runner sent."""
         hosts = ", ".join(host_name(self._node, node_id) for node_id in instance.node_ids)
         match self._frame:
             case ProgressChunk(progress=PrefillProgress(prefilled_tokens=done, prompt_tokens=total)):
@@ -93,6 +96,7 @@ class RequestProgress:
                 return f"no further output from {hosts}"
 
     def _count_earlier_tasks(self, instance: Instance) -> int:
+        """Count the instance's active requests that were created before this one."""
         earlier = takewhile(lambda task: task.task_id != self._task_id, self._node.state.tasks.values())
         return sum(
             task.instance_id == instance.instance_id

@@ -38,8 +38,10 @@ class RolloutHandlers:
         precondition = Precondition.model_validate(params["precondition"]) if "precondition" in params else None
         if rejection := check_precondition(state, precondition):
             raise rejection_to_error(rejection)
-        requested = {placement_id_of(state, instance_id): instance_id for instance_id in params.get("delete", [])}
-        obsolete = [instance for placement_id in requested for instance in placement_instances(state, placement_id)]
+
+        # The instance IDs that the client will delete, by placement ID.
+        deletions = {placement_id_of(state, instance_id): instance_id for instance_id in params.get("delete", [])}
+        obsolete = [instance for placement_id in deletions for instance in placement_instances(state, placement_id)]
         # Hundreds of replicas take seconds, which must not delay heartbeats.
         steps = await trio.to_thread.run_sync(plan_rollout, state, requests, obsolete)
         if isinstance(steps, RolloutFailure):
@@ -48,18 +50,18 @@ class RolloutHandlers:
             raise error
         if any(step.evicted for step in steps):
             await self._check_disks(steps)
-        # The rescheduler would give the freed memory to an obsolete placement that is pending.
-        # Those are therefore deleted with the first eviction.
-        pending = [
-            instance_id for placement_id, instance_id in requested.items() if placement_id in state.pending_placements
+
+        # Delete obsolete pending placements with the first eviction, or the rescheduler would give them its memory.
+        pending_ids = [
+            instance_id for placement_id, instance_id in deletions.items() if placement_id in state.pending_placements
         ]
         items = list[rpc.RolloutStep]()
         for step in steps:
-            evicted = list(dict.fromkeys(requested[instance.placement_id] for instance in step.evicted))
-            if evicted:
-                evicted = [*pending, *evicted]
-                pending = []
-            items.append({"delete_first": evicted})
+            delete_first = list(dict.fromkeys(deletions[instance.placement_id] for instance in step.evicted))
+            if delete_first:
+                delete_first = [*pending_ids, *delete_first]
+                pending_ids = []
+            items.append({"delete_first": delete_first})
         return {"revision": state.index, "items": items}
 
     async def _resolve_requests(self, requests: Sequence[rpc.PlaceParams]) -> list[PlacementRequest]:
@@ -74,17 +76,24 @@ class RolloutHandlers:
         return [resolved[key] for key in keys]
 
     async def _check_disks(self, steps: Sequence[RolloutStep]) -> None:
-        """Refuse a download that cannot fit. `place` just tries it, but here working models would be gone by then."""
-        doubtful = [(position, shard) for position, step in enumerate(steps) for shard in step.plan.shards_without_disk]
-        if not doubtful:
+        """Raise InfeasibleError if a node lacks the disk space for a planned download.
+
+        `place` just tries the download, but a rollout would have deleted working instances by the time it fails.
+        """
+        shards_to_check = [
+            (position, shard) for position, step in enumerate(steps) for shard in step.plan.shards_without_disk
+        ]
+        if not shards_to_check:
             return
         copies = (await ClusterModelHandlers(self._node).cluster_models({}, None))["items"]
-        for position, shard in doubtful:
+        for position, shard in shards_to_check:
             problem = steps[position].plan.problem
             card = problem.card
             facts = problem.state.nodes[shard.node_id].facts
-            own = (copy for copy in copies if copy.get("node_id") == shard.node_id and copy["model"] == card.model_id)
-            stored_bytes = max((copy.get("on_disk_bytes") or 0 for copy in own), default=0)
+            node_copies = (
+                copy for copy in copies if copy.get("node_id") == shard.node_id and copy["model"] == card.model_id
+            )
+            stored_bytes = max((copy.get("on_disk_bytes") or 0 for copy in node_copies), default=0)
             shard_bytes = card.storage_bytes * len(shard.layers) // card.n_layers
             missing_bytes = shard_bytes - stored_bytes
             if missing_bytes > (facts.free_disk_bytes or 0):

@@ -100,7 +100,8 @@ class RequestRouter:
         Raises:
             ExoError: no instance can become ready.
         """
-        last_message = awaited_id = placement_id = ""
+        last_message = ""
+        awaited_id = placement_id = ""  # Of the instance that the request last waited for.
         requirements = _Requirements(model, context_tokens)
         if preset:
             requirements = _Requirements(preset.served_model, context_tokens or preset.context_tokens)
@@ -112,7 +113,9 @@ class RequestRouter:
                 pending_instances = [item.instance for item in pending]
                 _require_single_model((ready or instances) + pending_instances, request.capability)
             if ready:
-                return self._choose(ready, request)
+                return self._choose_replica(ready, request)
+
+            # No instance is ready. Wait for one that is starting or being rescheduled, or else place the model.
             require_enabled(self._node)
             starting = [instance for instance in instances if instance_status(state, instance)[0] != "failed"]
             if not instances and awaited_id and is_deleted_by_user(state, awaited_id, placement_id):
@@ -125,7 +128,7 @@ class RequestRouter:
                 _, progress = instance_status(state, starting[0])
                 text = f"waiting for {awaited_id}: {progress}"
             elif pending:
-                awaited = _require_expected(state, pending)
+                awaited = _choose_pending_to_await(state, pending)
                 awaited_id = awaited.instance.instance_id
                 placement_id = awaited.instance.placement_id
                 text = f"waiting for {awaited_id}: {describe_pending(state, awaited)}"
@@ -136,7 +139,7 @@ class RequestRouter:
                     awaited_id = placement["instance_id"]
                     placement_id = ""
                     self._require_capability(awaited_id, request.capability)
-                    requirements = _match_placement(requirements, placement, auto_place, preset)
+                    requirements = _update_requirements(requirements, placement, auto_place, preset)
                     continue
                 text = placement  # Nothing was placed yet, and this is the reason.
             if text != last_message:
@@ -155,11 +158,11 @@ class RequestRouter:
                 self._node.state, trio.current_time(), self._suspects(), min_context=min_context, has_quorum=has_quorum
             )
             if isinstance(decision, Resume):
-                return self._choose(decision.instances, request)
+                return self._choose_replica(decision.instances, request)
             require_enabled(self._node)
             if isinstance(decision, Abort):
                 return decision
-            # A deletion is explained as soon as the local state catches up.
+            # Emit nothing for a deleted instance: the local state will soon show why it was deleted.
             if decision.reason != last_reason and policy.cause != "instance_deleted":
                 last_reason = decision.reason
                 await emit({"type": "waiting", "text": decision.reason})
@@ -204,6 +207,7 @@ class RequestRouter:
             "capability": capability,
         }
         try:
+            # If the context is only a minimum, choose a longer one where possible: other clients share the instance.
             is_minimum = params.pop("context_is_minimum", False)
             min_tokens = params.pop("context_tokens", None) if is_minimum else None
             if min_tokens:
@@ -211,14 +215,14 @@ class RequestRouter:
                 request = PlacementRequest.for_command(resolved.command)
                 params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, request, min_tokens)
             return (await self._commands.place(params, None))["item"]
-        except UnavailableError as error:
+        except UnavailableError as error:  # "hashing" means that the model is still being hashed or checked.
             if error.code != "hashing":
                 raise
             if deadline is not None:
                 deadline.observe_hashing(error.message)
             return error.message
         except InfeasibleError as error:
-            in_use = error.details.get("in_use")
+            in_use = error.details.get("in_use")  # The busy instances whose eviction would make room.
             if not isinstance(in_use, list):
                 raise
             names = ", ".join(map(str, cast("list[object]", in_use)))
@@ -245,14 +249,15 @@ class RequestRouter:
             return error
         if isinstance(request, ImageParams):
             return self._no_image_instance_error(model, capability)
+        # Look for an instance of a suitable model that lacks the capability, e.g. because of its engine.
         for placed in state.instances.values():
-            could_see = capability == "vision" and placed.model_card.supports("vision")
-            is_candidate = serves_model(placed, model) if model else could_see
+            is_vision_match = capability == "vision" and placed.model_card.supports("vision")
+            is_candidate = serves_model(placed, model) if model else is_vision_match
             if not is_candidate:
                 continue
-            served = instance_capabilities(state, placed)
-            if capability not in served:
-                return missing_capability_error(placed.model_card, placed.engine, served, capability)
+            capabilities = instance_capabilities(state, placed)
+            if capability not in capabilities:
+                return missing_capability_error(placed.model_card, placed.engine, capabilities, capability)
         purpose = f" for {CAPABILITY_LABELS[capability]}" if state.instances or capability != "completion" else ""
         message = f"no instance of {model!a}" if model else f"no model is placed{purpose}"
         is_ollama_tag = ":" in name and "/" not in name
@@ -279,12 +284,17 @@ class RequestRouter:
         return NotFoundError("no image engine on this cluster", hint, code="no_image_engine")
 
     def _suspects(self) -> set[str]:
+        """Return the IDs of the peers that the failure detector suspects."""
         node = self._node
         now = trio.current_time()
         return {key for key in node.state.nodes if key != node.node_id and node.replica.membership.is_suspect(key, now)}
 
-    def _choose(self, ready: Sequence[Instance], request: GenerationParams) -> Route:
-        """Narrow the replicas by each preference that leaves at least one, then let the routing table choose."""
+    def _choose_replica(self, ready: Sequence[Instance], request: GenerationParams) -> Route:
+        """Choose among the ready replicas, and return the route to the winner.
+
+        Prefer those that can read the request's images, then those whose nodes are not suspected of failure, impaired
+        or draining. A filter that would leave no replica is skipped. The routing table chooses among the rest.
+        """
         node = self._node
         state = self._node.state
         suspects = self._suspects()
@@ -295,8 +305,8 @@ class RequestRouter:
         if len(ready) > 1:
             ready = prefer_unimpaired(state, ready, node.list_conditions(), request)
         ready = prefer_not_draining(state, ready)
-        key = node.secret.key if node.secret else self._fallback_key
-        instance, routing = node.routing_table.choose(state, ready, request, node.now().at, key)
+        digest_key = node.secret.key if node.secret else self._fallback_key
+        instance, routing = node.routing_table.choose(state, ready, request, node.now().at, digest_key)
         return self.route_to(instance, copy_with(routing, {"n_excluded": n_ready - len(ready)}))
 
     def route_to(self, instance: Instance, routing: Routing | None = None) -> Route:
@@ -322,20 +332,20 @@ def _find_candidates(
     return instances, pending
 
 
-def _match_placement(
+def _update_requirements(
     requirements: _Requirements, placed: rpc.Instance, options: rpc.PlaceParams | None, preset: Preset | None
 ) -> _Requirements:
-    """Return the requirements with which a request finds the instance that was placed for it."""
+    """Return requirements that match the instance just placed on demand, so that the next lookup finds it."""
     context_tokens = options.get("context_tokens") if options else None
-    if context_tokens:  # A minimum may exceed the model's maximum.
+    if context_tokens:  # The instance has less if the requested minimum exceeds the model's maximum.
         context_tokens = min(context_tokens, placed["context_tokens"])
     if preset:
         return _Requirements(requirements.model, context_tokens or requirements.context_tokens)
     return _Requirements(placed["model"], context_tokens)
 
 
-def _require_expected(state: State, pending: Sequence[PendingPlacement]) -> PendingPlacement:
-    """Return a placement that is paused or about to be rescheduled. Raises UnavailableError if all are blocked."""
+def _choose_pending_to_await(state: State, pending: Sequence[PendingPlacement]) -> PendingPlacement:
+    """Return the first placement that should serve soon (paused or being rescheduled), or raise UnavailableError."""
     for placement in pending:
         if placement.holds_requests:
             return placement

@@ -46,11 +46,14 @@ class SecretRotationHandlers:
             nursery.start_soon(self._recover_missed_commit)
 
     async def rotate(self, params: rpc.RotateParams, _emit: object) -> rpc.ItemResult[rpc.Rotation]:
-        """Rotate the cluster secret. `yes` allows locking out unreachable nodes."""
+        """Replace the cluster secret on all reachable nodes by two-phase commit, and report which nodes have it.
+
+        Unreachable nodes stop the rotation, unless `yes` is set: then they are locked out and retired.
+        """
         node = self._node
         secret = generate_secret()
-        alive, excluded = await self._partition_peers()
-        self._check_preconditions(alive, [] if params.get("yes") else excluded)
+        alive, unreachable = await self._split_peers_by_liveness()
+        self._check_preconditions(alive, [] if params.get("yes") else unreachable)
         await self._prepare_all(alive, secret)
         commit = rpc.commit_secret(fingerprint=secret.fingerprint)
         # The local commit must proceed even if a peer hangs or the client disconnects.
@@ -59,11 +62,11 @@ class SecretRotationHandlers:
         self._activate(secret)
         node.discovery.known_peers.forget_lost()
         unconfirmed = await self._await_confirmations(alive, commit)
-        if excluded:
-            is_logged = trio.Event()
-            self._nursery.start_soon(self._retire, [peer["node_id"] for peer in excluded], is_logged)
+        if unreachable:
+            retirement_logged = trio.Event()
+            self._nursery.start_soon(self._retire, [peer["node_id"] for peer in unreachable], retirement_logged)
             with trio.move_on_after(RETIREMENT_WAIT_SECONDS):  # An election may take longer.
-                await is_logged.wait()
+                await retirement_logged.wait()
         item: rpc.Rotation = {
             "cluster_id": node.state.cluster_id or None,
             "fingerprint": secret.fingerprint,
@@ -72,12 +75,12 @@ class SecretRotationHandlers:
                 *(_format_node(peer) for peer in alive if peer not in unconfirmed),
             ],
             "unconfirmed": [_format_node(peer) for peer in unconfirmed],
-            "excluded": [_format_node(peer) for peer in excluded],
+            "excluded": [_format_node(peer) for peer in unreachable],
         }
         return {"revision": node.state.index, "item": item}
 
     async def _retire(self, node_ids: list[str], is_logged: trio.Event) -> None:
-        """Log that locked-out nodes will not return, retrying while the cluster has no master."""
+        """Commit that locked-out nodes will not return, retrying while there is no master. Then set `is_logged`."""
         with trio.move_on_after(RETIREMENT_TIMEOUT_SECONDS):
             for node_id in node_ids:
                 report = ReportNodeLost(node_id=node_id, reason="retired")
@@ -94,7 +97,7 @@ class SecretRotationHandlers:
         except ExoError:
             return False
 
-    async def _partition_peers(self) -> tuple[list[rpc.Node], list[rpc.Node]]:
+    async def _split_peers_by_liveness(self) -> tuple[list[rpc.Node], list[rpc.Node]]:
         """Split the peers into alive and unreachable, with a grace period for late heartbeats, e.g. after sleep."""
         node = self._node
         membership = self._node.replica.membership
@@ -132,7 +135,7 @@ class SecretRotationHandlers:
 
     async def _prepare_all(self, peers: list[rpc.Node], secret: Secret) -> None:
         """Stage the secret on this node and all peers. If any fails, roll back and raise UnavailableError."""
-        abort_params: rpc.SecretParams = {"by": self._node.node_id}
+        abort_params: rpc.SecretParams = {"by": self._node.node_id}  # A prepare without a secret is an abort.
         prepare_params: rpc.SecretParams = {**abort_params, "secret": secret.text}
         # Probe first: an unreachable peer may have committed an interrupted rotation, whose staged secret must not be
         # overwritten.
@@ -250,7 +253,7 @@ class SecretRotationHandlers:
                     self._activate(staged)
 
     async def _is_active_on_peer(self, secret: Secret) -> bool:
-        """Return whether any unreachable peer accepts a connection with `secret`."""
+        """Return whether an unreachable peer accepts `secret`, which proves that it committed the rotation."""
         node = self._node
         now = trio.current_time()
         accepting = list[str]()

@@ -22,7 +22,11 @@ MIN_MODEL_BYTES = 1 << 30
 
 
 def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
-    """Return the nodes whose speed is unknown and matters to a placement, or to the list of its alternatives."""
+    """Return the IDs of the nodes whose speed should be measured before `command` is planned.
+
+    A list of all alternatives (`lists_all`) and the automatic strategy compare all nodes. Otherwise, only the nodes
+    across which a large model would be split matter. Explicit layers or an existing instance need no speeds.
+    """
     unmeasured = [node_id for node_id in state.nodes if _can_measure(state, command, node_id)]
     if command.engine not in {"mlx", "llamacpp"} or not unmeasured:
         return []
@@ -81,6 +85,7 @@ class SpeedHandlers:
         return reply.get("accepted") is True
 
     def _start_local(self) -> bool:
+        """Start this node's speed probe. Return False if the probe has failed or the node is serving a request."""
         # A running request would halve the result, which is then cached.
         state = self._node.state
         local = (instance for instance in state.instances.values() if self._node.node_id in instance.node_ids)

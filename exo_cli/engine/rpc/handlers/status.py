@@ -43,7 +43,10 @@ class EventLogHandlers:
         return {"revision": self._node.state.index, "item": self._node.state.dump()}
 
     async def events(self, params: rpc.EventsParams, emit: rpc.Emit[rpc.RecordEvent]) -> rpc.Revision:
-        """Emit `begun` with the starting index, then a `record` event for each later committed record."""
+        """Emit `begun`, then a `record` event for each committed record after index `after`; `follow` awaits more.
+
+        `after` defaults to the newest record, or with `whole` to just before the oldest one that is retained.
+        """
         newest = self._node.state.index
         oldest = self._node.event_log.first_index - 1
         default_after = oldest if params.get("whole") else newest
@@ -96,14 +99,15 @@ def _explain_pending(state: State, query: str) -> list[rpc.Reason]:
     """Return a verdict for each pending placement whose ID, model or former node starts with `query`."""
     items: list[rpc.Reason] = []
     for placement_id, pending in state.pending_placements.items():
-        lost = pending.instance
-        names = (placement_id, lost.instance_id, lost.served_card.model_id, *lost.node_ids, *pending.node_names)
+        instance = pending.instance  # The lost instance that awaits a replacement.
+        model_id = instance.served_card.model_id
+        names = (placement_id, instance.instance_id, model_id, *instance.node_ids, *pending.node_names)
         prefixes = (query, *list_model_ids(query))
         if any(name.startswith(prefixes) for name in names):
-            why = f"{lost.served_card.model_id} waits for rescheduling: {describe_pending(state, pending)}"
+            why = f"{model_id} waits for rescheduling: {describe_pending(state, pending)}"
             rules: list[rpc.Rule] = [{"rule": "reschedule", "acts": False, "why": why}]
             items.append(
-                {"runner_id": lost.instance_id, "node_id": "-", "status": "pending", "stuck": False, "rules": rules}
+                {"runner_id": instance.instance_id, "node_id": "-", "status": "pending", "stuck": False, "rules": rules}
             )
     return items
 
@@ -132,7 +136,11 @@ class StatusHandlers:
         return {"revision": self._node.state.index, "item": item}
 
     async def runners(self, params: rpc.RunnersParams, _emit: object) -> rpc.ListResult[rpc.Runner]:
-        """List the runners, including orphaned ones. Other nodes are asked for `memory`, or to confirm a pause."""
+        """List the runners, including orphaned ones, with the `pid` and `memory` of local processes.
+
+        Unless `local` is set, peers are asked for theirs too: for all runners with `remote_memory`, and otherwise only
+        for paused ones (kept loaded while their instance has lost a node), to leave out those that have exited.
+        """
         # A runner leaves the state when its process exits; one that never started is derived from its instance.
         items = runner_items_with_logs(self._node)
         for item in items:
@@ -142,13 +150,13 @@ class StatusHandlers:
             if pid and item.get("process") != "untracked":
                 item["pid"] = pid
         revision = self._node.state.index
-        answered = {self._node.node_id}
+        responding_ids = {self._node.node_id}
         if not params.get("local"):
-            wanted = [item for item in items if params.get("remote_memory") or item.get("process") == "paused"]
-            answered |= await self._add_remote_processes(wanted)
+            items_to_query = [item for item in items if params.get("remote_memory") or item.get("process") == "paused"]
+            responding_ids |= await self._add_remote_processes(items_to_query)
 
         def has_exited(item: rpc.Runner) -> bool:  # During a pause, an exit is not logged.
-            return item.get("process") == "paused" and item["node_id"] in answered and "pid" not in item
+            return item.get("process") == "paused" and item["node_id"] in responding_ids and "pid" not in item
 
         return {"revision": revision, "items": [item for item in items if not has_exited(item)]}
 
@@ -169,17 +177,20 @@ class StatusHandlers:
         return set(by_node)
 
     async def instances(self, params: rpc.ModelParams, _emit: object) -> rpc.InstanceList:
-        """List the instances. `presets` holds each one's aliases: matching presets and catalog short names."""
+        """List the instances, each with its aliases (matching presets and catalog short names) in `presets`.
+
+        With `model`, `matches` lists the IDs of the instances that serve that name.
+        """
         name = params.get("model")
         target = name and await resolve_request_target(self._node, name)
         presets = await trio.to_thread.run_sync(self._node.store.presets.all)
         state = self._node.state
         response: rpc.InstanceList = {"revision": state.index, "items": instance_items(state)}
         for item, instance in zip(response["items"], desired_instances(state), strict=True):
-            names = [
+            preset_names = [
                 preset.name for preset in presets if serves_model(instance, preset.served_model, preset.context_tokens)
             ]
-            item["presets"] = [*names, *short_names(instance.served_card.model_id)]
+            item["presets"] = [*preset_names, *short_names(instance.served_card.model_id)]
             item["capabilities"] = list(instance_capabilities(state, instance))
             if instance.instance_id in state.instances:
                 item.update(cast("rpc.Instance", describe_residency(state, instance)))
@@ -202,6 +213,7 @@ class StatusHandlers:
         cards = [instance.served_card for instance in desired_instances(state)]
         model_by_path = {card.path: card.model_id for card in cards}
         host_by_lowercase = {member.facts.name.lower(): member.facts.name for member in state.nodes.values()}
+        # Translate a model's path to its ID, and a host name in any case to its exact spelling.
         query = model_by_path.get(query) or host_by_lowercase.get(query.lower(), query)
         rows = explain_matching_runners(state, query, now)
         if not rows:  # It may be a catalog name, which stands for one or two model IDs.
@@ -214,7 +226,7 @@ class StatusHandlers:
 
 
 def _omit_addresses(item: rpc.Node, retired: tuple[str, ...]) -> rpc.Node:
-    """Drop retired addresses from a node's peers, since nothing is expected to answer there."""
+    """Drop the `retired` addresses, where no peer is expected, from the peer lists of a node that has a master."""
     if item.get("phase") in {"master", "following"}:
         item["peer_errors"] = {address: why for address, why in item["peer_errors"].items() if address not in retired}
         item["uncontacted_seeds"] = [seed for seed in item["uncontacted_seeds"] if seed not in retired]

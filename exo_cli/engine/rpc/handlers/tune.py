@@ -20,7 +20,7 @@ from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 
 _LOAD_SECONDS, _RESTORE_SECONDS = 1800.0, 20.0
 _PROMPT_TOKENS = 256
-_N_WINS = 2
+_ROUNDS_TO_WIN = 2
 
 
 class TuneHandlers:
@@ -57,6 +57,11 @@ class _Trial(NamedTuple):
     row: rpc.TuningTrial
 
 
+class _Challenger(NamedTuple):
+    profile: Profile
+    options: TunableOptions
+
+
 class _InterruptedError(BadStateError):
     """Something else used or changed the instance, so no further trial would be valid."""
 
@@ -79,12 +84,12 @@ class _TuningSession:
         self._origin: rpc.CommandMetadata = {"client": params.get("client"), "user": params.get("user")}
         self._original = instance
         self._best = instance
-        self._workload = copy_with(workload, {"prompt_tokens": workload.prompt_tokens or self._size_prompt()})
+        self._workload = copy_with(workload, {"prompt_tokens": workload.prompt_tokens or self._choose_prompt_tokens()})
         self._rows = list[rpc.TuningTrial]()
         self._baseline: Profile | None = None
 
-    def _size_prompt(self) -> int:
-        """Return a length that fills the largest batch to try."""
+    def _choose_prompt_tokens(self) -> int:
+        """Return a prompt length that fills the largest prefill batch to be tried, up to half the context."""
         instance = self._original
         batches = list_trial_values(self._node.state, instance, "batch_tokens")
         largest = max((size for size in batches if isinstance(size, int)), default=0)
@@ -93,46 +98,48 @@ class _TuningSession:
     async def run(self) -> list[rpc.TuningTrial]:
         """Tune each option in turn, load and save the best options, and return a row for each trial."""
         original = TunableOptions.of(self._original)
-        leader = await self._measure(original, "original")
+        best_trial = await self._measure(original, "original")
         for key in TUNED_KEYS:
-            leader = await self._tune_option(key, leader)
+            best_trial = await self._tune_option(key, best_trial)
         best = TunableOptions.of(self._best)
-        leader.row["is_chosen"] = True
+        best_trial.row["is_chosen"] = True
         instance = await self._load(best, is_trial=False)
         if best != original:
             changes = {key: value for key, value in best if value != getattr(original, key)}
             await self._save(changes)
         return [{**row, "instance_id": instance.instance_id} for row in self._rows]
 
-    async def _tune_option(self, key: str, leader: _Trial) -> _Trial:
-        """Try the values of one option against `leader`, the trial of the best options. Return the next leader."""
-        best = TunableOptions.of(self._best)
-        challengers = list[tuple[Profile, TunableOptions]]()
+    async def _tune_option(self, key: str, incumbent: _Trial) -> _Trial:
+        """Try each value of the option `key`, and return the best trial so far: `incumbent`, unless a value beats it.
+
+        The fastest value must be clearly faster in two of three rounds. If it is, `self._best` takes it.
+        """
+        best_options = TunableOptions.of(self._best)
+        challengers = list[_Challenger]()
         for value in list_trial_values(self._node.state, self._best, key):
-            options = copy_with(best, {key: value})
-            trial = await self._try(options, leader.profile)
-            if trial and trial.profile.has_better_median(leader.profile):
-                challengers.append((trial.profile, options))
+            options = copy_with(best_options, {key: value})
+            trial = await self._try_options(options, incumbent.profile)
+            if trial and trial.profile.has_better_median(incumbent.profile):
+                challengers.append(_Challenger(trial.profile, options))
         if not challengers:
-            return leader
-        profile, options = min(challengers, key=lambda challenger: challenger[0].median_seconds)
-        # The fastest challenger and the leader then play best of three.
-        wins = [profile.is_clearly_faster(leader.profile)]
-        while wins.count(False) < _N_WINS:
-            # Other load may have slowed the leader's earlier runs.
-            repeated = await self._measure(best, "repeated")
-            leader = leader._replace(profile=repeated.profile)
-            trial = await self._try(options, leader.profile)
+            return incumbent
+        profile, options = min(challengers, key=lambda challenger: challenger.profile.median_seconds)
+        round_results = [profile.is_clearly_faster(incumbent.profile)]
+        while round_results.count(False) < _ROUNDS_TO_WIN:
+            # Measure the incumbent again: other load may have slowed its earlier runs.
+            repeated = await self._measure(best_options, "repeated")
+            incumbent = incumbent._replace(profile=repeated.profile)
+            trial = await self._try_options(options, incumbent.profile)
             if trial is None:
                 break
-            wins.append(trial.profile.is_clearly_faster(leader.profile))
-            if wins.count(True) == _N_WINS:
-                self._best = self._find_instance()
+            round_results.append(trial.profile.is_clearly_faster(incumbent.profile))
+            if round_results.count(True) == _ROUNDS_TO_WIN:
+                self._best = self._require_instance()
                 return trial
-        return leader
+        return incumbent
 
-    async def _try(self, options: TunableOptions, rival: Profile) -> _Trial | None:
-        """Measure options and judge them against a rival. Return None if they do not fit, load or run."""
+    async def _try_options(self, options: TunableOptions, rival: Profile) -> _Trial | None:
+        """Measure `options` and label their row by comparison with `rival`. Return None if they do not fit or run."""
         try:
             profile, row = await self._measure(options, "within_noise")
         except _InterruptedError:
@@ -148,19 +155,23 @@ class _TuningSession:
         return _Trial(profile, row)
 
     async def _measure(self, options: TunableOptions, result: str) -> _Trial:
-        """Load the instance with `options`, time it, and add a row labelled `result`. The first is the baseline."""
+        """Reload the instance with `options`, benchmark it, and add a row labelled `result` to the report.
+
+        Speedups are relative to the session's first measurement. Raises _InterruptedError if other requests interfere.
+        """
 
         async def emit_progress(event: rpc.ProgressEvent) -> None:
             await self._emit({"type": "progress", "text": f"{options.format() or 'defaults'}: {event.get('text')}"})
 
-        self._require_idle(is_shared=await has_requests(self._node, self._find_instance()))
+        self._require_idle(is_shared=await has_requests(self._node, self._require_instance()))
         await emit_progress({"type": "progress", "text": "loading"})
         is_trial = options != TunableOptions.of(self._original)
         instance = await self._load(options, is_trial=is_trial)
         session = BenchmarkSession(self._node, self._generation, instance, self._workload, emit_progress)
         profile = await session.measure_profile()
         self._require_idle(is_shared=session.was_shared)
-        self._baseline = self._baseline or profile
+        if self._baseline is None:
+            self._baseline = profile
         row = self._add_row(options, result)
         row["prefill_tokens_per_second"], row["decode_tokens_per_second"], row["edit_tokens_per_second"] = profile.rates
         row["speedup"] = self._baseline.median_seconds / profile.median_seconds
@@ -191,7 +202,7 @@ class _TuningSession:
 
     # The instance
 
-    def _find_instance(self) -> Instance:
+    def _require_instance(self) -> Instance:
         instance = placement_status(self._node.state, self._original.placement_id).instance
         if instance is None or instance.node_ids != self._original.node_ids:
             model_id = self._original.served_card.model_id
@@ -203,12 +214,12 @@ class _TuningSession:
         await handlers.wait_applied(await handlers.submit(command, self._origin))
 
     async def _load(self, options: TunableOptions, *, is_trial: bool) -> Instance:
-        """Return the instance once it serves with these options. Its first failure to load is an error."""
-        instance_id = self._find_instance().instance_id
+        """Reconfigure the instance with `options` and return it once ready. Its first failure to load raises."""
+        instance_id = self._require_instance().instance_id
         await self._submit(ReconfigureInstance(instance_id=instance_id, options=options, is_trial=is_trial))
         with trio.move_on_after(_LOAD_SECONDS):
             while True:
-                instance = self._find_instance()
+                instance = self._require_instance()
                 state = self._node.state
                 status, progress = instance_status(state, instance)
                 if status == "ready" and TunableOptions.of(instance) == options:
@@ -231,5 +242,5 @@ class _TuningSession:
         """Give the instance its original options, if it still exists. Raises ExoError if they no longer fit."""
         instance = placement_status(self._node.state, self._original.placement_id).instance
         original = TunableOptions.of(self._original)
-        if instance is not None:  # Even if the state shows no change, one may be on its way.
+        if instance is not None:  # Submit even if the options look unchanged: a reconfiguration may be in flight.
             await self._submit(ReconfigureInstance(instance_id=instance.placement_id, options=original))

@@ -86,7 +86,10 @@ def _is_instance_running(item: rpc.Instance, state: State) -> bool:
 
 
 def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -> ExoError | None:
-    """Return an error if an instance was deleted, has failed, or is blocked by a firewall, unless it is pending."""
+    """Return the error that ends a wait for an instance: it was deleted, failed, or is blocked by a firewall.
+
+    Return None if it is ready or may still become so, which includes waiting to be rescheduled.
+    """
     instance = state.instances.get(instance_id)
     if item is not None and item.get("pending_reason"):
         return None
@@ -107,7 +110,7 @@ def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -
 
 
 def _blocked_ring_error(state: State, instance: Instance) -> ExoError | None:
-    """Return an error if a firewall keeps the ranks from connecting and the instance has nowhere else to go."""
+    """Return an error if a firewall blocks a link between the ranks, and the scheduler cannot move the instance."""
     move = ReconcilePlacement(placement_id=instance.placement_id, allow_download=True)
     edge = find_blocked_hop(state, instance)
     if edge is None or decide_reconcile(state, move, "dry-run"):
@@ -140,6 +143,7 @@ def _task_items(_node: RpcContext, state: State) -> list[JsonObject]:
 
 
 def _task_error(task_id: str, item: JsonObject | None, _state: State) -> ExoError | None:
+    """Return the error that ends a wait for a task: it has left the state, or ended without completing."""
     if item is None:
         return BadStateError(f"task {task_id} has already ended", "exo tasks", code="task_over")
     if item["status"] in {*ACTIVE_TASK_STATUSES, TaskStatus.COMPLETE}:
@@ -213,14 +217,14 @@ class StateCursor:
         self.has_gap = True
 
     async def advance(self) -> bool:
-        """Apply the next record, or return False if there is none yet."""
+        """Apply the next record, or jump to the latest state if records were lost. Return False if nothing is new."""
         if not self._pending_records:
             try:
                 self._pending_records.extend(await self._node.read_records(self.state.index + 1))
             except (NotFoundError, BadDataError):  # the log no longer retains these records, or cannot be read
                 self._skip_to_latest()
                 return True
-        if self._node.state is not self._live_state:
+        if self._node.state is not self._live_state:  # The node has installed a snapshot.
             self._skip_to_latest()
             return True
         if not self._pending_records:
@@ -276,20 +280,23 @@ class WaitTarget:
         if (has_kind and kind not in RESOURCE_KINDS) or not name:
             valid_forms = ", ".join(f"{prefix}/ID" for prefix in RESOURCE_KINDS)
             raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
-        path, equals, self._expected_value = condition.partition("=")
+
+        path, equals, expected_value = condition.partition("=")
         is_comparison = equals and path.strip(".")
         if condition not in WAIT_CONDITIONS and not is_comparison:
             raise UsageError(
                 f"invalid condition {condition!a}: expected {', '.join(WAIT_CONDITIONS)} or PATH=VALUE",
                 "exo wait --help",
             )
+
         self.condition = condition
         self._path = path
+        self._expected_value = expected_value
         self.item: JsonObject = {"status": "absent"}
         self._node = node
         self._target = target
         self._name = name
-        self._kinds = (kind,) if has_kind else tuple(RESOURCE_KINDS)
+        self._candidate_kinds = (kind,) if has_kind else tuple(RESOURCE_KINDS)
         self._id = name if existed else None
 
     def evaluate(self, state: State, *, must_exist: bool) -> None:
@@ -311,55 +318,59 @@ class WaitTarget:
         elif must_exist:
             raise NotFoundError(f"{self._target!a} not found", self._kind.hint)
         self.is_done = self._is_satisfied(item, state)
-        if not self.is_done and self._id is not None and self.condition not in {"created", "deleted"}:
+        can_fail = self.condition not in {"created", "deleted"}
+        if can_fail and not self.is_done and self._id is not None:
             self.error = self._kind.terminal_error(self._id, item, state)
 
     @property
     def _kind(self) -> ResourceKind[Any]:
         """The target's kind, or the first candidate while that is unknown."""
-        return RESOURCE_KINDS[self._kinds[0]]
+        return RESOURCE_KINDS[self._candidate_kinds[0]]
 
     def _bind(self, kind_name: str, resource_id: str) -> None:
-        self._kinds = (kind_name,)
+        self._candidate_kinds = (kind_name,)
         self._id = resource_id
 
     def _follow_placement(self, state: State) -> None:
-        """Bind to the placement's latest instance, unless the client waits for the end of one that was drained."""
+        """Retarget the wait to the instance that has replaced the target, e.g. after a node was lost.
+
+        A wait for `deleted` stays with an instance that was moved to other nodes, as by a drain.
+        """
         reference = self._id or self._name
         latest = placement_status(state, reference).latest_instance
         if latest is None:
             return
         is_replaced = latest.instance_id != reference
-        awaits_drained = is_replaced and self.condition == "deleted" and self._is_moved(state)
-        self._bind("instance", reference if awaits_drained else latest.instance_id)
+        keeps_old_instance = is_replaced and self.condition == "deleted" and self._was_moved(state)
+        self._bind("instance", reference if keeps_old_instance else latest.instance_id)
 
     def _find_item(self, state: State) -> JsonObject | None:
-        """Look up the target's item, binding the target to its ID on the first match."""
-        if "instance" in self._kinds:
+        """Return the target's item, or None if it is absent. The first match fixes the target's kind and ID."""
+        if "instance" in self._candidate_kinds:
             self._follow_placement(state)
-        for name in self._kinds:
-            kind = RESOURCE_KINDS[name]
+        for kind_name in self._candidate_kinds:
+            kind = RESOURCE_KINDS[kind_name]
             id_key = kind.keys[0]
             items = kind.items(self._node, state)
             if self._id is not None:
                 return next((item for item in items if item[id_key] == self._id), None)
             item: Any
             try:
-                if name == "instance":
+                if kind_name == "instance":
                     item = resolve_instance(self._name, state, items)
-                elif name == "node":
+                elif kind_name == "node":
                     item = resolve_node(self._name, items)
                 else:
-                    item = resolve_item(self._name, items, kind.keys, name, kind.hint)
+                    item = resolve_item(self._name, items, kind.keys, kind_name, kind.hint)
             except NotFoundError:
                 continue
-            self._bind(name, item[id_key])
+            self._bind(kind_name, item[id_key])
             return cast("JsonObject", item)
-        if "instance" in self._kinds and self._name in state.past_instances:
+        if "instance" in self._candidate_kinds and self._name in state.past_instances:  # Deleted before the wait.
             self._bind("instance", self._name)
         return None
 
-    def _is_moved(self, state: State) -> bool:
+    def _was_moved(self, state: State) -> bool:
         tombstone = state.endings.get(self._id or self._name)
         return tombstone is not None and tombstone.reason is DeleteReason.MOVED
 
@@ -391,12 +402,12 @@ class WaitTarget:
     @property
     def progress_item(self) -> JsonObject:
         """The latest item, with the `target` reference that resumes the wait."""
-        return {"target": self._target if self._id is None else f"{self._kinds[0]}/{self._id}", **self.item}
+        return {"target": self._target if self._id is None else f"{self._candidate_kinds[0]}/{self._id}", **self.item}
 
     @property
     def hint(self) -> str:
         """The command that shows what is blocking the target."""
-        is_placed = self._id is not None and self._kinds[0] in {"instance", "runner"}
+        is_placed = self._id is not None and self._candidate_kinds[0] in {"instance", "runner"}
         return "exo runners why" if is_placed else self._kind.hint
 
     @property
@@ -550,11 +561,14 @@ def _changed_event(state: State, items: list[Any], *, gap: bool) -> rpc.ListChan
 
 
 def _satisfied_targets(targets: list[WaitTarget], *, is_any: bool) -> list[WaitTarget]:
-    """Return the satisfied targets if they complete the wait, else []. Raise the first error if it cannot succeed."""
+    """Return the satisfied targets once the wait is over (any or all of them, by `is_any`), and [] until then.
+
+    Raises the first of the targets' errors once the wait can no longer succeed.
+    """
     satisfied = [target for target in targets if target.is_done]
     errors = [target.error for target in targets if target.error is not None]
-    can_succeed = is_any and len(errors) < len(targets)
-    if errors and not can_succeed:
+    can_tolerate_errors = is_any and len(errors) < len(targets)
+    if errors and not can_tolerate_errors:
         raise errors[0]
     is_complete = is_any or len(satisfied) == len(targets)
     return satisfied if is_complete else []
@@ -566,7 +580,7 @@ def _timeout_error(targets: list[WaitTarget], timeout_seconds: float, *, is_tota
     lines = "".join(f"\n  {target.status_line}" for target in unsatisfied)
     hints = dict.fromkeys(target.hint for target in unsatisfied)
     details: dict[str, object] = {"items": [target.progress_item for target in unsatisfied]}
-    if timeout_seconds == 0:
+    if timeout_seconds == 0:  # The client only polled, so report "pending" instead of a timeout.
         message = f"not {unsatisfied[0].condition} yet{lines}"
         return FailedError(message, *hints, code="pending", exit_code=ExitCode.PENDING, details=details)
     elapsed = f"{timeout_seconds:g} s" + ("" if is_total else " without progress")

@@ -52,12 +52,12 @@ class SelfTestHandlers:
         async with self._lock:
             nodes = describe_nodes(self._node)
             trials = list[rpc.SelfTestTrial]()
-            members = {*self._node.state.nodes}
+            initial_member_ids = {*self._node.state.nodes}
             if runs_on("mlx", self._node.replica.facts):
                 trials += await self._test_mlx(nodes, emit)
             for node_id, item in nodes.items():
                 trials += await self._test_llamacpp(node_id, item, emit)
-        for node_id in members - self._node.state.nodes.keys():
+        for node_id in initial_member_ids - self._node.state.nodes.keys():
             _blame_lost_node(nodes[node_id], trials)
         status = combine_statuses({item["status"] for item in (*nodes.values(), *trials)})
         return {"item": {"status": status, "nodes": list(nodes.values()), "trials": trials}}
@@ -70,20 +70,20 @@ class SelfTestHandlers:
             await emit({"type": "progress", "text": "generating the models and their reference"})
             environment = await trio.to_thread.run_sync(blas_environment, self._node.paths.blas, 1)
             references = await _run_job("--self-test-models", folder, environment=environment)
-            trials = TrialRunner(self._node, Path(folder), references, emit)
+            runner = TrialRunner(self._node, Path(folder), references, emit)
             try:
-                await self._run_trials(nodes, trials, emit)
+                await self._run_trials(nodes, runner, emit)
             finally:
                 with trio.CancelScope(shield=True):
-                    leftovers = await trials.remove_replicas()
-        for node_id in leftovers:
+                    uncleaned_node_ids = await runner.remove_replicas()
+        for node_id in uncleaned_node_ids:
             nodes[node_id]["detail"] = f"cannot delete its copies of the models {MODEL_PREFIX}*"
-        return trials.results
+        return runner.results
 
     async def _test_llamacpp(
         self, node_id: str, item: rpc.SelfTestNode, emit: rpc.Emit[rpc.ProgressEvent]
     ) -> list[rpc.SelfTestTrial]:
-        """Have a node run its llama.cpp trials, and add their outcome to its `item`."""
+        """Have a node run its llama.cpp trials, update its `item` and return the trials ([] if it cannot run them)."""
         state = self._node.state.copy()
         if node_id not in state.nodes or node_id in state.cordons:
             return []
@@ -150,7 +150,7 @@ class SelfTestHandlers:
     ) -> None:
         """Run each model on each node, then split the models across pairs of the nodes that passed."""
         node = self._node
-        passed = list[str]()
+        passed_node_ids = list[str]()
         for node_id, item in items.items():
             if item["detail"]:  # It says why the node cannot take part.
                 continue
@@ -170,8 +170,8 @@ class SelfTestHandlers:
             statuses = {await trials.run((node_id,), model, baseline=speeds.get(model)) for model in trials.models}
             item["status"] = combine_statuses(statuses)
             if item["status"] == "ok":  # Otherwise a split could not tell a bad link from a bad node.
-                passed.append(node_id)
-        for pair, model in plan_splits(passed, trials.models):
+                passed_node_ids.append(node_id)
+        for pair, model in plan_splits(passed_node_ids, trials.models):
             await trials.run(pair, model, "pipeline")
             await trials.run(pair, model, "tensor")
             if all(trials.facts[node_id].rdma for node_id in pair):
@@ -187,7 +187,7 @@ class SelfTestHandlers:
 
 
 async def run_llamacpp_trials(names: Mapping[str, str], environment: Mapping[str, str]) -> list[rpc.SelfTestTrial]:
-    """Compare GPUs, given as their llama.cpp names by ID, with the CPU. Raises FailedError."""
+    """Compare each GPU's output with the CPU's. `names` maps device IDs to llama.cpp's names. Raises FailedError."""
     devices = [f"{device_id}={name}" for device_id, name in names.items()]
     with tempfile.TemporaryDirectory(prefix=MODEL_PREFIX) as folder:  # A cancelled job cannot clean up.
         job = _run_job("--self-test-llamacpp", folder, *devices, environment=environment, seconds=_LLAMACPP_SECONDS)
@@ -215,6 +215,7 @@ def describe_nodes(node: RpcContext) -> dict[str, rpc.SelfTestNode]:
 
 
 def _explain_exclusion(node: RpcContext, node_id: str) -> str | None:
+    """Return why a member cannot take part in the MLX trials that `node` runs, or None if it can."""
     facts = node.state.nodes[node_id].facts
     if facts.version != __version__:
         return f"it runs exo {facts.version}, not {__version__}; install the same version everywhere"
@@ -233,7 +234,7 @@ def _explain_exclusion(node: RpcContext, node_id: str) -> str | None:
 
 
 def _blame_lost_node(node: rpc.SelfTestNode, trials: Sequence[rpc.SelfTestTrial]) -> None:
-    """Fail a node that has left the cluster, instead of the trials that it could not finish."""
+    """Mark a node that left the cluster as failed, and the trials that it could not finish as skipped."""
     node["status"] = "failed"
     node["detail"] = "it left the cluster during the test"
     for trial in trials:

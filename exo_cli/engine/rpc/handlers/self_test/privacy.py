@@ -16,17 +16,17 @@ def label_node(node_id: str) -> str:
 
 
 def redact_message(message: str, *states: State) -> str:
-    """Return an error message on one line, with labels for the nodes of `states` and without private details."""
-    aliases = dict[str, str]()
+    """Return an error message on one line, without paths, addresses or secrets, and with labels for node names."""
+    replacements = dict[str, str]()
     for state in states:
         for node_id, node in state.nodes.items():
             for address in node.facts.all_addresses:
-                aliases[address_host(address)] = "HOST"
-            aliases[node.facts.name] = aliases[node_id] = label_node(node_id)
+                replacements[address_host(address)] = "HOST"
+            replacements[node.facts.name] = replacements[node_id] = label_node(node_id)
     one_line = re.sub(r"\n\s*", "; ", message)
     text = _PATH.sub("PATH", one_line)
-    longest_first = sorted(filter(None, aliases), key=len, reverse=True)
+    longest_first = sorted(filter(None, replacements), key=len, reverse=True)
     if longest_first:
         names = "|".join(map(re.escape, longest_first))
-        text = re.sub(rf"(?<!\w)(?:{names})(?!\w)", lambda match: aliases[match[0]], text)
+        text = re.sub(rf"(?<!\w)(?:{names})(?!\w)", lambda match: replacements[match[0]], text)
     return Redactor().redact_text(text)

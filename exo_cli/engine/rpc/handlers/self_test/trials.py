@@ -58,13 +58,16 @@ _CPU_16_BIT_LIMIT = 0.3
 
 
 def select_limit(nodes: Sequence[NodeFacts], strategy: str | None) -> float:
-    """Return the error that rounding explains. Tensor ranks use 16-bit activations unless all have the CPU kernels."""
-    cpus = [node for node in nodes if not has_gpu(node)]
-    has_kernels = all(node.fast_kernels and not has_gpu(node) for node in nodes)
-    has_16_bit_cpu_rank = strategy == "tensor" and cpus and not has_kernels
+    """Return the largest logprob error that rounding can explain on these nodes.
+
+    Tensor-parallel ranks use 16-bit activations, unless all of them are CPUs with exo's own kernels.
+    """
+    cpu_nodes = [node for node in nodes if not has_gpu(node)]
+    all_have_cpu_kernels = all(node.fast_kernels and not has_gpu(node) for node in nodes)
+    has_16_bit_cpu_rank = strategy == "tensor" and cpu_nodes and not all_have_cpu_kernels
     if emulates_gpu() or has_16_bit_cpu_rank:
         return _CPU_16_BIT_LIMIT
-    return _CPU_LIMIT if len(cpus) == len(nodes) else _GPU_LIMIT
+    return _CPU_LIMIT if len(cpu_nodes) == len(nodes) else _GPU_LIMIT
 
 
 class _RefusedError(InfeasibleError):
@@ -89,7 +92,7 @@ class TrialRunner:
         self._generation = GenerationHandlers(node)
         self._initial_state = node.state.copy()  # A node that is lost later must still be redacted.
         self._replicas = defaultdict[str, set[str]](set)
-        self._stalled = set[tuple[str, ...]]()
+        self._timed_out_groups = set[tuple[str, ...]]()
         self.facts = {node_id: member.facts for node_id, member in node.state.nodes.items()}
         self.models = list(references)
         self.results = list[rpc.SelfTestTrial]()
@@ -103,7 +106,10 @@ class TrialRunner:
         *,
         baseline: float | None = None,
     ) -> rpc.SelfTestStatus:
-        """Run one trial and return its status. `baseline` is the speed of mlx-lm."""
+        """Place `model` on the nodes, measure it, add the trial to `results` and return its status.
+
+        `baseline` is stock mlx-lm's tokens per second. A trial is skipped if the master refuses the placement.
+        """
         trial: rpc.SelfTestTrial = {
             "nodes": list(map(label_node, node_ids)),
             "model": model,
@@ -115,7 +121,7 @@ class TrialRunner:
             "mlx_lm_tokens_per_second": baseline,
         }
         self.results.append(trial)
-        if node_ids in self._stalled:
+        if node_ids in self._timed_out_groups:
             trial["detail"] = "an earlier trial timed out"
             return trial["status"]
         await self._emit({"type": "progress", "text": f"{'+'.join(trial['nodes'])}: {model} {strategy or 'model'}"})
@@ -129,7 +135,7 @@ class TrialRunner:
                 await self._measure(instance, trial)
         except ExoError as error:
             if isinstance(error, WaitTimeoutError):
-                self._stalled.add(node_ids)
+                self._timed_out_groups.add(node_ids)
             trial["status"] = "skipped" if isinstance(error, _RefusedError) else "failed"
             trial["detail"] = redact_message(error.message, self._initial_state, self._node.state)
         return trial["status"]
@@ -158,7 +164,10 @@ class TrialRunner:
     async def _build_command(
         self, node_ids: tuple[str, ...], model: str, strategy: str | None, transport: str | None
     ) -> PlaceInstance:
-        """Build the command as `place` does, but without the load check, which leaves a marker in the store."""
+        """Build the placement command for a trial, and record which peers will get a copy of the model.
+
+        Unlike `place`, skip the load check, which leaves a marker in the store.
+        """
         node = self._node
         card = await node.store.resolve(str(self._folder / f"{MODEL_PREFIX}{model}"))
         card = await node.store.pin(card.model_copy(update={"origin": node.node_id}))
@@ -203,29 +212,31 @@ class TrialRunner:
         await watches.wait({"instance_id": instance_id, "for": condition, "timeout_seconds": seconds}, discard_event)
 
     async def _measure(self, instance: Instance, trial: rpc.SelfTestTrial) -> None:
-        """Fill in a trial's errors, drafts, speed and status."""
-        wrong = []
+        """Compare the instance's logprobs with the reference in each mode, time its decoding, and update `trial`."""
+        failed_modes = []
         for mode, prompts in PROMPTS.items():
             responses = await self._generate(instance, [build_forced_request(prompt, mode) for prompt in prompts])
             references = self._references[trial["model"]][mode]
             comparison = compare_logprobs([logprobs for logprobs, _ in responses], references, trial["limit"])
             trial["errors"][mode] = comparison.error
             if comparison.reason:
-                wrong.append(mode)
+                failed_modes.append(mode)
                 nodes = "+".join(trial["nodes"])
                 _LOG.warning("self-test of %s on %s, %s: %s", trial["model"], nodes, mode, comparison.reason)
             if mode == "speculative":
                 [(_, usage)] = responses
                 trial["draft_tokens"] = usage.get("draft_tokens", 0)
                 trial["accepted_draft_tokens"] = usage.get("accepted_draft_tokens", 0)
+
+        # The speed is the best of two runs.
         runs = [await self._generate(instance, [build_speed_request()]) for _ in range(2)]
         rates = []
         for [(_, usage)] in runs:
             decode_seconds = usage["seconds"] - (usage["first_token_seconds"] or 0)
             rates.append((usage["tokens"] - 1) / decode_seconds)
         trial["tokens_per_second"] = max(rates)
-        trial["status"] = "failed" if wrong else "ok"
-        trial["detail"] = f"wrong logits: {', '.join(wrong)}" if wrong else None
+        trial["status"] = "failed" if failed_modes else "ok"
+        trial["detail"] = f"wrong logits: {', '.join(failed_modes)}" if failed_modes else None
 
     async def _generate(
         self, instance: Instance, requests: Sequence[ChatParams]
