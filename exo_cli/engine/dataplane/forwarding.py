@@ -52,7 +52,7 @@ class RemoteRequests:
         self._poll_groups: dict[tuple[str, str | int], _PollGroup] = {}
 
     async def open(self, address: str, request: StartGeneration) -> None:
-        """Submit a request to rank 0's node. Raises UnavailableError or BadStateError."""
+        """Submit a request to rank 0's node, retrying while it is not ready. Raises UnavailableError, BadStateError."""
         deadline = trio.current_time() + CATCH_UP_SECONDS
         while True:
             response = await self._request_admission(address, request)
@@ -64,6 +64,7 @@ class RemoteRequests:
             await trio.sleep(0.1)
 
     async def _request_admission(self, address: str, request: StartGeneration) -> Message:
+        """Send the request once, with a timeout that allows for uploading its payload over a slow link."""
         upload_seconds = _payload_chars(request.params) / SLOW_LINK_BYTES_PER_SECOND
         try:
             return await self._send_request(address, request, 10.0 + upload_seconds)
@@ -97,7 +98,7 @@ class RemoteRequests:
             group.remove_stream(task_id)
 
     def _get_poll_group(self, address: str, group_ids: Iterable[str | int]) -> "_PollGroup":
-        """Return the first of these groups that has room for a stream. A group that is missing starts polling."""
+        """Return the first group in `group_ids` with room for a stream, creating and starting it if it is missing."""
         for group_id in group_ids:
             key = (address, group_id)
             group = self._poll_groups.get(key)
@@ -110,6 +111,7 @@ class RemoteRequests:
         raise AssertionError("no poll group has capacity")
 
     async def _run_poll_loop(self, key: tuple[str, str | int], group: "_PollGroup") -> None:
+        """Poll for a group's frames and deliver them until it has no streams left, then remove the group."""
         while group.streams:
             try:
                 with group.poll_scope():
@@ -159,7 +161,7 @@ class _PollGroup:
     def add_stream(self, task_id: str) -> Stream:
         """Add a stream, and cut the current poll short so that the next one includes it."""
         self.last_contact_at = trio.current_time()
-        # Canceling immediately would starve all readers during a burst of new requests.
+        # Let the poll run briefly: canceling it at once would starve all readers during a burst of new requests.
         self._cancel_scope.deadline = min(self._cancel_scope.deadline, self.polled_at + REPOLL_DELAY_SECONDS)
         stream = Stream(task_id, instance_id="")
         self.streams[task_id] = stream

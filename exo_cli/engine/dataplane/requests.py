@@ -53,7 +53,7 @@ _RUNNER_ERROR_CODES = frozenset({"runner_failed", "group_lost"})
 _INFRASTRUCTURE_ERROR_CODES = _RUNNER_ERROR_CODES | {"node_lost"}
 """Failures not caused by the request or its client. Their messages name the phase that was interrupted."""
 _READER_LOST = "lost contact with the node that accepted the request"
-_ANNOUNCE_SECONDS, _ANNOUNCE_RETRY_SECONDS = PAUSE_SECONDS + 30.0, 0.5
+_ADMIT_TIMEOUT_SECONDS, _ADMIT_RETRY_SECONDS = PAUSE_SECONDS + 30.0, 0.5
 _MAX_REMEMBERED_TASKS = 1024
 """A peer repeats an admission if its link goes silent, and the copy can arrive after the task has ended."""
 
@@ -139,6 +139,7 @@ class RequestManager:
         return stream
 
     async def admit_as_worker(self, admit: AdmitTask) -> None:
+        """Admit a task that rank 0's node announced. A worker rank has no parameters and no output stream."""
         self._admitted_ids.append(admit.task_id)
         task_class = GENERATION_TYPES_BY_KIND[admit.kind]
         task = task_class(task_id=admit.task_id, instance_id=admit.instance_id)
@@ -151,24 +152,24 @@ class RequestManager:
     ) -> bool:
         """Admit a task on all other ranks, and return whether that succeeded.
 
-        The first failure aborts the task. The ranks stay in step only if all get it anyway, so an unreachable node is
-        retried while `should_retry()`, for as long as a pause can last.
+        The first failure aborts the task. Even so, the ranks stay in step only if all of them receive the task. An
+        unreachable node is therefore retried while `should_retry()`, for as long as an instance waits for a lost node.
         """
         message = AdmitTask(task_id=task.task_id, instance_id=task.instance_id, kind=task.type)
-        deadline = trio.current_time() + _ANNOUNCE_SECONDS
+        deadline = trio.current_time() + _ADMIT_TIMEOUT_SECONDS
         for shard in instance.shards[1:]:
             while failure := await self._send_admit(shard.node_id, message):
-                error, is_final = failure
+                error, is_permanent = failure
                 await self.abort(EndTask(task.task_id, "node_lost", f"node {shard.node_id} {error}"))
-                if is_final or not should_retry() or trio.current_time() > deadline:
+                if is_permanent or not should_retry() or trio.current_time() > deadline:
                     return False
-                await trio.sleep(_ANNOUNCE_RETRY_SECONDS)
+                await trio.sleep(_ADMIT_RETRY_SECONDS)
                 if not should_retry():
                     return False
         return True
 
     async def _send_admit(self, node_id: str, message: AdmitTask) -> tuple[str, bool] | None:
-        """Send `Admit` to a worker rank's node. On failure, return a description and whether a retry is pointless."""
+        """Send `AdmitTask` to a worker rank's node. Return None on success, or else (error, is_permanent)."""
         node = self._state().nodes.get(node_id)
         if node is None or not node.facts.addresses:
             return "is lost", False
@@ -219,7 +220,7 @@ class RequestManager:
             await self._finish_task(done, logged_error=done.code)
 
     async def abort(self, end: EndTask) -> None:
-        """Finish a task that the replica aborted or that lost a worker rank."""
+        """End a task early, because the replica aborted it or it lost a worker rank, and tell `on_abort`."""
         if (task := self._tasks.get(end.task_id)) is not None:
             self.on_abort(task)
         reason: FinishReason = "cancelled" if end.code == "cancelled" else "error"
@@ -229,25 +230,27 @@ class RequestManager:
         """Forget a task, finish its stream, and report its outcome and timing to the replica."""
         task = self._tasks.pop(done.task_id, None)
         params = self.params.pop(done.task_id, None)
-        if done.task_id in self._abandoned:
+        if done.task_id in self._abandoned:  # It was cancelled because its remote reader vanished, which is a failure.
             self._abandoned.remove(done.task_id)
             done = done.model_copy(update={"reason": "error"})
             logged_error = _READER_LOST
         usage = done.usage
-        admitted = self._admitted_streams.pop(done.task_id, None)
-        timing = measure_request(admitted, done, trio.current_time()) if admitted else None
+        admitted_stream = self._admitted_streams.pop(done.task_id, None)
+        timing = measure_request(admitted_stream, done, trio.current_time()) if admitted_stream else None
         if (stream := self.streams.find(done.task_id)) is not None:
             _finish_stream(stream, done, timing.cache_miss if timing else None)
         if task is None:
             return
-        is_deleted = done.code == "instance_deleted" and not self._state().was_deleted_automatically(task.instance_id)
-        status = TaskStatus.CANCELLED if is_deleted else _STATUS_BY_FINISH_REASON[done.reason]
+
+        is_deleted = done.code == "instance_deleted"
+        deleted_by_user = is_deleted and not self._state().was_deleted_automatically(task.instance_id)
+        status = TaskStatus.CANCELLED if deleted_by_user else _STATUS_BY_FINISH_REASON[done.reason]
         if timing and self._is_typical(task, params, status):
             timing = add_speed_sample(self._state(), task.instance_id, timing, usage)
         finished_task = task.model_copy(
             update={
                 "task_status": status,
-                "tokens": usage.tokens or (admitted.tokens if admitted else 0),
+                "tokens": usage.tokens or (admitted_stream.tokens if admitted_stream else 0),
                 "prompt_tokens": usage.prompt_tokens or None,
                 "seconds": round(usage.seconds, 3),
                 "finish_reason": done.reason,
@@ -260,7 +263,7 @@ class RequestManager:
         await self._submit_input(TaskEnded(finished_task))
 
     def _is_typical(self, task: GenerationTask, params: GenerationParams | None, status: TaskStatus) -> bool:
-        """Return whether a task ran alone to its end, and did only the work that the speed model predicts."""
+        """Return whether a task is a valid sample for the speed model: a plain text chat that ran alone to its end."""
         if task.task_id != self._lone_task_id or task.migration or not isinstance(params, ChatParams):
             return False
         return (
@@ -297,11 +300,11 @@ class RequestManager:
             await self.remote.cancel(task_id, address)
 
     async def clean_up(self) -> None:
-        """Cancel abandoned tasks, finish overdue cancellations and remove expired streams."""
+        """Cancel tasks whose remote reader stopped polling, finish overdue cancellations and remove expired streams."""
         for task_id in self.streams.abandoned_ids(trio.current_time()):
             stream = self.streams.find(task_id)
             if stream is not None and stream.is_open and stream.canceled_at is None:
-                # If the reader returns, it resumes the request.
+                # With the code `node_lost`, a reader that returns resumes the request in a new attempt.
                 stream.finish(trio.current_time(), "error", error=_READER_LOST, code="node_lost")
                 self._abandoned.add(task_id)
             await self.cancel(task_id)
@@ -358,7 +361,7 @@ class RequestManager:
     ) -> AsyncGenerator[Frame, None]:
         """Yield a task's frames through the terminal one, from the node at `address` or locally if it is None.
 
-        See `RemoteRequests.subscribe` for `dedicated`.
+        A `dedicated` remote stream is polled separately, so that its large frames do not delay other streams.
         """
         after = -1
         source: AbstractContextManager[Stream | None]
@@ -381,8 +384,9 @@ class RequestManager:
 
 
 def _finish_stream(stream: Stream, done: Done, cache_miss: CacheMiss | None) -> None:
+    """Append a task's terminal frame. An infrastructure error gains the phase that it interrupted."""
     error = done.error
-    # Watchdog errors already name the phase.
+    # Watchdog errors already name the phase, as "... while ...".
     if error and done.code in _INFRASTRUCTURE_ERROR_CODES and " while " not in error:
         phase = "prefilling" if stream.first_token_at is None else "decoding"
         error += f", while {phase}"

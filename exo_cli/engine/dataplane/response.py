@@ -25,6 +25,9 @@ class ResponseTracker:
 
     A resumed engine emits its whole output again. The part that the client has is compared and dropped, so a stream
     may break between any two frames, and a faulty replay is an error and never repeated text.
+
+    The *checkpoint* holds the tokens generated so far. `_delivered` has the output that the client has, by kind; each
+    buffer's position marks how much of it the current attempt has replayed.
     """
 
     def __init__(self, request: GenerationParams, now: float) -> None:
@@ -36,10 +39,10 @@ class ResponseTracker:
         self._seed = random_seed()
         self._tokens: list[GeneratedToken] = []
         self._delivered = {kind: StringIO(newline="") for kind in ("text", "reasoning", "arguments", "call")}
-        self._n_logprobs = 0  # Logprobs that the client has, but that `_tokens` still holds.
+        self._n_delivered_logprobs = 0  # Logprobs that the client has, but that `_tokens` still holds.
         self._n_prefilled = 0
-        self._n_scored = 0  # Prompt logprobs that the client has.
-        self._n_scored_in_attempt = 0
+        self._n_delivered_prompt_logprobs = 0
+        self._n_attempt_prompt_logprobs = 0
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
         self._is_resumed = False
@@ -66,9 +69,12 @@ class ResponseTracker:
         return self._delivered["text"].getvalue(), self._first_call_id
 
     def start_attempt(self, engine: str) -> GenerationParams:
-        """Rewind for a new attempt on `engine`, and return its parameters. A resumable request gets a checkpoint."""
+        """Start a new attempt on `engine`, and return the parameters to send to it.
+
+        A chat request to a built-in engine gets the checkpoint, from which the engine resumes. Others are unchanged.
+        """
         self._is_resumed = bool(self._tokens)
-        self._n_scored_in_attempt = 0
+        self._n_attempt_prompt_logprobs = 0
         for delivered in self._delivered.values():
             delivered.seek(0)
         if not isinstance(self.request, ChatParams) or self.request.count_only or engine_name(engine) not in ENGINES:
@@ -85,15 +91,16 @@ class ResponseTracker:
     def _drop_delivered_logprobs(self) -> None:
         """Remove the logprobs that the client has from the checkpoint, so that they are not sent twice."""
         for index, token in enumerate(self._tokens):
-            if self._n_logprobs and token.logprob is not None:
+            if self._n_delivered_logprobs and token.logprob is not None:
                 self._tokens[index] = token._replace(logprob=None)
-                self._n_logprobs -= 1
+                self._n_delivered_logprobs -= 1
 
     def add_chunk(self, chunk: Chunk, now: float) -> Chunk | None:
-        """Record a chunk and return the part to send to the client. Raises BadStateError if a replay differs."""
+        """Record a chunk and return the part that the client lacks, or None. Raises BadStateError on a bad replay."""
         self.last_output_at = now
         if isinstance(chunk, TokenChunk) and chunk.kind == "prompt_logprobs":
-            return self._strip_scored(chunk)  # Any attempt scores the whole prompt, so the request can still move.
+            # These do not count as output: every attempt scores the whole prompt, so the request can still migrate.
+            return self._strip_delivered_prompt_logprobs(chunk)
         if isinstance(chunk, TokenChunk):
             return self._add_text(chunk, now)
         if isinstance(chunk, ProgressChunk):
@@ -115,7 +122,10 @@ class ResponseTracker:
         return chunk
 
     def finish(self, frame: Finish, now: float) -> Finish:
-        """Return the terminal frame with the usage of the whole request. Raises BadStateError if a replay is short."""
+        """Return the terminal frame. If a resumed request succeeded, make its usage cover all attempts.
+
+        Raises BadStateError if the last attempt ended before it had replayed all that the client has.
+        """
         if not self._is_resumed or frame.reason not in {"stop", "length"}:
             return frame
         is_replay_short = any(delivered.read(1) for delivered in self._delivered.values())
@@ -136,7 +146,7 @@ class ResponseTracker:
     def _add_text(self, chunk: TokenChunk, now: float) -> TokenChunk | None:
         """Add a chunk's tokens to the checkpoint, and return the part of it that is new to the client, if any."""
         self._tokens += chunk.generated
-        self._n_logprobs += len(chunk.logprobs)
+        self._n_delivered_logprobs += len(chunk.logprobs)
         if self._first_token_seconds is None:
             self._first_token_seconds = now - self._started_at
         text = self._strip_delivered(chunk.kind, chunk.text)
@@ -145,16 +155,16 @@ class ResponseTracker:
         self.has_output = True
         return chunk if text == chunk.text else copy_with(chunk, {"text": text})
 
-    def _strip_scored(self, chunk: TokenChunk) -> TokenChunk | None:
+    def _strip_delivered_prompt_logprobs(self, chunk: TokenChunk) -> TokenChunk | None:
         """Return a chunk without the prompt logprobs that an earlier attempt delivered, or None if none remain."""
-        n_repeated = self._n_scored - self._n_scored_in_attempt
+        n_repeated = self._n_delivered_prompt_logprobs - self._n_attempt_prompt_logprobs
         logprobs = chunk.logprobs[n_repeated:]
-        self._n_scored_in_attempt += len(chunk.logprobs)
-        self._n_scored += len(logprobs)
+        self._n_attempt_prompt_logprobs += len(chunk.logprobs)
+        self._n_delivered_prompt_logprobs += len(logprobs)
         return copy_with(chunk, {"logprobs": logprobs}) if logprobs else None
 
     def _strip_delivered(self, kind: str, text: str) -> str:
-        """Record and return the part of `text` that the client lacks. Raises BadStateError if the rest differs."""
+        """Drop the replayed start of `text`, and record and return the rest. Raises BadStateError on a bad replay."""
         delivered = self._delivered[kind]
         if self._is_resumed:
             repeated = delivered.read(len(text))

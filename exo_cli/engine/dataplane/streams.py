@@ -58,7 +58,7 @@ def coalesce_frames(frames: Iterable[Frame]) -> Iterator[Frame]:
 
 
 def merge_chunks(previous: Frame | None, chunk: TokenChunk, sequence: int) -> TokenChunk | None:
-    """Concatenate two text chunks. Return None if their kinds differ or `previous` is full."""
+    """Return `previous` extended by `chunk` and numbered `sequence`, or None if it is full or of another kind."""
     if not isinstance(previous, TokenChunk) or previous.kind != chunk.kind:
         return None
     if len(previous.text) + len(previous.logprobs) + len(previous.generated) >= MAX_COALESCED_LENGTH:
@@ -179,16 +179,16 @@ class Stream:
             logprobs=logprobs,
             generated=generated,
         )
-        combined = None
+        merged = None
         is_reader_behind = len(self._frames) > COALESCE_THRESHOLD_FRAMES
         if is_reader_behind:
             last = self._frames[-1]
-            if last.sequence > self._delivered_sequence:
-                combined = merge_chunks(last, chunk, last.sequence)
-        if combined is None:
+            if last.sequence > self._delivered_sequence:  # A frame that a reader has received must not change.
+                merged = merge_chunks(last, chunk, last.sequence)
+        if merged is None:
             self._put(chunk)
         else:
-            self._frames[-1] = combined
+            self._frames[-1] = merged
             self.buffered_bytes += estimate_frame_bytes(chunk)
         self._notify_readers()
 
@@ -286,7 +286,10 @@ class Stream:
 
 
 def collect_frames(streams: Mapping[str, Stream], after: Mapping[str, int]) -> dict[str, tuple[Frame, ...]]:
-    """Batch the unread frames of several streams within `MAX_BATCH_BYTES`. The first stream may exceed it."""
+    """Return each stream's frames beyond its sequence number in `after`, by task ID.
+
+    A stream that does not fit in `MAX_BATCH_BYTES` is left out, unless it is the first with frames.
+    """
     batch = dict[str, tuple[Frame, ...]]()
     remaining_bytes = MAX_BATCH_BYTES
     for task_id, stream in streams.items():
@@ -324,7 +327,8 @@ class StreamRegistry:
         """Wait until any stream has frames beyond `after`. Return False if a newer poll supersedes this one."""
         while not any(stream.read_nowait(after[task_id]) for task_id, stream in streams.items()):
             await self._readers.park()
-            if any(stream.polled_at != polled_at for stream in streams.values()):
+            is_superseded = any(stream.polled_at != polled_at for stream in streams.values())
+            if is_superseded:
                 return False
         return True
 

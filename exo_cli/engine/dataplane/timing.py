@@ -19,8 +19,9 @@ def measure_request(stream: Stream, done: Done, now: float) -> RequestTiming:
     usage = done.usage
     elapsed = now - stream.started_at
     # If the engine reported no prompt counts, its last progress report has them.
-    prompt = stream.prefill if stream.prefill and not usage.prompt_tokens else usage
-    if usage.seconds:
+    prompt_counts = stream.prefill if stream.prefill and not usage.prompt_tokens else usage
+    has_engine_timing = bool(usage.seconds)
+    if has_engine_timing:
         decode = 0.0 if usage.first_token_seconds is None else usage.seconds - usage.first_token_seconds
         prefill = usage.seconds - decode - done.queue_seconds
     else:
@@ -28,23 +29,24 @@ def measure_request(stream: Stream, done: Done, now: float) -> RequestTiming:
         was_queued = done.reason == "cancelled" and stream.first_token_at is None and stream.prefill is None
         prefill = 0.0 if was_queued else elapsed - decode
     return RequestTiming(
-        load_seconds=_round(stream.load_seconds),
-        queue_seconds=_round(elapsed - prefill - decode),
-        prefill_seconds=_round(prefill),
-        decode_seconds=_round(decode),
-        prompt_tokens=prompt.prompt_tokens,
-        cached_tokens=prompt.cached_tokens,
-        cache_miss=_find_miss(stream, done),
+        load_seconds=_round_duration(stream.load_seconds),
+        queue_seconds=_round_duration(elapsed - prefill - decode),
+        prefill_seconds=_round_duration(prefill),
+        decode_seconds=_round_duration(decode),
+        prompt_tokens=prompt_counts.prompt_tokens,
+        cached_tokens=prompt_counts.cached_tokens,
+        cache_miss=_find_cache_miss(stream, done),
     )
 
 
 def add_speed_sample(state: State, instance_id: str, timing: RequestTiming, usage: Usage) -> RequestTiming:
-    """Return the timing with what it says about the speed of the instance's processors."""
+    """Return the timing with a sample of the instance's measured speed, or unchanged if the instance is gone."""
     instance = state.instances.get(instance_id)
     return copy_with(timing, {"speed": sample_speed(state, instance, timing, usage)}) if instance else timing
 
 
-def _find_miss(stream: Stream, done: Done) -> CacheMiss | None:
+def _find_cache_miss(stream: Stream, done: Done) -> CacheMiss | None:
+    """Classify why the prefix cache missed the conversation's previous turn. None means no miss, or no evidence."""
     usage = done.usage
     if stream.previous_turn is None or done.prompt_checksums is None:
         return None
@@ -53,5 +55,5 @@ def _find_miss(stream: Stream, done: Done) -> CacheMiss | None:
     return classify_miss(stream.previous_turn, done.prompt_checksums, usage.prompt_tokens, usage.cached_tokens)
 
 
-def _round(seconds: float) -> float:
+def _round_duration(seconds: float) -> float:
     return max(0.0, round(seconds, 3))

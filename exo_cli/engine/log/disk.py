@@ -110,14 +110,15 @@ class DiskLog:
             self.last_index, self.last_term = record.index, record.term
 
     def read(self, first_index: int, *, limit_bytes: int = 1 << 20) -> list[Record]:
+        """Return about `limit_bytes` of records from `first_index` on, across segments. See `EventLog.read`."""
         if first_index < self.first_index:
             raise NotFoundError(f"the log {self.directory} begins at record {self.first_index}, not at {first_index}")
         records: list[Record] = []
         last_index = self.last_index
-        for segment, newer in zip(self._segments, [*self._segments[1:], None], strict=True):
-            end = last_index if newer is None else newer.first_index - 1
-            if segment.first_index <= first_index <= end and limit_bytes > 0:
-                batch, bytes_read = segment.read(first_index, end, limit_bytes)
+        for segment, next_segment in zip(self._segments, [*self._segments[1:], None], strict=True):
+            segment_last_index = last_index if next_segment is None else next_segment.first_index - 1
+            if segment.first_index <= first_index <= segment_last_index and limit_bytes > 0:
+                batch, bytes_read = segment.read(first_index, segment_last_index, limit_bytes)
                 records += batch
                 limit_bytes -= bytes_read
                 first_index += len(batch)
@@ -187,12 +188,14 @@ class DiskLog:
         assert self._writer is not None, "the log is closed"
         assert self.first_index - 1 <= common_index <= self.last_index, "the shared position must be in the log"
         self._discard_repair()
-        if records or common_index < self.last_index:
+        changes_records = bool(records) or common_index < self.last_index
+        if changes_records:
+            # Stage a rewritten copy of the segment in which the logs diverge.
             segment = next(segment for segment in reversed(self._segments) if segment.first_index <= common_index + 1)
             data = segment.read_prefix(common_index) + b"".join(map(encode_record, records))
             write_durably(segment.path.with_name(segment.path.name + _REPAIRED_SUFFIX), data)
             sync_dir(self.directory)
-        self._stage_segment(REPAIR_MARKER, header)
+        self._stage_segment(REPAIR_MARKER, header)  # This commits the repair.
         try:
             self._complete_repair(header, f"{self.last_term}-{self.last_index}")
         except OSError:
@@ -217,7 +220,7 @@ class DiskLog:
             path.unlink(missing_ok=True)
 
     def _find_readable_segments(self) -> None:
-        """Select the uncompressed segments after the last gap."""
+        """Set `_segments` to the uncompressed segments on disk that follow the last gap in the record indexes."""
         segments = [Segment(path) for path in list_segments(self.directory) if path.suffix != ZSTD_SUFFIX]
         for position in reversed(range(1, len(segments))):
             if segments[position].follows_gap(segments[position - 1]):
@@ -293,6 +296,7 @@ class DiskLog:
                 pass
 
     def _read_staged_header(self, name: str) -> SegmentHeader | None:
+        """Return the header in the staging file `name`, or None if the file is missing or incomplete."""
         try:
             data = (self.directory / name).read_bytes()
             line = decode_line(data)
@@ -301,12 +305,14 @@ class DiskLog:
         return line if isinstance(line, SegmentHeader) and data.endswith(b"\n") else None
 
     def _resume_repair(self) -> None:
+        """Complete a repair that a crash interrupted after its commit, and discard any other."""
         if (header := self._read_staged_header(REPAIR_MARKER)) is not None:
             self.warnings.append(f"completed an interrupted repair of the log in {self.directory}")
             self._complete_repair(header, "interrupted")
         self._discard_repair()
 
     def _resume_restart(self) -> None:
+        """Complete a reset that a crash interrupted after its new segment was staged, and discard any other."""
         if (header := self._read_staged_header(_RESTART_TMP)) is not None:
             self.warnings.append(f"completed an interrupted reset of the log in {self.directory}")
             self._archive_segments("interrupted")

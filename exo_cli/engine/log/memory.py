@@ -50,6 +50,7 @@ class MemoryLog:
             self.last_term = records[-1].term
 
     def read(self, first_index: int, *, limit_bytes: int = 1 << 20) -> list[Record]:
+        """Return about `limit_bytes` of records from `first_index` on. See `EventLog.read`."""
         if first_index < self.first_index:
             raise NotFoundError(f"the in-memory log begins at record {self.first_index}, not at {first_index}")
         records: list[Record] = []
@@ -95,7 +96,7 @@ class MemoryLog:
         del self._lines[n_kept:]
         self.append(records)
         has_gap = self.last_index != header.base_index
-        if has_gap:
+        if has_gap:  # The records end before the snapshot, so the log starts again there.
             self._reset(header)
         self.header = header
         self.last_term = header.base_term

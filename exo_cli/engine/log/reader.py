@@ -163,13 +163,14 @@ def scan_log(
 
 
 def _open_segment(path: Path) -> io.BufferedReader:
+    """Open a segment, or its compressed copy if it was compressed since the directory was listed."""
     compressed = path.with_name(path.name + ZSTD_SUFFIX)
     try:
         return open_source(path)
     except NotFoundError:
         if not compressed.exists():
             raise
-        return open_source(compressed)  # compressed since the directory was listed
+        return open_source(compressed)
 
 
 class _SegmentScanner:
@@ -216,31 +217,33 @@ class _SegmentScanner:
         new_tuple = tuple.__new__  # faster than the NamedTuple's constructor
         number = self.line_number
         offset = self.offset
-        last = self.last_line
+        last_line = self.last_line
         batch = self._read_batch()
-        # The last raw line. A newline stands in for one that was skipped by `seek` or handled as a bad line.
-        tail = b"" if last is None else b"\n"
+        # A newline stands in for a last line that was skipped by `seek` or handled as a bad line.
+        last_raw = b"" if last_line is None else b"\n"
+        # An arbitrary file is taken for a log only if its first batch has something like a log line.
         self.may_be_log = not (self.is_file and self.is_export) or any(map(_has_line_prefix, batch))
         while batch:
             next_batch: list[bytes] | None = None
             batch_end_number = number + len(batch)
             for raw, line in zip(batch, decode_lines(batch), strict=True):
                 number += 1
-                if last is None or isinstance(line, BadLineError):
+                if last_line is None or isinstance(line, BadLineError):
                     self.line_number = number
                     self.offset = offset
                     if number == batch_end_number and isinstance(line, BadLineError):
                         next_batch = self._read_batch()  # Read ahead, because only the last line can be torn.
-                    yield from self._check_line(raw, line, is_last=next_batch == [])
-                    last = self.last_line
+                    is_last = next_batch == []  # None means that nothing was read ahead.
+                    yield from self._check_line(raw, line, is_last=is_last)
+                    last_line = self.last_line
                 else:
-                    last = self.last_line = line
+                    last_line = self.last_line = line
                     yield new_tuple(ScannedLine, (line, number, offset, path, len(raw)))
-                tail = b"\n" if isinstance(line, BadLineError) else raw
+                last_raw = b"\n" if isinstance(line, BadLineError) else raw
                 offset += len(raw)
             batch = self._read_batch() if next_batch is None else next_batch
-        is_empty = not tail
-        if is_empty or (self.newest and not tail.endswith(b"\n")):
+        is_empty = not last_raw
+        if is_empty or (self.newest and not last_raw.endswith(b"\n")):
             yield TornTail(path, offset, 0)
 
     def _read_batch(self) -> list[bytes]:
@@ -264,7 +267,10 @@ class _SegmentScanner:
         return lines
 
     def _check_line(self, raw: bytes, line: SegmentLine | BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
-        """Handle the slow path: the first line of a segment, or a line that failed to decode."""
+        """Yield the items for a segment's first line, which must be a header, or for a line that failed to decode.
+
+        In an exported log, a line is decoded again without surrounding whitespace, and blank lines are ignored.
+        """
         if isinstance(line, BadLineError) and self.is_export:
             content = raw.strip()
             if content.startswith(_LINE_PREFIXES):
@@ -291,11 +297,12 @@ class _SegmentScanner:
             return
         if isinstance(error, NewerFormatError):
             raise self._bad_data_error(f"is not supported: {error}", upgrade_command()) from None
+
         unpadded = raw.rstrip(b"\0")
         if is_last and self.newest:
             is_zero_padded = len(unpadded) < len(raw)
             recovered = self._recover_line(unpadded) if is_zero_padded else None
-            if recovered:
+            if recovered:  # The line is intact, and only the zeros after it are torn.
                 self.last_line = recovered
                 yield ScannedLine(recovered, self.line_number, self.offset, self.path, len(unpadded))
                 yield TornTail(self.path, self.offset + len(unpadded), len(raw) - len(unpadded))
@@ -303,11 +310,13 @@ class _SegmentScanner:
             if self._is_torn(raw, unpadded):
                 yield TornTail(self.path, self.offset, len(raw))
                 return
+
         if self._exceeds_skip_limit():
             raise BadDataError(
                 f"{self.path} is not an event log: no valid record in {self.line_number} lines", "exo replay --help"
             )
-        if not (self.skip_bad or self.may_be_log or self.last_line):
+        looks_like_log = self.may_be_log or bool(self.last_line)
+        if not self.skip_bad and not looks_like_log:
             raise BadDataError(f"{self.path} is not an event log", "exo replay --help")
         if not self.skip_bad:
             raise self._bad_data_error(
@@ -327,7 +336,11 @@ class _SegmentScanner:
         return line if self.last_line or isinstance(line, SegmentHeader) else None
 
     def _is_torn(self, raw: bytes, unpadded: bytes) -> bool:
-        """Return whether a bad last line is an interrupted write, by the rules in the package docstring."""
+        """Return whether a bad last line is an interrupted write rather than corruption.
+
+        A torn line starts like a valid one. It either ends before its CRC and newline, or has a run of zeros (unwritten
+        blocks) and no data after its CRC. `unpadded` is `raw` without trailing zeros.
+        """
         prefixes = _LINE_PREFIXES if self.last_line else (_HEADER_PREFIX,)
         start = unpadded[: len(_HEADER_PREFIX)].split(b"\0", 1)[0]
         starts_like_line = any(start.startswith(prefix[: len(start)]) for prefix in prefixes)
@@ -340,6 +353,7 @@ class _SegmentScanner:
         return _ZERO_RUN in raw and not has_data_after_crc
 
     def _bad_data_error(self, problem: str, *hints: str) -> BadDataError:
+        """Build an error that locates the current line, and names the record that should follow the last good one."""
         details: dict[str, object] = {"path": self.path, "line": self.line_number, "byte": self.offset}
         match self.last_line:
             case None:
@@ -405,7 +419,7 @@ def _read_compressed_lines(path: Path) -> Iterator[bytes]:
 
 
 def _tail_segment(path: Path, directory: Path | None, wait: Callable[[], None]) -> Iterator[bytes]:
-    """Yield complete lines as they are appended. An oversized line is yielded unterminated."""
+    """Yield complete lines as they are appended, until the segment is finished. An oversized line has no newline."""
     with path.open("rb", buffering=0) as file:
         offset = 0
         partial = b""
@@ -425,6 +439,7 @@ def _tail_segment(path: Path, directory: Path | None, wait: Callable[[], None]) 
                 return
             # Reread the partial line next time, because a restarting node truncates it.
             partial = b""
+            # A finished segment is read once more, for lines that were written just before it finished.
             is_final_read = _is_segment_finished(path, directory, os.fstat(file.fileno()).st_ino)
             if not is_final_read:
                 wait()

@@ -24,18 +24,18 @@ def build_snapshot_request(log: EventLog) -> GetSnapshot:
 
 
 def attach_repair(log: EventLog, request: GetSnapshot, snapshot: Snapshot) -> Snapshot:
-    """Add a repair from the master's log to `snapshot`, if the two logs share a position."""
-    follower_ends = dict(request.term_ends or ())
+    """Add to `snapshot` the last position that both logs share, if any, and the master's records after it."""
+    follower_end_by_term = dict(request.term_ends or ())
     for term, master_end in islice(_iter_term_ends(log), MAX_TERM_ENDS):
-        if term in follower_ends:
-            shared_index = min(master_end, follower_ends[term], snapshot.index)
+        if term in follower_end_by_term:
+            shared_index = min(master_end, follower_end_by_term[term], snapshot.index)
             lines = _encode_records_between(log, shared_index, snapshot.index)
             return snapshot.model_copy(update={"repair": LogRepair(index=shared_index, term=term, lines=lines)})
     return snapshot
 
 
 def _encode_records_between(log: EventLog, after_index: int, last_index: int) -> tuple[str, ...]:
-    """Encode the records after one index and up to another, or none if some are gone or exceed MAX_REPAIR_BYTES."""
+    """Encode the records in (after_index, last_index]. Return () if some are gone or they exceed MAX_REPAIR_BYTES."""
     if after_index + 1 < log.first_index:
         return ()
     count = last_index - after_index

@@ -53,7 +53,7 @@ class Segment:
         if slot >= len(offsets):
             return records, bytes_read
         index = self.first_index + slot * _INDEX_STRIDE
-        offset = offsets[slot]
+        offset = offsets[slot]  # Start at the nearest indexed record, and skip ahead to `first_index`.
         with self.path.open("rb", buffering=_BUFFER_BYTES) as file:
             file.seek(offset)
             for raw in file:
@@ -82,7 +82,7 @@ class Segment:
         return data if end < 0 else data[: end + 1]
 
     def follows_gap(self, previous: "Segment") -> bool:
-        """Return whether this segment starts at an adopted snapshot that the records of `previous` do not reach."""
+        """Return whether this segment starts at another node's snapshot, and `previous` ends before that snapshot."""
         header = self.read_header()
         if header is None or header.adopted_from is None:
             return False
@@ -156,7 +156,7 @@ class SegmentWriter:
         self.end_offset += len(data)
 
     def remove_failed_tail(self) -> None:
-        """Remove what a failed write has left, if anything. Raises OSError while the disk is read-only."""
+        """Truncate the partial data of a failed write, if there is any. Raises OSError while the disk is read-only."""
         if not self._has_failed_tail or self._fd is None:
             return
         try:
@@ -237,7 +237,7 @@ def compact_segments(directory: Path, limits: LogLimits) -> Iterator[str]:
     The newest closed segment stays uncompressed, so that a slightly lagging follower can catch up without a snapshot.
     """
     try:
-        for path in list_segments(directory)[:-2]:
+        for path in list_segments(directory)[:-2]:  # all but the open segment and the newest closed one
             if path.suffix != ZSTD_SUFFIX:
                 compress_segment(path)
         prune_segments(directory, limits.total_bytes)

@@ -109,6 +109,7 @@ class _PrefetchedStream(io.RawIOBase):
         return True
 
     def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
+        """Fill `buffer` from the prefetched head while that lasts, and then from the stream."""
         chunk = self._head[: len(buffer)] or self._stream.read(len(buffer))
         self._head = self._head[len(chunk) :]
         buffer[: len(chunk)] = chunk

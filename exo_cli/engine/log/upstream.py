@@ -55,17 +55,18 @@ def read_upstream_events(
 
 
 def _read_msgpack_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstreamEvent | TornTail]:
+    """Yield the events of a log of length-prefixed msgpack records, and a `TornTail` if the last is cut off."""
     offset = 0
-    while head := stream.read(_LENGTH_BYTES):
-        size = int.from_bytes(head, "big")
-        has_length = len(head) == _LENGTH_BYTES
+    while length_prefix := stream.read(_LENGTH_BYTES):
+        size = int.from_bytes(length_prefix, "big")
+        has_length = len(length_prefix) == _LENGTH_BYTES
         if has_length and not 0 < size <= RECORD_LIMIT_BYTES:
             raise _corruption_error(name, offset, f"invalid record length of {size} bytes")
         body = stream.read(size)
         if not has_length or len(body) < size:
             if not _is_truncated(body):
                 raise _corruption_error(name, offset, f"record is shorter than its declared length of {size} bytes")
-            yield TornTail(name, offset, len(head) + len(body))
+            yield TornTail(name, offset, len(length_prefix) + len(body))
             return
         try:
             value = _decode_msgpack(body)
@@ -77,7 +78,7 @@ def _read_msgpack_events(stream: io.BufferedReader, name: str) -> Iterator[RawUp
 
 def _decode_msgpack(body: bytes) -> Any:
     """Decode one msgpack value. Raises ValueError or a msgpack error if it is invalid or has too many containers."""
-    if len(body) <= _MAX_CONTAINERS:
+    if len(body) <= _MAX_CONTAINERS:  # Each container takes at least a byte, so counting is needless.
         return msgpack.unpackb(body, raw=False, strict_map_key=False)
     n_containers = count(1)
 
@@ -102,6 +103,7 @@ def _is_truncated(body: bytes) -> bool:
 
 
 def _parse_event(value: Any, name: str, offset: int, size: int) -> RawUpstreamEvent:
+    """Unpack a decoded `{"EventName": {fields}}` value from the log `name`. Raises BadDataError for other shapes."""
     if isinstance(value, dict) and len(cast("Fields", value)) == 1:
         kind, fields = next(iter(cast("dict[object, object]", value).items()))
         if isinstance(kind, str) and isinstance(fields, dict):
@@ -187,6 +189,7 @@ class _JsonArrayReader:
 
 
 def _read_json_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstreamEvent | TornTail]:
+    """Yield the events of a JSON array, and a `TornTail` if it ends before its closing bracket."""
     reader = _JsonArrayReader(stream, name)
     reader.next_char()  # the opening bracket, which `detect_format` has seen
     char = reader.next_char()

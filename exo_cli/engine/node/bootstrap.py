@@ -109,6 +109,7 @@ def _upgrade_log(log: DiskLog, state: State) -> None:
         base_term=log.last_term,
         state_hash=state.hash(),
         state=state.dump(),
+        # Without records, the new segment replaces the old one, and must keep the source of its snapshot.
         adopted_from=log.header.adopted_from if log.header.base_index == log.last_index else None,
     )
     try:
@@ -235,13 +236,13 @@ def persist_vote(paths: Paths, vote: Vote) -> None:
 
 def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
     """Return the variables to add to a runner's environment. Setting up OpenBLAS in the cache may block."""
-    is_capped = options.max_memory_bytes or any(cap for _, cap in parse_device_option(options.devices))
+    has_memory_limit = options.max_memory_bytes or any(cap for _, cap in parse_device_option(options.devices))
     return {
         **blas_environment(paths.blas, usable_cpu_count()),
         "EXO_RUNNER_CACHE": str(paths.converted),
         SOCKETS_VARIABLE: str(paths.runner_sockets),
         **paths.kernel_cache_environment(),
-        MAX_MEMORY_ENV: "1" if is_capped else "",
+        MAX_MEMORY_ENV: "1" if has_memory_limit else "",
         TRUST_LOCAL_USERS_ENV: "1" if options.trust_local_users else "",
         HOME_ID_ENV: read_home_id(paths) or "",
     }

@@ -1,4 +1,4 @@
-"""The conditions that this node's monitors currently report."""
+"""The conditions that this node's monitors report. A condition is an impairment of a node, link or runner."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -13,7 +13,7 @@ _LOG = logging.getLogger(__name__)
 
 
 async def run_monitor(monitor: Callable[[], Awaitable[None]]) -> None:
-    """Run a monitor, and again after an error. A system that it cannot read is no reason to stop the node."""
+    """Run a health monitor forever, restarting it after an error, so that its failure never stops the node."""
     while True:
         try:
             await monitor()
@@ -43,7 +43,7 @@ class ConditionBoard:
         peer_id: str | None = None,
         subject: str = "",
     ) -> Condition:
-        """Build a condition that this node observes, by default in itself."""
+        """Build a condition that this node observes in `node_id` (default: itself), with `detail` as one short line."""
         one_line = " ".join(detail.split())
         valid_utf8 = one_line.encode(errors="replace").decode()
         return Condition(

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from random import uniform
+from typing import NamedTuple
 
 import trio
 
@@ -36,6 +37,13 @@ MAX_DISCOVERED_PEERS = 64
 _LOG = logging.getLogger(__name__)
 
 
+class _Sighting(NamedTuple):
+    """A peer's latest beacon. Its boot ID is random, and changes when the peer restarts or wants replies."""
+
+    boot_id: str
+    seen_at: float
+
+
 class MulticastDiscovery:
     """Exchanges multicast beacons with nodes that share the cluster secret.
 
@@ -55,16 +63,14 @@ class MulticastDiscovery:
         self._key = b""
         self._interval_seconds = MIN_BEACON_SECONDS
         self._boot_id = self._former_boot_id = random_id("b")
-        self._peers: dict[str, tuple[str, float]] = {}
+        self._peers: dict[str, _Sighting] = {}  # by address
         self._peers_changed = trio.Event()
         self._reply_due = trio.Event()
 
     @property
     def peer_addresses(self) -> tuple[str, ...]:
         now = trio.current_time()
-        return tuple(
-            address for address, (_, last_seen) in self._peers.items() if now - last_seen < PEER_EXPIRY_SECONDS
-        )
+        return tuple(address for address, last in self._peers.items() if now - last.seen_at < PEER_EXPIRY_SECONDS)
 
     async def run(self) -> None:
         """Send and receive beacons until cancelled. If that is impossible, set `disabled_reason` and return."""
@@ -121,19 +127,21 @@ class MulticastDiscovery:
         while True:
             address = self._event_loop.replica.address
             available = await trio.to_thread.run_sync(list_interfaces, self._options.interfaces)
-            # A loopback address is useless to other machines.
+            # Announce a loopback address only on loopback, since it is useless to other machines.
             self.active_interfaces = [
                 interface for interface in available if interface.is_loopback == is_loopback_address(address)
             ]
-            # Each network hears the address that it can reach.
             endpoints = self._event_loop.replica.facts.endpoints
             errors = dict[str, str]()
             for interface in self.active_interfaces:
-                local = next((entry.address for entry in endpoints if entry.interface == interface.name), address)
-                datagram = encode_beacon(self._key, f"{self._boot_id} {local}", self._event_loop.now().at.timestamp())
+                # Prefer this node's address on the interface, because that network can reach it.
+                announced = next((entry.address for entry in endpoints if entry.interface == interface.name), address)
+                sent_at = self._event_loop.now().at.timestamp()
+                datagram = encode_beacon(self._key, f"{self._boot_id} {announced}", sent_at)
                 await beacon.send(datagram, [interface])
                 errors |= beacon.send_errors
             self.interface_errors = errors
+
             with trio.move_on_after(self._interval_seconds * uniform(0.8, 1.2)):
                 await self._reply_due.wait()
                 await trio.sleep(uniform(0.0, MIN_BEACON_SECONDS))  # jitter, since other nodes reply too
@@ -152,21 +160,30 @@ class MulticastDiscovery:
             event_loop.diagnostics.count_dropped(reason)
             return
         is_own = boot_id in {self._boot_id, self._former_boot_id} or address in event_loop.replica.facts.all_addresses
+        # A node on loopback pairs only with other nodes on loopback.
         if is_own or is_loopback_address(address) != is_loopback_address(event_loop.replica.address):
             return
+        self._record_peer(address, boot_id, sent_at)
+
+    def _record_peer(self, address: str, boot_id: str, sent_at: float) -> None:
+        """Record a peer's authentic beacon, and reply soon if the peer is new or has restarted.
+
+        A full table evicts its oldest peer, but not for a beacon with a stale timestamp, which may be a replay.
+        """
+        event_loop = self._event_loop
         skew = sent_at - event_loop.now().at.timestamp()
         is_fresh = abs(skew) <= MAX_CLOCK_SKEW_SECONDS
         if not is_fresh and address not in self._peers:
             if len(self._peers) >= MAX_DISCOVERED_PEERS:
-                event_loop.diagnostics.count_dropped("beacon_old")  # a replay must not displace a live peer
+                event_loop.diagnostics.count_dropped("beacon_old")
                 return
             _LOG.warning("the clock of the node at %s differs from this one by %+.1f hours", address, skew / 3600)
-        known_boot_id, _ = self._peers.get(address, ("", 0.0))
-        if known_boot_id != boot_id:  # The peer is new or has restarted.
+        known_boot_id = self._peers[address].boot_id if address in self._peers else ""
+        if known_boot_id != boot_id:
             self._peers.pop(address, None)
             self._peers_changed.set()
             self._reply_due.set()
-        self._peers[address] = (boot_id, trio.current_time())
+        self._peers[address] = _Sighting(boot_id, trio.current_time())
         self.on_beacon(address)
         if len(self._peers) > MAX_DISCOVERED_PEERS:
             oldest_address = next(iter(self._peers))
@@ -190,7 +207,8 @@ PEER_SAVE_SECONDS = 5.0
 class KnownPeerTracker:
     """Persists peer addresses so that the node can restart without `--peer`.
 
-    Unlike the replicated state, the file retains lost nodes. Nodes that left permanently are removed.
+    Unlike the replicated state, the file retains *lost* nodes, which dropped out but may rejoin. Nodes that left
+    permanently are removed, and their addresses are kept as *retired*.
     """
 
     def __init__(self, paths: Paths, event_loop: EventLoop) -> None:
@@ -202,12 +220,14 @@ class KnownPeerTracker:
     async def run(self) -> None:
         """Pass the saved addresses to the replica, then save the known peers whenever they change."""
         try:
-            self._peers = on_disk = read_peers(self._file)
+            on_disk = read_peers(self._file)
+            self._peers = on_disk
         except BadDataError as error:
             _LOG.warning("%s; recreating the file", error)
             on_disk = KnownPeers()
         if on_disk.addresses and on_disk.cluster_id == self._event_loop.replica.state.cluster_id:
             await self._event_loop.enqueue(PeersRestored(tuple(on_disk.addresses.values())))
+
         last_error = ""
         while True:
             await self._refresh()
@@ -259,13 +279,13 @@ class KnownPeerTracker:
     async def _refresh(self) -> None:
         """Merge the current members into the known peers, and retire those that the log shows to have left."""
         self._peers = merge_known_peers(self._event_loop.replica, self._peers)
-        since = self._scanned_index
+        last_scanned_index = self._scanned_index
         self._scanned_index = self._event_loop.replica.state.index
         if self._lost_ids():
             try:
-                self._peers = exclude_peers(self._peers, await self._departed_since(since))
-            except BadDataError:  # The log monitor reports a failed disk. The scan is repeated until it is back.
-                self._scanned_index = min(since, self._scanned_index)
+                self._peers = exclude_peers(self._peers, await self._departed_since(last_scanned_index))
+            except BadDataError:  # The log monitor reports the failed disk. Scan these records again next time.
+                self._scanned_index = min(last_scanned_index, self._scanned_index)
 
     async def _departed_since(self, index: int) -> set[str]:
         """Return the IDs of nodes that left permanently after `index`, as far as the log retains them."""
@@ -277,13 +297,17 @@ class KnownPeerTracker:
                     if isinstance(event, NodeTimedOut) and event.reason in {"left", "retired"}:
                         departed.add(event.node_id)
                 index = records[-1].index
-        except NotFoundError:
+        except NotFoundError:  # The log no longer has these records.
             pass
         return departed
 
 
 def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
-    """Return the current peers, master first, followed by previously known ones up to the size limit."""
+    """Return the current peers, master first, followed by previously known ones up to the size limit.
+
+    If the cluster is still the same, a member's former address is retired, and an absent peer is kept unless another
+    node now uses its address.
+    """
     state = replica.state
     members = replica.membership.peer_addresses(state, replica.node_id)
     master_first = sorted(members, key=lambda node_id: (node_id != state.master, node_id))
@@ -292,13 +316,14 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
     retired: tuple[str, ...] = ()
     if previous.cluster_id == state.cluster_id:
         used_addresses = {replica.address, *addresses.values()}
-        superseded = (address for node_id, address in previous.addresses.items() if node_id in addresses)
-        retired = tuple(address for address in (*previous.retired, *superseded) if address not in used_addresses)
+        former_addresses = (address for node_id, address in previous.addresses.items() if node_id in addresses)
+        retired = tuple(address for address in (*previous.retired, *former_addresses) if address not in used_addresses)
         for node_id, address in previous.addresses.items():
             if node_id not in addresses and address not in used_addresses:
                 addresses[node_id] = address
         names = previous.names | names
     addresses = dict(list(addresses.items())[:MAX_KNOWN_PEERS])
+
     absent_clients = set(previous.clients) - state.nodes.keys()
     clients = absent_clients | {node_id for node_id in members if state.nodes[node_id].facts.is_client}
     return KnownPeers(
@@ -311,7 +336,7 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
 
 
 def exclude_peers(peers: KnownPeers, node_ids: set[str]) -> KnownPeers:
-    """Return a copy of `peers` in which the given nodes are retired."""
+    """Return a copy of `peers` without the given nodes, whose addresses move to `retired`."""
     addresses = {node_id: address for node_id, address in peers.addresses.items() if node_id not in node_ids}
     names = {node_id: node_name for node_id, node_name in peers.names.items() if node_id not in node_ids}
     clients = tuple(node_id for node_id in peers.clients if node_id not in node_ids)
@@ -374,15 +399,15 @@ class Discovery:
     def isolation_problem(self) -> str:
         """Return why this node appears to be cut off from its cluster, or "" if it does not.
 
-        A node that is cut off becomes its own master, so its state looks healthy. It cannot tell whether the others
-        are down or continue without it, and assumes the latter if they are the majority.
+        A node that is cut off becomes its own master, so its state looks healthy. It cannot tell whether the lost
+        peers are down or continue without it, and assumes the latter if they are the majority.
         """
-        lost = sorted(self.known_peers.missed_names.values())
-        if lost and (warning := self._address_warning):
+        lost_names = sorted(self.known_peers.missed_names.values())
+        if lost_names and (warning := self._address_warning):
             return f"is offline: {warning}"
         n_remaining = sum(not node.facts.is_client for node in self._replica.state.nodes.values())
-        if len(lost) > n_remaining:
-            return f"is cut off from most of its cluster: cannot reach {', '.join(lost)}"
+        if len(lost_names) > n_remaining:
+            return f"is cut off from most of its cluster: cannot reach {', '.join(lost_names)}"
         return ""
 
     async def _monitor_isolation(self) -> None:
@@ -392,11 +417,11 @@ class Discovery:
         while True:
             expects_peers = self._options.peers or self._multicast.has_secret
             if self._is_isolated and expects_peers:
-                probes = await self._probe_addresses()
-                hint = REJOIN_HINT if any(probe.endswith(SECRET_MISMATCH) for probe in probes) else NETWORK_HINT
-                report = self._address_warning or "; ".join(
-                    ["no peers found", *probes, self._format_beacon_status(), hint]
-                )
+                diagnoses = await self._probe_addresses()
+                hint = REJOIN_HINT if any(line.endswith(SECRET_MISMATCH) for line in diagnoses) else NETWORK_HINT
+                report = self._address_warning
+                if not report:
+                    report = "; ".join(["no peers found", *diagnoses, self._format_beacon_status(), hint])
                 if not has_warned:
                     _LOG.warning("%s", repr(report)[1:-1])  # escape untrusted names and reasons
                 self._isolation_report = report
@@ -413,32 +438,33 @@ class Discovery:
     def _address_warning(self) -> str:
         """A warning if the node's address is gone or its interface is down; otherwise empty."""
         host = split_address(self._replica.address)[0]
-        if self._options.advertise:
+        if self._options.advertise:  # An address that the user chose need not be a local one.
             return ""
         if is_loopback_address(self._replica.address):
             has_remote_peers = not all(map(is_loopback_address, self.known_peers.addresses))
             return "this machine has no network address" if has_remote_peers and not self._options.listen else ""
         if not is_local_ip(host):
-            is_pinned = (self._options.listen or "").startswith((host, f"[{host}]"))
-            remedy = "; restart the node without --listen to follow address changes" if is_pinned else ""
+            is_listen_host = (self._options.listen or "").startswith((host, f"[{host}]"))
+            remedy = "; restart the node without --listen to follow address changes" if is_listen_host else ""
             return f"this machine no longer has the address {host}{remedy}"
+        # Some interfaces are usable, but none that has this address.
         is_down = list_interfaces() and not list_interfaces([host])
         return f"the network interface of {host} is down" if is_down else ""
 
     async def _probe_addresses(self) -> list[str]:
         """Probe the known peer addresses and return one diagnostic line for each."""
-        link = self._replica.follower.link
+        master_link = self._replica.follower.link
         results = list[str]()
         addresses = (
             *self._options.peers,
-            *link.peer_errors,
+            *master_link.peer_errors,
             *self._replica.follower.lost_addresses,
             *self._multicast.peer_addresses,
         )
 
         async def probe(address: str) -> None:
             reason = await trio.to_thread.run_sync(diagnose_address, address, abandon_on_cancel=True)
-            results.append(f"{address}: {reason or link.peer_errors.get(address, 'reachable')}")
+            results.append(f"{address}: {reason or master_link.peer_errors.get(address, 'reachable')}")
 
         async with trio.open_nursery() as nursery:
             others = [each for each in dict.fromkeys(addresses) if each not in self._replica.facts.all_addresses]

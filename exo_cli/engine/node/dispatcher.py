@@ -67,6 +67,7 @@ class RequestDispatcher:
                 check_size(len(payload))
             elif isinstance(envelope.body, StartGeneration):
                 check_generation(envelope.body.params)
+            # A remote RPC client belongs to no cluster and, unlike a peer, may use an older protocol.
             is_client = not envelope.cluster and isinstance(envelope.body, ControlRequest | PollRequest)
             is_compatible = is_client or version == PROTOCOL_VERSION
             response = await dispatch(envelope) if is_compatible else self._reject_older_peer(envelope)
@@ -76,17 +77,18 @@ class RequestDispatcher:
             if error.sender:
                 self._event_loop.network.record_refusal(*error.sender)
             response = self._reject(error.reason, str(error)[:2000])
-        # An older node reads a response, and so shows its reason, only if it has that node's version.
+        # Reply in the sender's protocol version, or an older node could not decode and show the rejection.
         reply = self._event_loop.replica.build_envelope(response)
         return encode_envelope(copy_with(reply, {"v": version}))
 
     def _reject_older_peer(self, envelope: Envelope) -> ErrorResponse:
+        """Build the rejection of a peer with an older protocol. A rejected handshake is also recorded."""
         hello = envelope.body if isinstance(envelope.body, Hello) else None
-        older = hello.facts.name if hello else envelope.source
-        newer = self._event_loop.replica.facts.name
+        peer_name = hello.facts.name if hello else envelope.source
+        own_name = self._event_loop.replica.facts.name
         reason = (
-            f"{older} uses {describe_protocol(envelope.v)}, but {newer} uses {PROTOCOL_VERSION}; "
-            f"upgrade exo on {older} and restart its node"
+            f"{peer_name} uses {describe_protocol(envelope.v)}, but {own_name} uses {PROTOCOL_VERSION}; "
+            f"upgrade exo on {peer_name} and restart its node"
         )
         if hello:
             self._event_loop.network.record_refusal(envelope.source, envelope.v)
@@ -105,10 +107,13 @@ class RequestDispatcher:
         return await self._event_loop.handle_peer_request(envelope)
 
     async def _dispatch_data(self, envelope: Envelope) -> Message:
-        """Answer polls of remote clients, and then probes, model requests and generations from this cluster."""
+        """Answer a request on the data socket: a poll, a link probe, a model request or a generation request.
+
+        Remote RPC clients and nodes that are still joining send an empty cluster ID. Only polls are served to them.
+        """
         body = envelope.body
         cluster_id = self._event_loop.replica.state.cluster_id
-        if isinstance(body, PollRequest) and len(body.after) == 1:
+        if isinstance(body, PollRequest) and len(body.after) == 1:  # An RPC stream is always polled alone.
             [stream_id] = body.after
             if self._relay.has_stream(stream_id):
                 frames = await self._relay.poll(stream_id, body.after[stream_id], body.wait_seconds)
@@ -117,6 +122,7 @@ class RequestDispatcher:
             return PollResponse(unknown=tuple(body.after))
         if isinstance(body, LinkProbe) and envelope.cluster in {"", cluster_id}:
             self._link_health.record_contact(envelope.source, body, trio.current_time())
+
         if envelope.cluster != cluster_id:
             return self._reject("other_cluster", f"this node belongs to cluster {cluster_id}")
         if isinstance(body, LinkProbe):

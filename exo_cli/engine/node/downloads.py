@@ -56,9 +56,10 @@ class DownloadManager:
         if not reads_model_files(instance.engine):
             return Path(instance.engine.partition(":")[2])
         card = instance.model_card
-        # A sole rank has no other to agree with, so restarting it picks up the user's edits to the original.
-        is_sole_original = card.digest and instance.node_ids == (card.origin,)
-        if is_sole_original:
+        # A local model is pinned to a digest so that all ranks load the same files. If it runs only on the node
+        # that supplied it, ignore the digest, so that a restart picks up the user's edits.
+        runs_only_on_origin = card.digest and instance.node_ids == (card.origin,)
+        if runs_only_on_origin:
             original_path = await trio.to_thread.run_sync(self._store.find, card.unpinned())
             if original_path:
                 return original_path
@@ -87,7 +88,7 @@ class DownloadManager:
     def start(self, instance: Instance, nursery: trio.Nursery) -> None:
         """Start the model's download unless one is running.
 
-        It can be cancelled even before its task first runs. A cancelled download keeps its data and becomes pending.
+        The download can be cancelled before its task runs. A cancelled download keeps its data and becomes pending.
         """
         model_id = instance.model_card.model_id
         if model_id not in self._active:
@@ -95,22 +96,25 @@ class DownloadManager:
             nursery.start_soon(self._run, instance, download)
 
     async def report_spare_copies(self, get_state: Callable[[], State], nursery: trio.Nursery) -> None:
-        """Keep the master informed of local copies of models that run elsewhere, so that rescheduling prefers them."""
+        """Periodically report which of the cluster's placed models this node has on disk but does not run.
+
+        The master's rescheduler prefers nodes that have such a *spare* copy.
+        """
         while True:
             await trio.sleep(SPARE_SCAN_SECONDS)
             placed = {each.model_card.model_id: each.weights_instance for each in desired_instances(get_state())}
             for instance in placed.values():
-                if self._is_spare(get_state(), instance):
+                if self._is_unused_here(get_state(), instance):
                     try:
                         await self._report_spare_copy(get_state, instance, nursery)
                     except Exception as error:
                         _LOG.debug("cannot locate the files of %a: %s", instance.model_card.model_id, error)
 
-    def _is_spare(self, state: State, instance: Instance) -> bool:
-        """Return whether an instance's model has files that no instance on this member node uses."""
-        local = (card.model_id for other in state.instances.values() for card in other.cards_on_node(self._node_id))
+    def _is_unused_here(self, state: State, instance: Instance) -> bool:
+        """Return whether an instance's model needs files, and this node is a member that does not run the model."""
+        used_ids = (card.model_id for other in state.instances.values() for card in other.cards_on_node(self._node_id))
         has_files = reads_model_files(instance.engine)
-        return has_files and self._node_id in state.nodes and instance.model_card.model_id not in local
+        return has_files and self._node_id in state.nodes and instance.model_card.model_id not in used_ids
 
     async def _report_spare_copy(
         self, get_state: Callable[[], State], instance: Instance, nursery: trio.Nursery
@@ -121,7 +125,8 @@ class DownloadManager:
         is_present = path is not None
         logged = get_state().downloads.get(self._node_id, {}).get(card.model_id)
         is_logged_as_present = logged is not None and logged.has_layers(None)
-        if is_present == is_logged_as_present or not self._is_spare(get_state(), instance):
+        # The model may have been placed here during the search for its files.
+        if is_present == is_logged_as_present or not self._is_unused_here(get_state(), instance):
             return
         if is_present:
             self.start(instance, nursery)  # completes without fetching anything
@@ -137,6 +142,7 @@ class DownloadManager:
             self._active[model_id].scope.cancel()
 
     async def _run(self, instance: Instance, download: _ActiveDownload) -> None:
+        """Run a download in its cancel scope, and wake its waiters. Report a cancelled download as pending."""
         model_id = instance.model_card.model_id
         tracker = DownloadTracker(self._node_id, model_id)
         try:
@@ -150,7 +156,7 @@ class DownloadManager:
 
     async def _download(self, instance: Instance, tracker: "DownloadTracker") -> Path | None:
         """Verify and fetch a shard's files, and report the outcome. Return their path, or None after a failure."""
-        evidence = dict[str, object]()
+        failure_fields = dict[str, object]()
         try:
             tracker.damaged_files = await self._find_damaged_files(instance)
             await self._load_existing_progress(instance, tracker)
@@ -159,7 +165,7 @@ class DownloadManager:
                 tracker.layers = await trio.to_thread.run_sync(self._store.local_layers, instance.model_card)
             if self._is_split(instance):
                 layers = tracker.layers
-                tracker.layers = None  # A mismatch raises, and leaves no usable layers.
+                tracker.layers = None  # If the comparison raises, the failure must report no usable layers.
                 await self._store.compare_ranks(instance)
                 tracker.layers = layers
             path = await self.find(instance)
@@ -168,14 +174,16 @@ class DownloadManager:
             return path
         except ExoError as error:
             permanent = error.details.get("permanent") is True
-            evidence = {key: error.details[key] for key in ("cause", "path") if key in error.details}
+            failure_fields = {key: error.details[key] for key in ("cause", "path") if key in error.details}
             message = error.message
-            if permanent and error.hints and not evidence:  # Someone has to act, and only a cause implies its remedy.
+            # A permanent error needs the user to act. A known cause implies its remedy; otherwise add the hint.
+            if permanent and error.hints and not failure_fields:
                 message += f" ({format_hint_inline(error.hints[0])})"
             if error.code == "no_space":
                 shortfall = error.details.get("missing_bytes")
-                is_known = isinstance(shortfall, int)
-                evidence["missing_disk_bytes"] = shortfall if is_known else max(1, tracker.remaining_bytes)
+                if not isinstance(shortfall, int):
+                    shortfall = max(1, tracker.remaining_bytes)
+                failure_fields["missing_disk_bytes"] = shortfall
         except OSError as error:
             message = str(error)
             permanent = False
@@ -184,11 +192,14 @@ class DownloadManager:
             message = f"{type(error).__name__}: {error}"
             permanent = False
         failure = tracker.failed_progress(message, permanent=permanent)
-        await self._enqueue(DownloadChanged(failure.model_copy(update=evidence)))
+        await self._enqueue(DownloadChanged(failure.model_copy(update=failure_fields)))
         return None
 
     async def _find_damaged_files(self, instance: Instance) -> tuple[str, ...]:
-        """Verify a shard's files where that is needed, and return some of those that were lost or are corrupt."""
+        """Return up to `MAX_DAMAGED_FILES` files of a shard that were once complete, but are now missing or corrupt.
+
+        Only split models and local models (which have a digest) are hashed. That check discards corrupt downloads.
+        """
         card = instance.model_card
         layers = self._shard_layers(instance)
         if await self.find(instance) is not None and not self._is_split(instance):
@@ -218,7 +229,7 @@ class DownloadManager:
         return shard.partial_layers if shard else None
 
     async def _check_files(self, instance: Instance) -> None:
-        """Verify the files on disk, reporting progress only if hashing takes a while."""
+        """Verify the shard's files on disk, reporting progress only if hashing takes a while."""
         tracker = DownloadTracker(self._node_id, instance.model_card.model_id)
         tracker.poll()  # Discard the initial, empty progress.
         await run_with_background(

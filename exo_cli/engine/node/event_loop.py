@@ -100,7 +100,7 @@ class Diagnostics:
         self.journal.increment(reason)
 
     def _warn(self, kind: str, template: str, address: str, reason: str) -> None:
-        """Log a warning, suppressing repeated handshake rejections of the same peer.
+        """Log a warning, unless it repeats the last handshake rejection of the same address.
 
         The address and reason are untrusted, so the history is bounded and the output escaped.
         """
@@ -236,20 +236,14 @@ class EventLoop:
                 self.diagnostics.record(entry)
             vote_is_durable = effects.vote is None or await self._try_write(partial(self._persist_vote, effects.vote))
             if effects.reset_log is not None:
-                # After a failed reset, the log on disk may still be another cluster's.
+                # If an earlier reset failed, the log on disk may still be another cluster's, and cannot be repaired.
                 self._pending_repair = effects.log_repair if self._pending_reset is None else None
                 self._pending_reset = effects.reset_log
                 await self._try_write(self._apply_pending_reset)
             if effects.records:
                 outcome = await self._append(effects) if vote_is_durable else AppendFailed(self.write_error)
                 pending.append(self._state_machine.step(outcome, self.now()))
-            for message in effects.messages:
-                if vote_is_durable or isinstance(message, Subscribe):
-                    self._send(message)
-                elif isinstance(message, SendRequest):
-                    self._nursery.start_soon(
-                        self.enqueue, ResponseReceived(message.request_id, None, "request not sent")
-                    )
+            self._send_messages(effects, vote_is_durable=vote_is_durable)
             for action in effects.actions:
                 self._execute(action)
             for response in effects.responses:
@@ -259,10 +253,13 @@ class EventLoop:
                 self._on_stop(effects.stop)
         self.network.sync()
         rotation_due = self.log.is_full and trio.current_time() >= self._next_rotation
+        # A new segment starts with a snapshot, which must be of the state at the log's last record.
         if rotation_due and self.replica.state.index == self.log.last_index:
             await self._rotate()
 
     async def _append(self, effects: Effects) -> Appended | AppendFailed:
+        """Append a step's records to the log, and return the outcome as the replica's next input."""
+
         def write_records() -> None:
             self._apply_pending_reset()
             self.log.append(effects.records)
@@ -284,7 +281,10 @@ class EventLoop:
             self._next_rotation = trio.current_time() + ROTATE_RETRY_SECONDS
 
     def _apply_pending_reset(self) -> None:
-        """Reset the log if a reset is pending, including one that failed earlier, e.g. on a full disk."""
+        """Move the log to the pending snapshot, if any, including one that failed earlier (e.g. on a full disk).
+
+        With a valid repair, only the divergent suffix is replaced. Otherwise the log restarts from the snapshot.
+        """
         header = self._pending_reset
         if header is None:
             return
@@ -301,7 +301,7 @@ class EventLoop:
         self._pending_reset = None
 
     async def _try_write(self, operation: Callable[[], None]) -> bool:
-        """Run a disk write and return whether it succeeded. After a failure, the node is read-only until one does."""
+        """Run a disk write and return whether it succeeded. A failure makes the node read-only until a success."""
         try:
             await self._run_disk_io(operation)
         except OSError as error:
@@ -313,11 +313,12 @@ class EventLoop:
         if self.write_error:
             _LOG.warning("the event log is writable again")
             self.write_error = ""
-        self._changed.set()
+        self._changed.set()  # Wake the callers of `wait_changed`.
         self._changed = trio.Event()
         return True
 
     async def _run_disk_io(self, operation: Callable[[], None]) -> None:
+        """Run a log operation: in a thread, locked and shielded from cancellation, or inline for an in-memory log."""
         if self._writes_to_disk:
             with trio.CancelScope(shield=True):
                 async with self._disk_lock:
@@ -327,15 +328,23 @@ class EventLoop:
 
     # Network -----------------------------------------------------------------------------------------------------
 
+    def _send_messages(self, effects: Effects, *, vote_is_durable: bool) -> None:
+        """Send a step's messages. If its vote was not persisted, only subscribe, and report requests as failed."""
+        for message in effects.messages:
+            if vote_is_durable or isinstance(message, Subscribe):
+                self._send(message)
+            elif isinstance(message, SendRequest):
+                self._nursery.start_soon(self.enqueue, ResponseReceived(message.request_id, None, "request not sent"))
+
     def _send(self, message: Publish | SendRequest | SendResponse | Subscribe) -> None:
         match message:
             case Publish():
                 self.network.publish(message)
             case SendRequest():
-                self._nursery.start_soon(self._send_request, self._complete_request(message))
+                self._nursery.start_soon(self._send_request, self._add_log_to_request(message))
             case SendResponse():
                 assert isinstance(message.reply_to, ResponseFuture), "reply_to must be a future"
-                message.reply_to.set_result(self._complete_response(message))
+                message.reply_to.set_result(self._add_log_to_response(message))
             case Subscribe():
                 self.network.subscribe(message)
 
@@ -351,19 +360,22 @@ class EventLoop:
         """Send a request to the peer that advertises `address`. See `PeerNetwork.request`."""
         return await self.network.request(address, message, seconds, data=data)
 
-    def _complete_request(self, request: SendRequest) -> SendRequest:
-        """Describe the local log in a `GetSnapshot` request; return any other request unchanged."""
+    def _add_log_to_request(self, request: SendRequest) -> SendRequest:
+        """Add the local log's term boundaries to a `GetSnapshot` request; return any other request unchanged.
+
+        The master uses them to find the last shared record. A log of another cluster shares none.
+        """
         if isinstance(request.message, GetSnapshot) and self.replica.cluster_id == self.replica.state.cluster_id:
             with suppress(BadDataError, OSError):
                 return replace(request, message=build_snapshot_request(self.log))
         return request
 
-    def _complete_response(self, reply: SendResponse) -> Message:
+    def _add_log_to_response(self, reply: SendResponse) -> Message:
         """Fill a `LogTail` or `Snapshot` response with log records; return any other response unchanged."""
         assert isinstance(reply.reply_to, ResponseFuture), "reply_to must be a future"
         request = reply.reply_to.envelope.body if reply.reply_to.envelope else None
         if isinstance(reply.message, Snapshot) and isinstance(request, GetSnapshot) and request.term_ends:
-            with suppress(BadDataError, OSError):
+            with suppress(BadDataError, OSError):  # The snapshot is usable without a repair.
                 return attach_repair(self.log, request, reply.message)
         if not isinstance(reply.message, LogTail) or not isinstance(request, GetLogTail):
             return reply.message
@@ -402,7 +414,8 @@ class EventLoop:
             await future.done.wait()
         if isinstance(future.result, CommandResult) or future.result is None:
             return ErrorResponse(code="timeout", reason="request timed out")
-        is_duplicate = isinstance(future.result, ErrorResponse) and future.result.code == "duplicate_id"
-        if isinstance(envelope.body, Hello) and not is_duplicate:
+        # Record the addresses in a handshake, unless its sender uses another node's ID.
+        has_duplicate_id = isinstance(future.result, ErrorResponse) and future.result.code == "duplicate_id"
+        if isinstance(envelope.body, Hello) and not has_duplicate_id:
             self.network.learn(envelope)
         return future.result

@@ -68,7 +68,9 @@ SPARE_SECONDS = 5.0
 class _RunnerProcess:
     """A local runner's process handle, command queue and reserved ring port.
 
-    `disconnected` is set to an event while the process leaves its group. It is then spare until `local` is replaced.
+    `local` is the planner's record of the runner. `disconnected` holds an event while the process leaves its group of
+    ranks. The process is then *spare*: it keeps its weights, and a new attempt of the runner may reuse it. `error`,
+    if set, turns the runner's shutdown into a failure with that message.
     """
 
     local: LocalRunner
@@ -93,6 +95,7 @@ class _RunnerProcess:
         self.wakeup.set()
 
     async def send_commands(self) -> None:
+        """Send the queued commands to the process in order, from when it starts until it exits."""
         await self.started.wait()
         while self.handle is not None:
             await self.wakeup.wait()
@@ -174,20 +177,20 @@ class ActionExecutor:
             case CancelTask():
                 self._send_command(action.runner_id, Cancel(task_id=action.cancelled_task_id))
             case Shutdown() if action.keeps_weights:
-                self._nursery.start_soon(self._shut_down_to_spare, action.runner_id)
+                self._nursery.start_soon(self._shut_down_keeping_weights, action.runner_id)
             case Shutdown():
                 self._nursery.start_soon(self.shut_down, action.runner_id)
             case _:
                 self._forward_task(action)
 
     def limit_caches(self) -> None:
-        """Tell each loaded chat runner when the spare memory for its prefix cache has changed."""
+        """Send each loaded LLM runner the unreserved memory that its prefix cache may use, if that has changed."""
         for process in self._processes.values():
             instance = process.local.instance
             if process.memory is None or engine_name(instance.engine) not in ("mlx", "llamacpp"):
                 continue
             if any(node_id not in self._state().nodes for node_id in instance.node_ids):
-                continue  # An absent rank would seem to have no memory, and a pause must not evict prefixes.
+                continue  # A lost node would seem to have no memory. Keep the cached prefixes while it may return.
             spare_bytes = spare_cache_bytes(self._state(), instance)
             if spare_bytes != process.spare_bytes:
                 process.spare_bytes = spare_bytes
@@ -205,11 +208,11 @@ class ActionExecutor:
         """Start a runner's process, or reuse a spare one that still holds the weights of the same shards."""
         local = self._local_runner(runner_id)
         assert local is not None, f"the planner created {runner_id}"
-        spare = self._processes.get(runner_id)
-        if spare is not None and spare.is_spare and spare.local.instance.shards == local.instance.shards:
-            spare.local = local
-            spare.is_spare = False
-            self._nursery.start_soon(self._on_status, spare, RunnerIdle())
+        existing = self._processes.get(runner_id)
+        if existing is not None and existing.is_spare and existing.local.instance.shards == local.instance.shards:
+            existing.local = local
+            existing.is_spare = False
+            self._nursery.start_soon(self._on_status, existing, RunnerIdle())
             return
         process = self._processes[runner_id] = _RunnerProcess(local)
         self._nursery.start_soon(self._supervise, process)
@@ -238,7 +241,7 @@ class ActionExecutor:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(process.send_commands)
-                with prevent_idle_sleep():  # a runner exists from the start of its download
+                with prevent_idle_sleep():  # this covers the download too, since the runner starts first
                     await self._host.run(assign, on_start, partial(self._on_report, process))
                 nursery.cancel_scope.cancel()
         finally:
@@ -267,7 +270,7 @@ class ActionExecutor:
                 pass  # `RunnerHandle.ping` returns it.
 
     def _share_cores(self) -> None:
-        """Divide the threads among the runners that compute on the CPU now. One that is alone has no limit."""
+        """Divide the CPU threads among the busy CPU runners, if there are several. All other runners get no limit."""
         busy = [process for process in self._processes.values() if process.is_busy and process.local.shard.uses_cpu]
         limits = {}
         if len(busy) > 1:
@@ -286,30 +289,38 @@ class ActionExecutor:
         process leaves its group, only its exit is passed on.
         """
         local = process.local
-        if process.disconnected is not None and not isinstance(status, RunnerFailed | RunnerShutdown):
+        has_exited = isinstance(status, RunnerFailed | RunnerShutdown)
+        if process.disconnected is not None and not has_exited:
             if isinstance(status, RunnerIdle):
                 process.disconnected.set()
             return
         if isinstance(status, RunnerIdle) and local.shard.world_size > 1:
-            self._ring_ports.rotate(-1)  # a stale rank of an earlier group may still dial the last port
-            host = self._choose_ring_host(local)
-            process.bind_host = choose_bind_host(host)
-            process.ring_socket = reserve_port(process.bind_host, self._ring_ports)
-            if process.ring_socket is None:
+            endpoint = self._reserve_ring_endpoint(process)
+            if endpoint is None:
                 process.error = f"no free ring port in {min(self._ring_ports)}-{max(self._ring_ports)}"
                 self._nursery.start_soon(self.shut_down, local.runner_id)
                 return
-            port = process.ring_socket.getsockname()[1]
-            status = RunnerIdle(ring_endpoint=f"{host}:{port}")
+            status = RunnerIdle(ring_endpoint=endpoint)
         if isinstance(status, RunnerShutdown) and process.error is not None:
             status = RunnerFailed(error_message=process.error, phase="RunnerIdle")
-        if isinstance(status, RunnerFailed | RunnerShutdown):
+        if has_exited:
             # Release the runner ID and port before reporting the exit: the next action may reuse them.
             self._release(process)
         if isinstance(status, RunnerFailed) and status.cause in MEMORY_CAUSES:
-            await self.report_facts()  # The next plan must know of a limit or a program that took the memory.
-        if status.type != "RunnerRunning" or local.shard.rank == 0:
+            await self.report_facts()  # Refresh the memory facts, so that the next placement sees the shortage.
+        if status.type != "RunnerRunning" or local.shard.rank == 0:  # Only rank 0 reports that it is generating.
             await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
+
+    def _reserve_ring_endpoint(self, process: _RunnerProcess) -> str | None:
+        """Reserve a ring port for a rank. Return the `host:port` that its peers dial, or None if no port is free."""
+        self._ring_ports.rotate(-1)  # a stale rank of an earlier group may still dial the last port
+        host = self._choose_ring_host(process.local)
+        process.bind_host = choose_bind_host(host)
+        process.ring_socket = reserve_port(process.bind_host, self._ring_ports)
+        if process.ring_socket is None:
+            return None
+        port = process.ring_socket.getsockname()[1]
+        return f"{host}:{port}"
 
     def _choose_ring_host(self, local: LocalRunner) -> str:
         """Return this node's IP on the best link from the previous rank, else its advertised host."""
@@ -337,8 +348,12 @@ class ActionExecutor:
         if process.handle is not None:
             await process.handle.stop()
 
-    async def _shut_down_to_spare(self, runner_id: str) -> None:
-        """End a runner, but keep its process and weights for the next attempt. Only a TLS pipeline can rejoin."""
+    async def _shut_down_keeping_weights(self, runner_id: str) -> None:
+        """Report a runner as shut down, but keep its process loaded for `SPARE_SECONDS` for the next attempt.
+
+        The process is stopped if it cannot join a new ring (only a TLS pipeline can), does not leave its ring in time,
+        or is not reused.
+        """
         process = self._processes.get(runner_id)
         if process is None or process.handle is None or not process.can_rejoin:
             await self.shut_down(runner_id)
@@ -348,14 +363,15 @@ class ActionExecutor:
         process.enqueue(Disconnect())
         with trio.move_on_after(DISCONNECT_SECONDS):
             await process.disconnected.wait()
-        if process.disconnected.is_set() and self._processes.get(runner_id) is process:
+        is_alive = self._processes.get(runner_id) is process
+        if process.disconnected.is_set() and is_alive:
             process.disconnected = None
             process.is_spare = True
             if process.ring_socket is not None:
                 process.ring_socket.close()
             await self._enqueue(RunnerChanged(runner_id, local.attempt, RunnerShutdown()))
             await trio.sleep(SPARE_SECONDS)
-        was_reused = process.local is not local
+        was_reused = process.local is not local  # `_create_runner` replaces `local`
         if not was_reused:
             process.is_spare = False
             await process.handle.stop()
@@ -382,8 +398,10 @@ class ActionExecutor:
         rank = process.local.shard.rank
         own_port = ring[rank].rpartition(":")[2]
         ring[rank] = f"{process.bind_host}:{own_port}"
-        secret = self._secret() if instance.engine == "mlx" or instance.uses_rpc else None
+        uses_ring_key = instance.engine == "mlx" or instance.uses_rpc
+        secret = self._secret() if uses_ring_key else None
         key = secret.derive_ring_key(instance_id).text if secret else None
+        # Only an MLX pipeline over TLS can join a new ring. `shares` means tensor parallelism.
         process.can_rejoin = key is not None and instance.prefers_tls and not (instance.shares or instance.uses_rpc)
         process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key))
 
@@ -395,7 +413,7 @@ class ActionExecutor:
         if instance is None or process is None:
             return
         if instance.uses_rpc and process.local.shard.rank != 0:
-            process.enqueue(Load(model_path=""))  # Rank 0 sends the weights.
+            process.enqueue(Load(model_path=""))  # With llama.cpp's RPC, rank 0 sends the weights.
             return
         paths = dict[str, str]()
         draft = instance.draft_instance if process.local.shard.rank == 0 else None
@@ -404,14 +422,14 @@ class ActionExecutor:
             "draft_path": draft,
             "adapter_path": instance.adapter_instance,
         }
-        for key, component in components.items():
+        for load_field, component in components.items():
             if component is None:
                 continue
             path = await self._downloads.ensure_downloaded(component, self._nursery)
             if path is None:
                 await self._fail_load(process, component)
                 return
-            paths[key] = str(path)
+            paths[load_field] = str(path)
         if instance.engine == "llamacpp" and instance.model_card.projector_bytes:
             projector = await trio.to_thread.run_sync(find_projector, Path(paths["model_path"]))
             if projector:
@@ -419,6 +437,7 @@ class ActionExecutor:
         process.enqueue(Load.model_validate(paths))
 
     async def _fail_load(self, process: _RunnerProcess, instance: Instance) -> None:
+        """Fail a runner whose files could not be downloaded, unless it has exited or its instance is gone."""
         runner_id = process.local.runner_id
         if self._processes.get(runner_id) is process and instance.instance_id in self._state().instances:
             # The download's report has the cause, and the next attempt waits for the download.
@@ -426,6 +445,7 @@ class ActionExecutor:
             await self.shut_down(runner_id)
 
     def _start_download(self, instance_id: str, model_id: str) -> None:
+        """Start downloading one of an instance's models: its main model, draft or adapter."""
         if (instance := self._state().instances.get(instance_id)) is None:
             # The deletion was committed after planning. The planner waits for a final report on every download.
             self._nursery.start_soon(self._downloads.report_pending, model_id)
@@ -434,22 +454,26 @@ class ActionExecutor:
         self._downloads.start(next(components, instance), self._nursery)
 
     def _find_process(self, instance_id: str) -> _RunnerProcess | None:
-        """Return an instance's local process. The state does not have the instance during a pause."""
+        """Return an instance's local process. It can outlive the instance in the state, while a node is lost."""
         return next((each for each in self._processes.values() if each.local.instance.instance_id == instance_id), None)
 
     def _forward_task(self, task: GenerationTask) -> None:
+        """Send a generation task to its local runner. Rank 0 also has the other ranks' nodes admit the task."""
         if (process := self._find_process(task.instance_id)) is None:
             return
         params = self._requests.params.get(task.task_id)
         shard = process.local.shard
         if shard.rank == 0 and params is None:
-            return  # It was aborted after the planner chose it.
+            return  # The task was aborted after the planner chose it.
         process.enqueue(Generate(task_id=task.task_id, params=params))
         if shard.rank == 0 and shard.world_size > 1:
             self._nursery.start_soon(self._notify_other_ranks, task, process.local)
 
     async def _notify_other_ranks(self, task: GenerationTask, local: LocalRunner) -> None:
+        """Have the other ranks' nodes admit a task, and shut down rank 0's runner if that fails."""
+
         def is_running() -> bool:
+            """Return whether this attempt of the runner is still current, and serving or idle."""
             return self._local_runner(local.runner_id) is local and local.can_pause
 
         are_notified = await self._requests.notify_worker_ranks(task, local.instance, is_running)
@@ -458,7 +482,7 @@ class ActionExecutor:
             await self.shut_down(local.runner_id)
 
     def cancel_aborted_task(self, task: GenerationTask) -> None:
-        """Cancel an aborted task on its rank 0 runner, if that is alive. The prefix cache gets what it has computed."""
+        """Cancel an aborted task on its rank 0 runner, if that is alive, so that its computed prefix is cached."""
         process = self._find_process(task.instance_id)
         if process is not None and process.local.shard.rank == 0:
             process.enqueue(Cancel(task_id=task.task_id))

@@ -85,9 +85,9 @@ class FactsProbe:
 
 
 def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerProcess]:
-    """Yield the runners of other nodes on this host whose VRAM those nodes cannot measure.
+    """Yield an entry for each GPU shard of another node on this host, with the GPUs whose use it cannot measure.
 
-    This node must not report it as foreign use either, or it would count twice in the pool that they share.
+    This node must not report that VRAM as used by other programs, or it would count twice in the shared pool.
     """
     host = state.nodes[node_id].facts.host if node_id in state.nodes else None
     if host is None:
@@ -124,12 +124,16 @@ class FactsReporter:
             await self._event_loop.enqueue(FactsChanged(facts))
 
     def _list_runners(self) -> list[RunnerProcess]:
-        """List the live runners. One that has left the state, such as a paused one, keeps its last reservations."""
+        """List the runner processes on this host, with the memory that is reserved for each.
+
+        A local runner that has left the state, such as one that waits for a lost node, keeps its last reservations.
+        """
         previous = self._runners
         self._runners = {}
         has_mlx_gpu = any(device.runs_mlx for device in self._event_loop.replica.facts.devices)
         for runner_id, pid in self._runner_pids().items():
             shard = self._event_loop.replica.state.shard_of_runner(runner_id)
+            # On a node with an MLX GPU, a shard that names no devices and no offload may use any device.
             if shard is not None and (shard.devices or shard.offload or not has_mlx_gpu):
                 device_bytes = {part.device_id: part.memory_bytes for part in shard.devices}
                 host_bytes = (shard.memory_bytes or 0) - sum(device_bytes.values())
@@ -140,6 +144,7 @@ class FactsReporter:
         return [*self._runners.values(), *list_unattributed_neighbors(replica.state, replica.node_id)]
 
     async def _wait_for_endpoint_change(self) -> None:
+        """Return once the network endpoints differ from the reported ones. With a fixed address, wait forever."""
         if not self._probe.has_dynamic_address:
             await trio.sleep_forever()
         replica = self._event_loop.replica

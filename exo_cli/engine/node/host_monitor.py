@@ -1,7 +1,7 @@
 """Reports memory pressure, CPU throttling and slow disks of this node and its runners as conditions.
 
-Full memory and busy CPUs are what a model is for. The evidence is memory that is evicted and needed again, a quota or
-other programs that leave a fraction of what the node needs, and a load that waits for a trickle of bytes.
+Full memory and busy CPUs are normal while a model runs. The evidence is instead thrashing, a CPU quota or other
+programs that leave a fraction of what the node needs, and a model load that is blocked on very slow reads.
 """
 
 import os
@@ -50,6 +50,7 @@ class _Alarm:
     _streak: int = 0
 
     def update(self, finding: str) -> None:
+        """Debounce one sample. `finding` describes the problem, or is empty if the sample is healthy."""
         is_raised = bool(self.detail)
         contradicts_alarm = bool(finding) != is_raised
         self._streak = self._streak + 1 if contradicts_alarm else 0
@@ -89,9 +90,10 @@ class HostMonitor:
         runners = self._list_runners()
         pids = (os.getpid(), *(handle.pid for _, handle in runners))
         reads_weights = any(_reads_weights(runner) for runner, _ in runners)
-        shortage = self._find_thrashing(pids, seconds, reads_weights=reads_weights)
-        shortage = shortage or self._find_macos_pressure(seconds, reads_weights=reads_weights)
-        self._alarms[ConditionKind.MEMORY_PRESSURE].update(shortage)
+        memory_pressure = self._find_thrashing(pids, seconds, reads_weights=reads_weights)
+        memory_pressure = memory_pressure or self._find_macos_pressure(seconds, reads_weights=reads_weights)
+        self._alarms[ConditionKind.MEMORY_PRESSURE].update(memory_pressure)
+
         busy_pids = [handle.pid for runner, handle in runners if runner.status_name != "RunnerReady"]
         loading = {handle.pid: runner for runner, handle in runners if _is_loading(runner)}
         sampled_pids = [*busy_pids, os.getpid()] if loading else busy_pids
@@ -99,8 +101,10 @@ class HostMonitor:
         throttling = self._find_throttling(pids, has_runners=bool(runners))
         starvation = _find_starvation([usage[pid] for pid in busy_pids if pid in usage], seconds)
         self._alarms[ConditionKind.CPU_THROTTLED].update(throttling or starvation)
+
         slow_load = _find_slow_load(loading, usage, seconds)
-        self._alarms[ConditionKind.DISK_SLOW].update("" if shortage else slow_load)
+        self._alarms[ConditionKind.DISK_SLOW].update("" if memory_pressure else slow_load)  # Paging also slows a load.
+
         raised = (self._board.build(kind, alarm.detail) for kind, alarm in self._alarms.items() if alarm.detail)
         self._board.report("host", *raised)
 
@@ -108,30 +112,30 @@ class HostMonitor:
         """Return what each process tree has used since the previous sample, if that included it."""
         previous = self._threads
         self._threads = {pid: read_thread_usage(pid, self._root) for pid in pids}
-        return {pid: sum_usage_since(previous[pid], now) for pid, now in self._threads.items() if pid in previous}
+        return {pid: sum_usage_since(previous[pid], usage) for pid, usage in self._threads.items() if pid in previous}
 
     def _find_thrashing(self, pids: Iterable[int], seconds: float, *, reads_weights: bool) -> str:
         """Describe the first cgroup or machine that thrashes or stalls on memory, or return "" if none does."""
         previous = self._paging
         self._paging = read_paging(pids, self._root)
-        for scope, now in self._paging.items():
+        for scope, current in self._paging.items():
             before = previous.get(scope)
-            if before is None or now.reclaims == before.reclaims:
-                continue
+            if before is None or current.reclaims == before.reclaims:
+                continue  # This scope is new, or has not run out of memory since the last sample.
             # Weights that are read from disk on purpose count as refaults, but never as swapping.
             if reads_weights:
-                paged_in_bytes = now.swapped_in_bytes - before.swapped_in_bytes
+                paged_in_bytes = current.swapped_in_bytes - before.swapped_in_bytes
             else:
-                paged_in_bytes = now.refaulted_bytes - before.refaulted_bytes
-            rate = paged_in_bytes / seconds
-            has_faults = now.major_faults - before.major_faults >= MIN_MAJOR_FAULTS_PER_SECOND * seconds
+                paged_in_bytes = current.refaulted_bytes - before.refaulted_bytes
+            paging_rate = paged_in_bytes / seconds
+            has_many_faults = current.major_faults - before.major_faults >= MIN_MAJOR_FAULTS_PER_SECOND * seconds
             stall_share = None
-            if now.stall_seconds is not None:
-                stall_share = (now.stall_seconds - (before.stall_seconds or 0)) / seconds
-            may_stall = stall_share is None or stall_share >= MIN_STALL_SHARE
+            if current.stall_seconds is not None:
+                stall_share = (current.stall_seconds - (before.stall_seconds or 0)) / seconds
+            is_stalled_or_unknown = stall_share is None or stall_share >= MIN_STALL_SHARE
             name = scope if scope == MACHINE else "its cgroup, at its memory limit,"
-            if has_faults and rate >= MIN_PAGING_BYTES_PER_SECOND and may_stall:
-                return f"{name} is thrashing, and pages in {format_bytes(round(rate))}/s"
+            if has_many_faults and paging_rate >= MIN_PAGING_BYTES_PER_SECOND and is_stalled_or_unknown:
+                return f"{name} is thrashing, and pages in {format_bytes(round(paging_rate))}/s"
             if stall_share is not None and stall_share >= SEVERE_STALL_SHARE and not reads_weights:
                 return f"{name} waits for memory {min(stall_share, 1):.0%} of the time"
         return ""
@@ -159,21 +163,23 @@ class HostMonitor:
         previous = self._quotas
         self._quotas = read_cpu_quotas(pids, self._root)
         is_raised = bool(self._alarms[ConditionKind.CPU_THROTTLED].detail)
-        for scope, now in sorted(self._quotas.items(), key=lambda item: item[1].cpus):
-            before = previous.get(scope, now)
-            n_periods = now.n_periods - before.n_periods
-            n_throttled = now.n_throttled - before.n_throttled
-            is_throttled = 2 * n_throttled > n_periods
-            # The quota is the fault, so the condition must not end with each request.
-            is_starving = is_throttled or is_raised
-            if now.cpus < MIN_CPUS and (is_starving or has_runners):
-                return f"a cgroup quota allows {now.cpus:.0%} of one CPU"
-            if now.cpus < MIN_CPU_SHARE * self._initial_cpus and is_starving:
-                return f"a cgroup quota allows {now.cpus:g} of the {self._initial_cpus} CPUs that the node started with"
+        initial_cpus = self._initial_cpus
+        for scope, quota in sorted(self._quotas.items(), key=lambda item: item[1].cpus):
+            before = previous.get(scope, quota)
+            n_periods = quota.n_periods - before.n_periods
+            n_throttled = quota.n_throttled - before.n_throttled
+            is_mostly_throttled = 2 * n_throttled > n_periods
+            # A raised alarm lasts as long as the quota, or it would clear whenever a request ends.
+            is_starving = is_mostly_throttled or is_raised
+            if quota.cpus < MIN_CPUS and (is_starving or has_runners):
+                return f"a cgroup quota allows {quota.cpus:.0%} of one CPU"
+            if quota.cpus < MIN_CPU_SHARE * initial_cpus and is_starving:
+                return f"a cgroup quota allows {quota.cpus:g} of the {initial_cpus} CPUs that the node started with"
         return ""
 
 
 def _find_starvation(runners: Iterable[ThreadUsage], seconds: float) -> str:
+    """Describe a runner that mostly waits in the run queue and gets almost no CPU, or return "" if none does."""
     for usage in runners:
         if usage.cpu_seconds < STARVED_CPUS * seconds and usage.queued_seconds >= MIN_QUEUED_SHARE * seconds:
             return f"a runner is starved by other programs, and gets {usage.cpu_seconds / seconds:.1%} of one CPU"
@@ -183,22 +189,27 @@ def _find_starvation(runners: Iterable[ThreadUsage], seconds: float) -> str:
 def _find_slow_load(loading: Mapping[int, LocalRunner], usage: Mapping[int, ThreadUsage], seconds: float) -> str:
     """Describe a load that is blocked on a slow disk, or return "" if there is none.
 
-    The node's I/O counts together with that of its runners, because it reads a model's headers before they do.
+    `loading` and `usage` are keyed by PID. I/O is measured for the node's whole process tree, because the node reads a
+    model's headers before its runner does.
     """
-    total = usage.get(os.getpid(), ThreadUsage())
+    process_tree = usage.get(os.getpid(), ThreadUsage())
     # A file that is mapped from FUSE or the network counts as no I/O, but its pages become resident.
-    rate = round(max(total.io_bytes, total.resident_bytes) / seconds)
-    if not total.is_blocked or rate >= MIN_DISK_BYTES_PER_SECOND:
+    rate = round(max(process_tree.io_bytes, process_tree.resident_bytes) / seconds)
+    if not process_tree.is_blocked or rate >= MIN_DISK_BYTES_PER_SECOND:
         return ""
     for pid, runner in loading.items():
-        if usage.get(pid, ThreadUsage()).cpu_seconds < COMPUTING_CPUS * seconds:
+        is_waiting = usage.get(pid, ThreadUsage()).cpu_seconds < COMPUTING_CPUS * seconds
+        if is_waiting:
             card = runner.instance.model_card
             return f"it reads {format_bytes(rate)}/s while loading {card.path or card.model_id}"
     return ""
 
 
 def _is_loading(runner: LocalRunner) -> bool:
-    """A download does not count: a healthy disk can take minutes to flush it, in which no counter moves."""
+    """Return whether a runner is loading its model or warming up.
+
+    A download does not count: a healthy disk can take minutes to flush it, during which no counter moves.
+    """
     return runner.pending_command == "LoadModel" or runner.status_name in {"RunnerLoading", "RunnerWarmingUp"}
 
 

@@ -27,7 +27,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class ServerSupervisor:
-    """Runs the server, and describes it in `item`."""
+    """Runs the server. `item` is its current status, as RPC clients see it."""
 
     def __init__(self, argv: list[str]) -> None:
         self._argv = argv
@@ -43,7 +43,7 @@ class ServerSupervisor:
                 _LOG.warning("the HTTP server is down: %s", error.message)
             state = "restarting" if self.item["state"] == "running" else "failed"
             self.item = {"state": state, "error": error.message, "hints": list(error.hints)}
-            if trio.current_time() - started_at > MAX_RETRY_SECONDS:
+            if trio.current_time() - started_at > MAX_RETRY_SECONDS:  # A long run resets the backoff.
                 delay_seconds = MIN_RETRY_SECONDS
             await trio.sleep(delay_seconds)
             delay_seconds = min(2 * delay_seconds, MAX_RETRY_SECONDS)
@@ -52,7 +52,7 @@ class ServerSupervisor:
         """Run the server until it exits, and return the reason."""
         pipe = subprocess.PIPE
         try:
-            # Its own session keeps Ctrl-C from it, so that the node decides when it stops.
+            # A separate session shields the server from Ctrl-C, so that the node decides when it stops.
             process = await trio.lowlevel.open_process(
                 self._argv, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
             )
@@ -64,7 +64,7 @@ class ServerSupervisor:
             nursery.start_soon(self._read_address, process.stdout, process.pid)
             try:
                 async for last_line in _read_lines(process.stderr):
-                    if not last_line.startswith('{"error"'):
+                    if not last_line.startswith('{"error"'):  # `run` logs the error
                         _LOG.info("%s", last_line)
                 await process.wait()
             finally:
@@ -72,6 +72,7 @@ class ServerSupervisor:
         return parse_server_error(await process.wait(), last_line, "exo node restart")
 
     async def _read_address(self, stream: trio.abc.ReceiveStream, pid: int) -> None:
+        """Mark the server as running, with the address that it prints on stdout as JSON."""
         async for line in _read_lines(stream):
             with suppress(ValueError, TypeError):
                 self.item = json.loads(line) | {"state": "running", "pid": pid}
@@ -79,6 +80,7 @@ class ServerSupervisor:
 
 
 async def _read_lines(stream: trio.abc.ReceiveStream) -> AsyncIterator[str]:
+    """Yield a stream's lines as text. An overlong line discards what is buffered."""
     buffer = LineBuffer(_MAX_LINE_BYTES)
     async for chunk in stream:
         try:
@@ -89,7 +91,7 @@ async def _read_lines(stream: trio.abc.ReceiveStream) -> AsyncIterator[str]:
 
 
 async def _stop(process: trio.Process) -> None:
-    """Wait until the process has exited, so that a restarted node finds the port free."""
+    """Terminate the process, kill it after a timeout, and reap it, so that a restarted node finds the port free."""
     with trio.CancelScope(shield=True):
         process.terminate()
         with trio.move_on_after(STOP_TIMEOUT_SECONDS):

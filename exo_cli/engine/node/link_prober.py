@@ -1,4 +1,8 @@
-"""The I/O of link probing: path probes, greetings, bandwidth tests and TCP counters."""
+"""The I/O of link probing: path probes, greetings, bandwidth tests and TCP counters.
+
+A *path* is one address of a peer, and an *edge* is a measured link in the cluster's topology. A *greeting* shows this
+node to be alive to a peer that misses its heartbeats. A *refusal* names a peer with another protocol version.
+"""
 
 import logging
 import socket
@@ -39,6 +43,7 @@ TRAFFIC_SECONDS = 3.0
 _MAX_CONCURRENT_PROBES = 8
 _CONNECT_SECONDS = 1.5  # allows one SYN retransmission
 _RTT_SAMPLES = 6
+_COUNTERS_RETRY_SECONDS = 3600
 _TRANSPORT_ERRORS = (trio.BrokenResourceError, trio.TooSlowError)
 _LOG = logging.getLogger(__name__)
 
@@ -79,7 +84,7 @@ class LinkProber:
         self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_PROBES)
         self._bandwidth_lock = trio.Lock()  # concurrent transfers would compete for links and the CPU
         self._counters: dict[str, dict[int, TcpCounters]] = {}
-        self._counted_at = self._next_count_at = self._next_beacon_at = float("-inf")
+        self._sampled_at = self._next_sample_at = self._next_beacon_at = float("-inf")
         self._settled = trio.Event()
         self._is_reporting = False
         self._logged_refusals: set[ReportRefusal] = set()
@@ -95,7 +100,7 @@ class LinkProber:
                     self._poll_edges(nursery, trio.current_time())
 
     def _poll_health(self, nursery: trio.Nursery, now: float) -> None:
-        """Start the due probes and report the conditions, whether or not this node is a member."""
+        """Start the due probes, greetings, beacon and traffic sample, and report link faults, even before joining."""
         replica = self._replica
         health = self.health
         health.update(replica.state, replica.facts, replica.membership, replica.sought_addresses, now)
@@ -107,13 +112,13 @@ class LinkProber:
         if now >= self._next_beacon_at and health.needs_beacons:
             self._next_beacon_at = now + GREETING_SECONDS
             self._discovery.send_beacon()
-        if now >= self._next_count_at and (hosts := health.hosts):
-            self._next_count_at = float("inf")  # The count schedules the next one when it ends.
-            nursery.start_soon(self._count_traffic, hosts)
+        if now >= self._next_sample_at and (hosts := health.hosts):
+            self._next_sample_at = float("inf")  # `_sample_traffic` schedules the next sample when it ends.
+            nursery.start_soon(self._sample_traffic, hosts)
         self._report_conditions(health.list_conditions(now))
 
     def _report_conditions(self, conditions: list[Condition]) -> None:
-        """Post the conditions, and journal their changes: a node that cannot reach the master has no other record."""
+        """Post the link conditions, and journal any change, which is the only record if the master is unreachable."""
         self._board.report("links", *conditions)
         keys = {condition.key for condition in conditions}
         if keys != self._journaled_keys:
@@ -122,7 +127,10 @@ class LinkProber:
             self._event_loop.diagnostics.journal.record(LINK_CONDITIONS_ENTRY, **fields)
 
     def _poll_edges(self, nursery: trio.Nursery, now: float) -> None:
-        """Start the due measurements and report the edges that have changed."""
+        """Start the due link measurements, and send changed edges and refusals to the master, one report at a time.
+
+        Wake `measure_all` once every probe has a result and no edge is left to report.
+        """
         state = self._replica.state
         tracker = self._tracker
         for link in tracker.take_due(state, now):
@@ -134,7 +142,7 @@ class LinkProber:
         refusals = set(self._event_loop.network.refusals.values())
         if report or refusals != self._logged_refusals:
             self._is_reporting = True
-            nursery.start_soon(self._send_reports, report)  # a bad link must not delay its own diagnosis
+            nursery.start_soon(self._send_reports, report)  # in the background: a bad link may block it
         if not report and tracker.is_settled and self.health.is_settled:
             self._settled.set()
 
@@ -148,23 +156,24 @@ class LinkProber:
     def is_connected(self) -> bool:
         """Whether this node is master, or a member whose heartbeats and full-size packets reach the master."""
         replica = self._replica
-        state = self._replica.state
+        state = replica.state
         master = replica.membership.peers.get(state.master)
         if replica.is_master:
             return True
         if not replica.is_member or master is None:
             return False
-        # A heartbeat from before this node joined would not list it as unreachable either.
+        # The master's heartbeats list the members that it cannot reach. One from before the join proves nothing.
         is_after_join = master.head >= state.nodes[replica.node_id].since_index
-        has_verdict = is_after_join and master.unreachable_peers is not None
-        is_heard = replica.membership.is_reachable_from(state.master, replica.node_id, trio.current_time())
-        return has_verdict and is_heard and self.health.has_delivered(state.master)
+        has_current_list = is_after_join and master.unreachable_peers is not None
+        reaches_master = replica.membership.is_reachable_from(state.master, replica.node_id, trio.current_time())
+        return has_current_list and reaches_master and self.health.has_delivered(state.master)
 
     async def _report(self, command: Command) -> CommandResult:
         by = By(node=self._replica.node_id)
         return await self._event_loop.submit(Submission(command_id=random_id("x"), by=by, command=command))
 
     async def _report_refusals(self) -> None:
+        """Submit each refusal that is not logged yet, and forget those that have ended."""
         refusals = {*self._event_loop.network.refusals.values()}
         self._logged_refusals &= refusals
         for refusal in refusals - self._logged_refusals:
@@ -184,8 +193,9 @@ class LinkProber:
         self.health.record_beacon(address, trio.current_time(), 1.5 * MAX_BEACON_SECONDS)
 
     async def _probe_path(self, probe: PathProbe) -> None:
+        """Probe one path in a thread and record the sample, which is None if the probe could not be sent."""
         sample = None
-        with suppress(ValueError):  # a peer supplied the address
+        with suppress(ValueError):  # the address came from a peer, and may be invalid
             host, port = split_address(probe.address)
             arguments = host, port + probe.port_offset, probe.handshakes
             sample = await trio.to_thread.run_sync(
@@ -194,38 +204,40 @@ class LinkProber:
         self.health.record(probe, sample, trio.current_time())
 
     async def _greet(self, address: str, greeting: LinkProbe) -> None:
+        """Send a greeting to `address`, and record an answer as a sign of life of that peer."""
         with suppress(trio.BrokenResourceError, trio.TooSlowError, InvalidMessageError):
             response = await self._event_loop.network.request_at(address, greeting, GREETING_SECONDS, data=True)
-            # A node that is still joining has no cluster yet, and is rejected.
+            # While this node is joining, it has no cluster ID and peers reject it, so any response counts.
             if isinstance(response.body, Ack) or not self._replica.is_member:
                 self.health.record_contact(response.source, LinkProbe(address=address), trio.current_time())
 
-    async def _count_traffic(self, hosts: set[str]) -> None:
-        """Record the TCP traffic to each host since the last count, and suspect the links that are lossy or slow."""
+    async def _sample_traffic(self, hosts: set[str]) -> None:
+        """Record the TCP traffic to each host since the last sample, and have lossy or slow links probed."""
         try:
             counters = await trio.to_thread.run_sync(read_tcp_counters, hosts)
         except (OSError, struct.error) as error:
             _LOG.warning("cannot read TCP statistics, so link speeds do not follow traffic: %s", error)
             self._counters = {}
-            self._next_count_at = trio.current_time() + 3600
+            self._next_sample_at = trio.current_time() + _COUNTERS_RETRY_SECONDS
             return
         now = trio.current_time()
         for host in counters.keys() & self._counters.keys():
-            traffic = summarize_traffic(self._counters[host], counters[host], now - self._counted_at)
+            traffic = summarize_traffic(self._counters[host], counters[host], now - self._sampled_at)
             is_slow = traffic.is_saturated and traffic.bytes_per_second < SLOW_BYTES_PER_SECOND
             if traffic.is_retransmitting or is_slow:
                 self.health.suspect(host, now)
             self._tracker.record_traffic(host, traffic, now)
         self._counters = counters
-        self._counted_at = now
-        self._next_count_at = now + TRAFFIC_SECONDS
+        self._sampled_at = now
+        self._next_sample_at = now + TRAFFIC_SECONDS
 
     async def _test(self, link: TrackedLink) -> None:
+        """Measure a link, and give the tracker the measurement or the reason why there is none."""
         result: Measurement | ProbeStatus
         try:
             result = await self._measure(link)
         except _TRANSPORT_ERRORS:
-            result = ProbeStatus.BUSY
+            result = ProbeStatus.BUSY  # the peer's kernel accepted a connection, but its node did not answer
         except (_WrongPeerError, ValueError, socket.gaierror):  # includes an invalid address or response
             result = ProbeStatus.WRONG_PEER
         except OSError:
@@ -248,7 +260,7 @@ class LinkProber:
             handshake = min(first_handshake, await self._connect(link, _RTT_SAMPLES))
         endpoints = self._replica.facts.endpoints
         interface = next((entry.interface for entry in endpoints if entry.host == handshake.local_host), None)
-        blocked_port = None if bytes_per_second else offer.port
+        blocked_port = None if bytes_per_second else offer.port  # no rate means that the test's port is unreachable
         return Measurement(round(handshake.seconds, 6), bytes_per_second, interface, blocked_port)
 
     async def _connect(self, link: TrackedLink, count: int = 1) -> _Handshake:

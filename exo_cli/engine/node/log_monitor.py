@@ -24,7 +24,7 @@ _UNRELATED_ERRORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 
 
 def probe_directory(directory: Path, size_bytes: int) -> str:
-    """Write a temporary file, and return why that failed or "". It is never synced, so it need not reach the disk."""
+    """Write an unsynced temporary file, which need not reach the disk. Return the error as text, or "" on success."""
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.write(os.urandom(size_bytes))  # A compressing file system would store zeros in no space.
@@ -50,16 +50,17 @@ class LogMonitor:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._report_hang)
                 size_bytes = RECOVERY_PROBE_BYTES if self._problem else PROBE_BYTES
-                error = await trio.to_thread.run_sync(
+                probe_error = await trio.to_thread.run_sync(
                     probe_directory, self._directory, size_bytes, abandon_on_cancel=True
                 )
                 nursery.cancel_scope.cancel()
             is_recent = trio.current_time() - self._event_loop.write_failed_at <= WRITE_ERROR_SECONDS
             append_error = self._event_loop.write_error if is_recent else ""
-            self._report(error or append_error)
+            self._report(probe_error or append_error)
 
     async def _report_hang(self) -> None:
-        # Separate sleeps count a suspension of this process as one interval.
+        """Report the disk as hung, unless the probe returns and cancels this task first."""
+        # With separate sleeps, a suspension of this process counts as only one interval.
         for _ in range(HUNG_AFTER_INTERVALS):
             await trio.sleep(PROBE_INTERVAL_SECONDS)
         self._report("the disk does not respond")

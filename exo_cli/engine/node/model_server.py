@@ -1,6 +1,7 @@
 """The serving side of peer-to-peer model transfer: cards, inventories, checksums and file chunks.
 
-Peers name a model and a revision, never a path. Only stored models and placed local models are served.
+Peers name a model and a revision, never a path. Only stored models and placed local models are served. The revision
+of a local model is the digest of its files, which *pinning* computes.
 """
 
 import logging
@@ -87,7 +88,11 @@ class ModelServer:
                 return await self._get_chunk(source, body)
 
     def rank_checksums(self, instance: Instance) -> dict[str, str]:
-        """Return the SHA-256 of the config and weight files as this rank knows them, including those it lacks."""
+        """Return the SHA-256 of the config and of each weight file, by name, for comparison with other ranks.
+
+        A weight file's checksum comes from the manifest if possible, which covers files that this rank lacks. The
+        others come from hashing local files. The result is empty if this node has no shard or no copy.
+        """
         shard = instance.shard_on_node(self._node_id)
         checksums = dict[str, str]()
         if shard is None:
@@ -120,17 +125,18 @@ class ModelServer:
         return ModelCardResponse(card=card)
 
     async def _get_inventory(self, source: str, request: GetModelInventory) -> ModelInventory:
-        """Tell a peer which bytes of a model this node has, and what it is downloading.
+        """Tell a peer how many bytes of each model file this node has (`here`), and its download status (`doing`).
 
-        Unhashed files are hashed first. If that takes a while, the response gives only its progress.
+        Unhashed files are hashed first. If that takes a while, the response gives only the hashing progress.
         """
         key = (request.model_id, request.commit)
         coordinator = self._coordinators.get(key)
         activity = coordinator.status if coordinator else "nothing"
         layers = coordinator.layers if coordinator else None
         layer_range = (layers.start, layers.stop) if layers else None
-        if coordinator and request.waits:
+        if coordinator and request.waits:  # The peer, too, is waiting to download this model.
             coordinator.record_request(source)
+
         hashed_bytes = 0
 
         def on_progress(read_bytes: int, _total_bytes: int) -> None:
@@ -150,7 +156,10 @@ class ModelServer:
         return ModelInventory(doing=activity, layers=layer_range, manifest=reader.manifest_json, here=sizes)
 
     async def _get_chunk(self, source: str, request: GetFileChunk) -> FileChunk:
-        """Read a chunk. Its delay keeps all uploads together within a fraction of the link speed, if that is known."""
+        """Read a chunk of a model file for a peer, and tell the peer how long to wait before its next request.
+
+        The waits keep all uploads together within `MAX_LINK_FRACTION` of the link speed, if that is known.
+        """
         received_at = trio.current_time()
         key = (request.model_id, request.commit)
         reader = self._sources.get(key)
@@ -159,10 +168,11 @@ class ModelServer:
         if reader is None:
             return FileChunk()
         content = await trio.to_thread.run_sync(reader.read, request.file, request.start)
+
         local_node = self._state().nodes.get(self._node_id)
         edge = best_link(self._state(), source, self._node_id)
         if local_node and edge and not edge.is_broken and edge.address not in local_node.facts.addresses:
-            return FileChunk(content=content)  # heartbeats have another link
+            return FileChunk(content=content)  # This link is not the advertised one, so heartbeats need no room on it.
         if local_node and (megabits := local_node.facts.link_megabits):
             bytes_per_second = megabits * 1e6 / 8 * MAX_LINK_FRACTION
             self._next_upload_at = max(received_at, self._next_upload_at) + len(content) / bytes_per_second
@@ -170,12 +180,15 @@ class ModelServer:
         return FileChunk(content=content, wait_seconds=min(MAX_THROTTLE_SECONDS, max(0.0, delay_seconds)))
 
     async def _open(self, key: ModelKey) -> tuple[TransferSource | None, list[Path]]:
-        """Return a reader for this node's copy of a model, and the files that it could offer after hashing them."""
+        """Open and cache a reader for this node's copy of a model.
+
+        Return the reader, or None if no copy can be served, and the files that must be hashed before they are offered.
+        """
         placed = (part.model_card for instance in desired_instances(self._state()) for part in instance.components)
         cards = [*self._offered.values(), *placed]
-        card = next((card for card in cards if (card.model_id, card.digest) == key), None)
+        pinned_card = next((card for card in cards if (card.model_id, card.digest) == key), None)
         self._sources.pop(key, None)
-        open_copy = partial(self._open_pinned, card) if card else partial(self._open_commit, *key)
+        open_copy = partial(self._open_pinned, pinned_card) if pinned_card else partial(self._open_commit, *key)
         try:
             reader, unhashed = await trio.to_thread.run_sync(open_copy)
         except (OSError, ValueError) as error:
@@ -186,31 +199,38 @@ class ModelServer:
         return reader, unhashed
 
     def _open_pinned(self, card: ModelCard) -> tuple[TransferSource | None, list[Path]]:
-        """Open a model that has a digest: its original if this node has that, and otherwise its replica."""
+        """Open a local model: the user's original files if they match the digest, or else the copy from a peer.
+
+        Return the reader or None, and any unverified files that hashing may show to be the original.
+        """
         pinned = self._store.pinned
         if original := pinned.find_original(card):
             return ExternalSource(*original), []
         folder, manifest = pinned.replica(card)
-        files = [file for candidate in pinned.candidates(card).values() for file in candidate.values()]
-        is_hashed = all(map(self._store.checksums.get, files))
+        candidate_files = [file for candidate in pinned.candidates(card).values() for file in candidate.values()]
+        is_hashed = all(map(self._store.checksums.get, candidate_files))
         reader = TransferSource(folder, manifest) if manifest else None
-        unhashed = [] if is_hashed else files
+        unhashed = [] if is_hashed else candidate_files
         return reader, unhashed
 
     def _open_commit(self, name: str, commit: str) -> tuple[TransferSource | None, list[Path]]:
-        """Open a hub commit: a complete, undamaged copy outside exo's folders, and otherwise exo's own download."""
+        """Open a hub commit: a complete, undamaged copy outside exo's folders, or else exo's own download.
+
+        Return the reader, or None if there is neither, and the files that have no checksum yet.
+        """
         checksums = self._store.checksums
         own_folders = self._store.own_folders(name)
         folder = self._store.complete_folder(name, commit)
         if folder and folder not in own_folders:
             repository = resolve_short_name(name).partition("@")[0]
-            external = integrity.describe_folder(folder, repository, commit, code=True)
-            files = {file: folder / file for file in external.files}
+            external_manifest = integrity.describe_folder(folder, repository, commit, code=True)
+            files = {file: folder / file for file in external_manifest.files}
             metadata = [path for file, path in files.items() if not is_weight_file(file)]
             # An edited file would put a size in the manifest that the hub's file does not have.
-            if not integrity.find_damaged(checksums, folder, external, metadata):
-                external = integrity.fill_checksums(checksums, folder, external, save=False)
-                return ExternalSource(folder, external, files), integrity.unhashed_files(folder, external)
+            if not integrity.find_damaged(checksums, folder, external_manifest, metadata):
+                external_manifest = integrity.fill_checksums(checksums, folder, external_manifest, save=False)
+                reader = ExternalSource(folder, external_manifest, files)
+                return reader, integrity.unhashed_files(folder, external_manifest)
         for folder in own_folders:
             manifest = read_manifest(folder)
             if manifest and manifest.commit == commit:

@@ -1,6 +1,7 @@
 """A model store that works with its peers: it downloads from the cluster first, and from the hub only the rest.
 
-`model_server` is the serving side of a transfer and `peer_download` the receiving side.
+`model_server` is the serving side of a transfer and `peer_download` the receiving side. A *card* is a model's metadata.
+A local model has no hub commit: it is *pinned* to the `digest` of its files, and `origin` is the node that supplied it.
 """
 
 import logging
@@ -78,7 +79,10 @@ class SharingStore(ModelStore):
     # Metadata
 
     async def _remote_card(self, name: str) -> ModelCard:
-        """Ask the hub, which knows the latest commit, and ask peers too once it has failed or is slow."""
+        """Return a model's card from the hub or a peer, whichever answers first. If both fail, raise the hub's error.
+
+        The hub knows the latest commit, so peers are asked only once it has failed or used up its head start.
+        """
         cards = list[ModelCard]()
         errors = list[ExoError]()
         hub_failed = trio.Event()
@@ -90,7 +94,7 @@ class SharingStore(ModelStore):
             except ExoError as error:
                 errors.append(error)
                 hub_failed.set()
-                await trio.sleep_forever()
+                await trio.sleep_forever()  # Let the peers answer.
 
         async def ask_peers() -> None:
             with trio.move_on_after(HUB_HEAD_START_SECONDS):
@@ -98,7 +102,7 @@ class SharingStore(ModelStore):
             if card := await self._peer_card(name):
                 cards.append(card)
             else:
-                await hub_failed.wait()
+                await hub_failed.wait()  # The hub may still answer.
 
         await run_with_background(ask_hub, ask_peers)  # Ends as soon as either returns.
         if not cards:
@@ -106,7 +110,7 @@ class SharingStore(ModelStore):
         return cards[0]
 
     async def _peer_card(self, name: str) -> ModelCard | None:
-        """Return a peer's card for `name`, preferring a revision that is already placed."""
+        """Return a peer's card for `name`, preferring a placed revision, or None. Raises if a peer is still hashing."""
         request = GetModelCard(model_id=name)
         seconds = HASH_WAIT_SECONDS + QUERY_TIMEOUT_SECONDS
         responses = await query_peers(self._request_peer, self._peer_addresses(), request, seconds)
@@ -114,9 +118,9 @@ class SharingStore(ModelStore):
         offered_cards = (offer.card for offer in offers.values())
         cards = [card for card in offered_cards if card and card.model_id == name and card.revision]
         if cards:
-            placed = {instance.model_card.revision for instance in self._state().instances.values()}
+            placed_revisions = {instance.model_card.revision for instance in self._state().instances.values()}
             _LOG.info("using the metadata of %s from a peer", name)
-            return max(cards, key=lambda card: card.revision in placed)
+            return max(cards, key=lambda card: card.revision in placed_revisions)
         for node_id, offer in offers.items():
             if offer.hashing:
                 raise hashing_error(f"{offer.hashing} on {self._node_name(node_id)}")
@@ -153,12 +157,12 @@ class SharingStore(ModelStore):
         if card.digest:
             return  # Every rank checks its files against the digest.
         own = await trio.to_thread.run_sync(self._server.rank_checksums, instance)
-        ranks = {
+        addresses = {
             node_id: address for node_id, address in self._peer_addresses().items() if node_id in instance.node_ids
         }
-        responses = await query_peers(self._request_peer, ranks, GetChecksums(instance_id=instance.instance_id))
-        if silent := ranks.keys() - responses.keys():
-            _LOG.warning("cannot compare the files of %s with %s", card.model_id, ", ".join(sorted(silent)))
+        responses = await query_peers(self._request_peer, addresses, GetChecksums(instance_id=instance.instance_id))
+        if unreachable := addresses.keys() - responses.keys():
+            _LOG.warning("cannot compare the files of %s with %s", card.model_id, ", ".join(sorted(unreachable)))
         for node_id, response in responses.items():
             theirs = response.files if isinstance(response, Checksums) else {}
             differing = [name for name, checksum in own.items() if name in theirs and theirs[name] != checksum]
@@ -187,7 +191,7 @@ class SharingStore(ModelStore):
             on_progress(downloaded_bytes, total_bytes)
             await trio.sleep(_POLL_SECONDS)
         started_at = trio.current_time()
-        is_offline = self.is_offline or card.digest is not None
+        is_offline = self.is_offline or card.digest is not None  # The hub cannot supply a local model.
         coordinator = self._coordinators[key] = DownloadCoordinator(
             self._node_id, started_at, is_offline=is_offline, layers=layers, link_rate=self._link_rate
         )
@@ -197,13 +201,14 @@ class SharingStore(ModelStore):
                 await PeerDownloader(
                     self, card, need, coordinator, self._request_peer, self._peer_addresses, on_progress
                 ).run()
+                # Tell peers whether this node now downloads the rest from the hub.
                 coordinator.status = "nothing" if is_offline else "fetching"
             return await super().fetch(card, on_progress, layers)
         finally:
             del self._coordinators[key]
 
     async def _find_fault(self, card: ModelCard) -> FileFault | None:
-        """Only the node that supplied a model is expected to have it at its path."""
+        """Return what is wrong with a local model's files, or None. A missing file counts only on its origin."""
         fault = await super()._find_fault(card)
         if fault and fault.cause is FailureCause.FILE_MISSING and card.origin != self._node_id:
             return None
@@ -216,6 +221,8 @@ class SharingStore(ModelStore):
         hint = Hint(f"exo delete {quote(card.model_id)}", "then place it again")
         if card.origin == self._node_id:
             return "no peer has a copy", hint, True
+
+        # Ask the node that supplied the model, if it is still a member.
         origin = {node_id: address for node_id, address in self._peer_addresses().items() if node_id == card.origin}
         request = GetModelInventory(model_id=card.model_id, commit=card.digest or "", waits=False)
         responses = await query_peers(self._request_peer, origin, request)
@@ -224,7 +231,7 @@ class SharingStore(ModelStore):
             if not isinstance(response, ModelInventory):
                 return f"{host} was started with --no-share", manual_copy_hint(card), True
             if response.doing != "nothing":
-                break
+                break  # It is still hashing or downloading the files, so a retry may succeed.
             if (manifest := parse_manifest(response.manifest)) is None:
                 return f"the files on {host} have changed or cannot be shared", hint, True
             withheld = [name for name, size in manifest.files.items() if response.here.get(name) != size]

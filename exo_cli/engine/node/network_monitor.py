@@ -24,7 +24,7 @@ from exo_cli.engine.node.event_loop import EventLoop
 
 POLL_SECONDS = 0.5
 ISOLATED_POLLS = 6
-"""How many polls in a row no peer must hear the node before it gives up an address that it still has."""
+"""After this many polls in a row at which no peer can reach the node, it may give up an address that it still has."""
 _LOG = logging.getLogger(__name__)
 
 
@@ -42,8 +42,8 @@ def choose_host(current: str, peer_addresses: Sequence[str], *, is_isolated: boo
         return bool(ip) and not is_loopback(ip) and not switches_to_ipv6
 
     source_ips = (source_ip(address_host(address)) for address in peer_addresses)
-    routes = list(filter(is_usable, source_ips))
-    candidates = sort_hosts(routes) or list(filter(is_usable, [default_host()]))
+    route_ips = list(filter(is_usable, source_ips))
+    candidates = sort_hosts(route_ips) or list(filter(is_usable, [default_host()]))
     if current in candidates or not candidates:
         return current
     return candidates[0]
@@ -62,6 +62,7 @@ class NetworkMonitor:
         self._isolated_polls = 0
 
     async def run(self) -> None:
+        """Reconnect after a suspend, announce changed addresses by beacon, and keep the advertised address usable."""
         while True:
             before = self._event_loop.now()
             await trio.sleep(POLL_SECONDS)
@@ -77,7 +78,7 @@ class NetworkMonitor:
                     await self._check_address()
 
     async def _check_address(self) -> None:
-        """Advertise another address if the current one is gone, is useless, or has reached no peer for a while."""
+        """Advertise another address if the current one is gone, or some or all peers cannot reach it."""
         replica = self._event_loop.replica
         now = trio.current_time()
         is_reachable = replica.is_member and any(
@@ -86,20 +87,22 @@ class NetworkMonitor:
         self._isolated_polls = 0 if is_reachable else self._isolated_polls + 1
         is_isolated = self._isolated_polls == ISOLATED_POLLS
         if is_isolated:
-            self._isolated_polls = 0
-        current, port = split_address(self._address)
+            self._isolated_polls = 0  # Give the next address as many polls.
+
+        current_host, port = split_address(self._address)
         peers = [address for address in self._discovery.peer_addresses if not leads_to_self(address, self._address)]
-        host = self._find_better_host() or choose_host(current, peers, is_isolated=is_isolated)
-        if host != current:
+        host = self._find_better_host() or choose_host(current_host, peers, is_isolated=is_isolated)
+        if host != current_host:
             self._address = join_address(host, port)
             self._reconnect()
             await self._event_loop.enqueue(AddressChanged(self._address))
 
     def _find_better_host(self) -> str | None:
-        """Return a local IP that all peers reach, if the measured links show that the advertised one is useless."""
+        """Return a local IP that all peers reach if some peer has never reached the advertised one, or else None."""
         state = self._event_loop.replica.state
         node_id = self._event_loop.replica.node_id
         better = find_better_address(state, node_id)
+        # The measurements apply only if the state already has the current address.
         if better is None or self._address not in state.nodes[node_id].facts.addresses:
             return None
         host = address_host(better)

@@ -92,7 +92,9 @@ TICK_SECONDS = 0.25
 def run_node(
     options: NodeOptions, on_ready: Callable[[rpc.Node], None] | None = None, given_options: JsonObject | None = None
 ) -> None:
-    """Lock the home directory and run a node until it is stopped. A restart with `given_options` replaces the process.
+    """Lock the home directory and run a node until it is stopped. If a restart was requested, exec the new node.
+
+    `given_options` are the options that the user set, now or in an earlier run (`system/home/remembered_options.py`).
 
     Raises:
         ExoError: the home directory or ports are in use, or the event log is corrupt.
@@ -133,7 +135,7 @@ class Node:
         on_ready: Callable[[rpc.Node], None] | None,
         given_options: JsonObject | None = None,
     ) -> None:
-        """`given_options` are the typed or remembered ones among `options`; see `system/home/remembered_options.py`."""
+        """Create the parts that need no event loop. See `run_node` for `given_options`."""
         self.options = options
         self.paths = paths
         self._on_ready = on_ready
@@ -166,9 +168,9 @@ class Node:
         """Open the log and transport, serve until a stop is requested, then shut down in order."""
         self.output = stack.enter_context(closing(NodeLogFile(self.paths.output(solo=self.options.solo))))
         await kill_orphaned_runners(read_home_id(self.paths))
-        shutil.rmtree(self.paths.runner_sockets, ignore_errors=True)  # A power cut leaves them.
-        directory = None if self.options.solo else self.paths.log
-        log, state = open_log(directory, self.node_id, fsync=self.options.fsync)
+        shutil.rmtree(self.paths.runner_sockets, ignore_errors=True)  # Stale sockets survive a power cut.
+        log_dir = None if self.options.solo else self.paths.log
+        log, state = open_log(log_dir, self.node_id, fsync=self.options.fsync)
         stack.callback(self._close_log, log)
         journal = Journal(self.paths.journal)
         stack.callback(journal.close)
@@ -178,8 +180,8 @@ class Node:
             facts = await self._facts_probe.probe(address)
             self.replica = create_replica(self.node_id, address, facts, state, self.options.peers, self.paths)
             recorder = None
-            if (file := self.options.record) is not None:
-                recorder = stack.enter_context(closing(Recorder(file, self.replica, self.options.peers)))
+            if self.options.record is not None:
+                recorder = stack.enter_context(closing(Recorder(self.options.record, self.replica, self.options.peers)))
             await self._serve(log, journal, recorder)
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 2.0):
@@ -191,7 +193,7 @@ class Node:
     async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
         """Start the event loop and all services, and shut them down once a stop is requested."""
         environment = partial(runner_environment, self.options, self.paths)
-        await trio.to_thread.run_sync(environment)  # The first runner should not wait for OpenBLAS.
+        await trio.to_thread.run_sync(environment)  # Set up OpenBLAS now, so that the first runner need not wait.
         command = await trio.to_thread.run_sync(runner_command, self.options, self.paths)
         async with trio.open_nursery() as self._nursery:
             self.event_loop = EventLoop(
@@ -217,7 +219,7 @@ class Node:
             self._nursery.cancel_scope.cancel()
 
     def _create_data_plane(self, host: ProcessHost) -> None:
-        """Create the request manager, and the executor with its downloads and runners."""
+        """Create the request manager, the download manager and the executor, and start the runners' monitors."""
         nursery = self._nursery
         enqueue = self.event_loop.enqueue
         self.requests = RequestManager(self.node_id, enqueue, self._request_data, lambda: self.state, nursery)
@@ -286,11 +288,12 @@ class Node:
             nursery.start_soon(run_monitor, monitor)
 
     def _list_member_names(self) -> dict[str, str]:
-        """Map the IDs of current and lost members to their names. An outdated client is a problem only for itself."""
+        """Map current and lost members' IDs to their names, except clients, whose outdated version harms only them."""
         members = {key: node.facts.name for key, node in self.state.nodes.items() if not node.facts.is_client}
         return self.discovery.known_peers.missed_names | members
 
     async def _tick(self) -> None:
+        """Send the replica its timer tick and do the periodic housekeeping, every `TICK_SECONDS`."""
         while True:
             self.replica.context.open_streams = self.open_streams
             await self.condition_board.flush(self.event_loop.enqueue)
@@ -303,6 +306,7 @@ class Node:
             await trio.sleep(TICK_SECONDS)
 
     def _execute(self, action: Action | CancelDownload | EndTask) -> None:
+        """Start an action of the replica. A stopping node only ends tasks and shuts down runners."""
         if isinstance(action, EndTask):
             self._nursery.start_soon(self.requests.abort, action)
         elif not self._stop.requested.is_set() or action.type == "Shutdown":
@@ -378,12 +382,12 @@ class Node:
         return self.executor.pids
 
     def list_conditions(self) -> list[Condition]:
-        """Return the impairments that this node or its peers observe."""
+        """Return the impairments that the replica knows of, plus local ones that have not reached it yet."""
         known = self.replica.list_conditions(trio.current_time())
-        # A disk that hangs blocks the event loop, so the replica never hears of it.
-        keys = {condition.key for condition in known}
-        local = (condition for condition in self.condition_board.conditions if condition.key not in keys)
-        relevant = self.replica.context.conditions.without_clients(local, self.state)
+        known_keys = {condition.key for condition in known}
+        # A hung disk blocks the event loop, so its condition never reaches the replica.
+        local_only = (condition for condition in self.condition_board.conditions if condition.key not in known_keys)
+        relevant = self.replica.context.conditions.without_clients(local_only, self.state)
         return [*known, *(name_hosts(condition, self.state) for condition in relevant)]
 
     def request_stop(self) -> None:

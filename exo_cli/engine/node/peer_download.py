@@ -127,7 +127,7 @@ class PeerDownloader:
     async def _run_rounds(self) -> None:
         """In each round, ask the peers what they have, and then download it, wait, or leave the rest to the hub."""
         while addresses := self.addresses():
-            local_sizes = await trio.to_thread.run_sync(self._local_sizes)
+            local_sizes = await trio.to_thread.run_sync(self._read_local_sizes)
             if self._needed_manifest is not None and not self._missing_files(local_sizes):
                 return
             self.coordinator.begin_round()
@@ -136,8 +136,8 @@ class PeerDownloader:
                 return
             # No await between here and the decision, so that it reflects these responses.
             now = trio.current_time()
-            offers = {node_id: self._parse_offer(response, local_sizes) for node_id, response in responses.items()}
-            self.coordinator.update_inventories(offers, now)
+            inventories = {node_id: self._process_inventory(body, local_sizes) for node_id, body in responses.items()}
+            self.coordinator.update_inventories(inventories, now)
             if self._select_sources(local_sizes):
                 local_sizes = await self._download_files(addresses)
             else:
@@ -147,8 +147,8 @@ class PeerDownloader:
             if self._needed_manifest is None or self._missing_files(local_sizes):
                 await trio.sleep(len(addresses) / _QUERIES_PER_SECOND)
 
-    def _local_sizes(self) -> Mapping[str, int]:
-        """Return the downloaded bytes per file; empty until the manifest is known."""
+    def _read_local_sizes(self) -> Mapping[str, int]:
+        """Return the downloaded bytes per file, adopting the manifest on disk if any. Empty without a manifest."""
         if self._transfer is not None:
             return self._transfer.offsets
         directory = self.store.download_folder(self.card)
@@ -157,14 +157,17 @@ class PeerDownloader:
         return resume_offsets(directory, self._needed_manifest) if self._needed_manifest else {}
 
     def _accept_manifest(self, manifest: Manifest) -> bool:
-        """Return whether a manifest matches the card's revision, adopting the first one that does."""
+        """Adopt a manifest if it is the first usable one of the card's model and revision.
+
+        Return True if it matches the card and some manifest has been adopted, now or earlier.
+        """
         repository = resolve_short_name(self.card.model_id).partition("@")[0]
         is_same_model = (
             has_digest(manifest, self.card.digest) if self.card.digest else manifest.repository == repository
         )
         if not is_same_model or manifest.commit != self.card.revision:
             return False
-        # A download without the projector can still supply the weights.
+        # A manifest that lacks a needed vision projector is not adopted, but its peer can still supply the weights.
         if self._full_manifest is None and (manifest.projector_file or not self.need.projector):
             self._needed_manifest = manifest.select(self.need)
             self._full_manifest = manifest
@@ -179,6 +182,7 @@ class PeerDownloader:
     # Peer queries
 
     async def _query_peers(self, addresses: Mapping[str, str]) -> dict[str, ModelInventory]:
+        """Ask the peers which files of the model they have. Return their inventories by node ID."""
         assert self.card.revision is not None, "only models with a commit or digest are shared"
         request = GetModelInventory(
             model_id=self.card.model_id, commit=self.card.revision, waits=self.coordinator.status == "waiting"
@@ -186,8 +190,12 @@ class PeerDownloader:
         responses = await query_peers(self.request_peer, addresses, request)
         return {node_id: response for node_id, response in responses.items() if isinstance(response, ModelInventory)}
 
-    def _parse_offer(self, response: ModelInventory, local_sizes: Mapping[str, int]) -> PeerInventory:
-        """Convert a peer's inventory to an offer. Unneeded files are included, as their growth shows progress."""
+    def _process_inventory(self, response: ModelInventory, local_sizes: Mapping[str, int]) -> PeerInventory:
+        """Convert a peer's response for the coordinator, and adopt any manifest or checksums that this node lacks.
+
+        `response.doing` is the peer's download status, and `response.here` its bytes per file. Files that this node
+        does not need are included, because their growth shows that the peer makes progress.
+        """
         peer_manifest = parse_manifest(response.manifest)
         if peer_manifest is None or not self._accept_manifest(peer_manifest):
             return PeerInventory(response.doing, {}, progress_bytes=response.hashed_bytes or 0)
@@ -197,7 +205,8 @@ class PeerDownloader:
         if merged != self._full_manifest:
             self._needed_manifest = merged.select(self.need)
             self._full_manifest = merged
-            self._close_transfer()
+            self._close_transfer()  # The next download reopens it with the new checksums.
+
         needed_files = None
         if response.doing != "nothing":  # a peer's needs are unknown until it starts
             peer_layers = range(*response.layers) if response.layers else None
@@ -224,14 +233,14 @@ class PeerDownloader:
         return sources
 
     async def _download_files(self, addresses: Mapping[str, str]) -> Mapping[str, int]:
-        """Download the offered files and return the new local sizes."""
+        """Download each missing file from its best source, and return the new local size of each file."""
         assert self._full_manifest is not None, "sources imply a manifest"
         assert self._needed_manifest is not None, "sources imply a manifest"
         if self._transfer is None:
             directory = self.store.download_folder(self.card)
-            seed = self.store.pinned.link_unchanged_files if self.card.digest else None
+            link_local_files = self.store.pinned.link_unchanged_files if self.card.digest else None
             self._transfer = await trio.to_thread.run_sync(
-                TransferSink, directory, self._full_manifest, self.need, seed
+                TransferSink, directory, self._full_manifest, self.need, link_local_files
             )
             _LOG.info("downloading available files of %s from peers", self.card.model_id)
         for file, (node_id, offered_bytes) in self._select_sources(self._transfer.offsets).items():
@@ -254,7 +263,7 @@ class PeerDownloader:
             try:
                 response = await self.request_peer(address, request, PIECE_TIMEOUT_SECONDS)
             except (trio.BrokenResourceError, trio.TooSlowError):
-                return start > initial_bytes
+                return start > initial_bytes  # A peer that sent some data before the link failed is not blamed.
             received_at = trio.current_time()
             expected_bytes = min(TRANSFER_CHUNK_BYTES, offered_bytes - start)
             if not isinstance(response, FileChunk) or len(response.content) < expected_bytes:
@@ -262,5 +271,5 @@ class PeerDownloader:
             if not await trio.to_thread.run_sync(transfer.append, file, response.content):
                 return False
             self.on_progress(sum(transfer.offsets.values()), manifest.total_bytes)
-            await trio.sleep_until(received_at + response.wait_seconds)
+            await trio.sleep_until(received_at + response.wait_seconds)  # The sender sets the pace.
         return True

@@ -73,6 +73,7 @@ class PeerNetwork:
         return envelope if is_new else None
 
     def record_refusal(self, node_id: str, protocol: int) -> None:
+        """Remember that a peer was refused for its protocol version. Invalid and excess entries are ignored."""
         if node_id in self.refusals or len(self.refusals) < _MAX_REFUSALS:
             with suppress(ValidationError):
                 self.refusals[node_id] = ReportRefusal(
@@ -81,14 +82,19 @@ class PeerNetwork:
                 self._refused_at[node_id] = trio.current_time()
 
     def _decode(self, payload: bytes) -> Envelope:
-        """Decode an envelope. Record a sender of another protocol, and forget one that now publishes in this one."""
+        """Decode an envelope, and update `refusals`. Raises InvalidMessageError.
+
+        A sender of another protocol version is added. It is removed once it publishes a message in this version.
+        """
         try:
             envelope = decode_peer_envelope(payload)
         except InvalidMessageError as error:
             if error.sender:
                 self.record_refusal(*error.sender)
             raise
-        if envelope.sequence is not None:  # a newer node answers requests in this node's version
+        # A response proves nothing, because a newer node answers requests in this node's version.
+        is_published = envelope.sequence is not None
+        if is_published:
             self.refusals.pop(envelope.source, None)
             self._refused_at.pop(envelope.source, None)
         return envelope
@@ -110,18 +116,23 @@ class PeerNetwork:
         candidates = self.routes.candidates(self._replica.state, self._replica.node_id, name, message)
         if not candidates:
             raise trio.BrokenResourceError("this is the node's own address")
-        if candidates != [name] and is_idempotent(message):
+        has_other_links = candidates != [name]
+        if has_other_links and is_idempotent(message):
             with trio.fail_after(seconds):
                 return await self._hedge(name, candidates, message, seconds, data)
         address = self.routes.select(name, candidates, trio.current_time())[0]
         return await self.request_at(address, message, seconds, data=data)
 
     async def _hedge(self, name: str, candidates: list[str], message: Message, seconds: float, data: bool) -> Envelope:
-        """Repeat a request on another link whenever its link fails or goes silent, and return the first response."""
+        """Send a hedged request: retry on another link whenever one fails or goes silent. Return the first response.
+
+        `name` is the peer's advertised address, and `candidates` are the addresses of its links. If all attempts fail,
+        raise an InvalidMessageError if there was one, or else the error of the best link.
+        """
         started = set[str]()
         responses = list[Envelope]()
         errors = dict[str, Exception]()
-        owner = self.routes.owner(name)
+        peer_id = self.routes.owner(name)
 
         async def attempt(address: str, scope: trio.CancelScope) -> None:
             """Try one link, and cancel `scope` once there is a response or all links have failed."""
@@ -135,7 +146,7 @@ class PeerNetwork:
             ) as error:
                 errors[address] = error
             else:
-                if address == name or response.source == owner:
+                if address == name or response.source == peer_id:
                     responses.append(response)
                 else:
                     errors[address] = trio.BrokenResourceError(f"another node answers at {address}")
@@ -152,6 +163,6 @@ class PeerNetwork:
             nursery.cancel_scope.cancel()
         if responses:
             return responses[0]
-        mismatches = (error for error in errors.values() if isinstance(error, InvalidMessageError))
+        invalid_responses = (error for error in errors.values() if isinstance(error, InvalidMessageError))
         first_error = next(errors[address] for address in candidates if address in errors)
-        raise next(mismatches, first_error)
+        raise next(invalid_responses, first_error)

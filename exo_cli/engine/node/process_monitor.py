@@ -22,7 +22,7 @@ _LOG = logging.getLogger(__name__)
 
 
 async def kill_orphaned_runners(home_id: str | None) -> None:
-    """End the runners that earlier nodes of this home left. The caller holds the home lock and has no runner yet."""
+    """Kill the runners left by earlier nodes of this home directory. The caller holds the lock and has no runners."""
     # Reading the environment of a process that is stuck in the kernel can block.
     with trio.move_on_after(2 * _EXIT_SECONDS):
         orphans = await trio.to_thread.run_sync(list_marked_processes, home_id, abandon_on_cancel=True)
@@ -33,7 +33,7 @@ async def kill_orphaned_runners(home_id: str | None) -> None:
 
 def find_mismatches(state: State, node_id: str, pids: Mapping[str, int]) -> Iterator[tuple[ConditionKind, str, str]]:
     """Yield the kind, runner ID and detail of each difference between the state and a node's supervised processes."""
-    paused = set[str]()
+    paused = set[str]()  # These runners have left the state, but stay loaded while their lost node may return.
     for placement in state.pending_placements.values():
         if placement.is_paused:
             paused.update(placement.instance.runner_ids)
@@ -76,7 +76,10 @@ class ProcessMonitor:
         self._board.report("processes", *(found[key] for key in found if self._counts[key] >= CHECKS_TO_REPORT))
 
     async def _kill_strays(self) -> None:
-        """Kill the processes that two scans found without a supervisor. One scan may see a runner that is starting."""
+        """Kill the strays (processes of no supervised runner) that two scans in a row have found.
+
+        A single scan may see a runner that is starting. A scan runs only if the runners changed or a stray remains.
+        """
         pids = dict(self._runner_pids())
         if pids == self._scanned_pids and not self._strays:
             return
@@ -88,6 +91,7 @@ class ProcessMonitor:
         kill_processes(stray for stray in self._strays if stray.process in previous)
 
     def _list_conditions(self) -> Iterator[Condition]:
+        """Yield a condition for each stray and, if the state is current, for each runner that disagrees with it."""
         replica = self._replica
         for stray in self._strays:
             detail = f"pid {stray.process.pid} does not exit after SIGKILL"
@@ -97,5 +101,5 @@ class ProcessMonitor:
         queued = (submission.command for submission in replica.follower.outbox)
         unlogged = {command.runner_id for command in queued if isinstance(command, ReportRunner)}
         for kind, runner_id, detail in find_mismatches(replica.state, replica.node_id, self._runner_pids()):
-            if runner_id not in unlogged:  # Otherwise the fault is the link to the master, not the runner.
+            if runner_id not in unlogged:  # A status that is still queued means a bad link to the master instead.
                 yield self._board.build(kind, detail, subject=runner_id)

@@ -92,20 +92,22 @@ class Recorder:
                 file.close()
 
     def _run_and_record(self, event: StepInput, now: Now, run_step: Callable[[], Effects]) -> Effects:
-        streams = self._replica.context.open_streams
+        """Run one replica step, and record its input with its effects or its exception."""
+        n_streams = self._replica.context.open_streams
         try:
             effects = run_step()
         except Exception as error:
-            self._write_step(event, now, streams, partial(serialize_exception, error))
+            self._write_step(event, now, n_streams, partial(serialize_exception, error))
             raise
-        self._write_step(event, now, streams, partial(serialize_effects, effects, self._tokens))
+        self._write_step(event, now, n_streams, partial(serialize_effects, effects, self._tokens))
         return effects
 
-    def _write_step(self, event: StepInput, now: Now, streams: int, encode_outcome: Callable[[], JsonObject]) -> None:
+    def _write_step(self, event: StepInput, now: Now, n_streams: int, encode_outcome: Callable[[], JsonObject]) -> None:
+        """Write one step's line, unless the recording has ended. The open-stream count appears only if it changed."""
         if self._file is None:
             return
-        changed_streams = None if streams == self._open_streams else streams
-        self._open_streams = streams
+        changed_streams = None if n_streams == self._open_streams else n_streams
+        self._open_streams = n_streams
         try:
             line = encode_step(event, now, changed_streams, encode_outcome(), self._tokens)
         except (ValueError, TypeError, RecursionError) as error:
@@ -114,6 +116,7 @@ class Recorder:
             self._write_line(line)
 
     def _write_line(self, line: bytes) -> None:
+        """Append a line, or end the recording if it would exceed a size limit or the write fails."""
         assert self._file is not None, "the recording is closed"
         if len(line) > MAX_RECORDING_LINE_BYTES or self._size + len(line) > self._limit_bytes:
             self._abort(f"size limit reached ({self._size} bytes written, next line is {len(line)} bytes)")

@@ -27,10 +27,11 @@ class Restarter:
         self.next_options: JsonObject | None = None
 
     async def check(self, options: JsonObject) -> None:
-        """Raise FailedError unless the installed package loads and accepts the options.
+        """Run `exo node start --check`, and raise FailedError unless the installed package accepts the options.
 
-        Nobody may be at the machine to start a node that has stopped in vain.
+        This runs before the node stops, because nobody may be at the machine to recover from a failed restart.
         """
+        # These defaults describe a timeout.
         reason = f"its check took over {rpc.RESTART_CHECK_SECONDS:g} s"
         exit_code = ExitCode.FAILED
         hint = "exo doctor"
@@ -47,7 +48,7 @@ class Restarter:
                 reason = f"cannot run {sys.executable}: {error.strerror}"
                 hint = "exo node stop && exo node start --detach"
             else:
-                if not process.returncode:
+                if process.returncode == 0:
                     return
                 lines = process.stderr.decode(errors="replace").strip().splitlines() or ["no error message"]
                 error_line = next((line for line in lines if line.startswith("error: ")), lines[-1])
@@ -58,7 +59,7 @@ class Restarter:
         raise FailedError(message, Hint(hint, "on that machine"), exit_code=exit_code)
 
     def execute(self, options: JsonObject) -> NoReturn:
-        """Replace this process, whose node has stopped. Raises FailedError."""
+        """Exec a new node with `options`, once this process's node has stopped. Raises FailedError."""
         _LOG.info("restarting")
         logging.shutdown()
         try:

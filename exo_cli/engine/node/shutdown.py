@@ -35,6 +35,7 @@ class ShutdownTrigger:
         self.requested.set()
 
     async def watch_signals(self) -> None:
+        """Request a graceful stop on a signal, or exit at once if the node is already stopping."""
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
             async for signum in signals:
                 if self.requested.is_set():
@@ -53,7 +54,7 @@ class ShutdownTrigger:
 
 
 async def shut_down(node_name: str, event_loop: EventLoop, requests: RequestManager, executor: ActionExecutor) -> None:
-    """Announce the stop, end open streams with an error, stop the runners, and wait until the log has all that."""
+    """Announce the stop, end open streams with an error, stop the runners, and wait until these steps are logged."""
     replica = event_loop.replica
     has_peers = replica.is_member and len(replica.state.nodes) > 1
     if has_peers:
@@ -74,7 +75,7 @@ def _has_logged_runner(replica: Replica) -> bool:
 
 
 def _is_stop_logged(replica: Replica, now: float) -> bool:
-    """Return whether the log has this node's announcement, and a master has replicated it."""
+    """Return whether the state shows this node as stopping or gone. A master must also have replicated the stop."""
     node = replica.state.nodes.get(replica.node_id)
     is_replicated = not replica.is_master or replica.progress.replicated_index(now) >= replica.state.index
     return node is None or (node.facts.is_stopping and is_replicated)

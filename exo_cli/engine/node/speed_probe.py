@@ -1,6 +1,6 @@
 """Measures this node's speed in a subprocess when a placement first needs it, and caches the result on disk.
 
-The measurement takes seconds of every core, which a starting node should not.
+The measurement occupies every core for seconds, so it does not run at startup.
 """
 
 import logging
@@ -55,6 +55,7 @@ class SpeedProbe:
         return not self._has_failed
 
     async def _run(self, on_measured: Callable[[], Awaitable[None]]) -> None:
+        """Measure and cache the speed, and then call `on_measured`. After a failure, only log a warning."""
         try:
             self.speed = await self._measure()
         except (OSError, ValueError, trio.TooSlowError) as error:
@@ -66,6 +67,7 @@ class SpeedProbe:
         await on_measured()
 
     async def _measure(self) -> NodeSpeed:
+        """Run the runner's benchmark in a subprocess. Raises OSError, ValueError or trio.TooSlowError."""
         environment = os.environ | await trio.to_thread.run_sync(blas_environment, self._blas_dir, 1)
         environment |= self._kernel_cache
         argv = [*self._command, "--measure-speed", *self._arguments]

@@ -60,6 +60,7 @@ class StallMonitor:
         self._board.report("stalls", *(each.condition for each in self._watched.values() if each.condition))
 
     def _watch(self, runner: LocalRunner, pid: int) -> _WatchedRunner:
+        """Create the sampler and the stall detector for a new runner process."""
         uses_gpu = bool(runner.shard.devices) or any(device.runs_mlx for device in self._replica.facts.devices)
         computes_on_cpu = not uses_gpu and engine_name(runner.instance.engine) in ENGINES
         detector = StallDetector(is_split=runner.shard.world_size > 1, computes_on_cpu=computes_on_cpu)
@@ -68,16 +69,18 @@ class StallMonitor:
     def _check_runner(self, watched: _WatchedRunner, runner: LocalRunner, handle: RunnerHandle) -> None:
         """Sample one runner, update its condition, and kill it if its stall cannot recover."""
         if (liveness := handle.ping()) is None:
-            return
-        # Engines start their children during setup.
+            return  # The runner's signs of life cannot be judged now.
+        # Engines start their child processes during setup, so look for new ones only then.
         activity = watched.sampler.sample(find_children=liveness.is_setting_up or not watched.is_ready)
         watched.is_ready = runner.status_name in {"RunnerReady", "RunnerRunning"}
         is_placed = runner.instance.instance_id in self._replica.state.instances
-        stall = watched.detector.update(liveness, activity, is_group_intact=is_placed and self._is_intact(runner))
-        if stall is None or not is_placed:  # A pause keeps its processes, whatever their state.
+        is_group_intact = is_placed and self._is_group_intact(runner)
+        stall = watched.detector.update(liveness, activity, is_group_intact=is_group_intact)
+        # An instance leaves the state while it waits for a lost node. Its processes are kept, even if they stall.
+        if stall is None or not is_placed:
             watched.condition = None
             return
-        if watched.condition or not self._defers_to_sibling(runner, stall):
+        if watched.condition or not self._leaves_report_to_other_rank(runner, stall):
             watched.condition = self._build_condition(runner, stall)
         if stall.should_kill and stall.seconds >= self._min_kill_seconds:
             cause = f"{stall.evidence} for {stall.seconds:.0f} s"
@@ -86,23 +89,26 @@ class StallMonitor:
             else:
                 handle.fail(f"rank {runner.shard.rank} lost its connection to rank {stall.peer_rank}: {cause}")
 
-    def _is_intact(self, runner: LocalRunner) -> bool:
-        """Return whether all nodes of a runner's group are heard, and all its ranks are meant to be in the ring."""
+    def _is_group_intact(self, runner: LocalRunner) -> bool:
+        """Return whether all of an instance's nodes are healthy members, and all its ranks have joined the ring."""
         replica = self._replica
         now = trio.current_time()
         peers = (node_id for node_id in runner.instance.node_ids if node_id != replica.node_id)
-        are_heard = all(peer in replica.state.nodes and not replica.membership.is_suspect(peer, now) for peer in peers)
-        is_disabled = any(replica.context.is_disabled(node_id, now) for node_id in runner.instance.node_ids)
+        are_alive = all(peer in replica.state.nodes and not replica.membership.is_suspect(peer, now) for peer in peers)
+        is_any_disabled = any(replica.context.is_disabled(node_id, now) for node_id in runner.instance.node_ids)
         ranks = map(replica.state.runners.get, runner.instance.runner_ids)
         are_connected = all(rank is not None and rank.status.type in _CONNECTED_STATUSES for rank in ranks)
-        return are_heard and are_connected and replica.is_member and not is_disabled
+        return are_alive and are_connected and replica.is_member and not is_any_disabled
 
-    def _defers_to_sibling(self, runner: LocalRunner, stall: Stall) -> bool:
-        """Return whether to keep quiet about a dead ring connection, as a rank has reported a stall or rank 0 may."""
+    def _leaves_report_to_other_rank(self, runner: LocalRunner, stall: Stall) -> bool:
+        """Return whether this rank should not report a dead ring connection, which both of its ends see.
+
+        That is so while rank 0 has its head start, and once any rank of the instance has reported a stall.
+        """
         if stall.peer_rank is None:
             return False
-        is_early = runner.shard.rank > 0 and stall.seconds < UNREACHABLE_SECONDS + _FOLLOWER_DELAY_SECONDS
-        return is_early or any(
+        waits_for_rank0 = runner.shard.rank > 0 and stall.seconds < UNREACHABLE_SECONDS + _FOLLOWER_DELAY_SECONDS
+        return waits_for_rank0 or any(
             condition.kind is ConditionKind.RUNNER_STALLED and condition.subject in runner.instance.runner_ids
             for condition in self._replica.list_conditions(trio.current_time())
         )

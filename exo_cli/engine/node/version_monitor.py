@@ -21,7 +21,7 @@ async def watch_package(package: Package, board: ConditionBoard) -> None:
     previous: str | None = None
     while True:
         change = await trio.to_thread.run_sync(package.describe_change, abandon_on_cancel=True)
-        if change and previous:
+        if change and previous:  # Require two checks in a row, since a reinstall removes the files for a moment.
             board.report("package", board.build(ConditionKind.PACKAGE_CHANGED, change))
         else:
             board.report("package")
@@ -33,7 +33,10 @@ async def watch_package(package: Package, board: ConditionBoard) -> None:
 async def watch_peer_versions(
     board: ConditionBoard, protocols: Callable[[], Mapping[str, int]], names: Callable[[], Mapping[str, str]]
 ) -> None:
-    """Report VERSION_MISMATCH for each current or lost member in `names` whose messages have another protocol."""
+    """Report VERSION_MISMATCH for each current or lost member that uses another protocol version.
+
+    `protocols()` has the versions of the refused peers, and `names()` the members' names, both by node ID.
+    """
     while True:
         await trio.sleep(PEER_CHECK_SECONDS)
         conditions = []
